@@ -1,4 +1,4 @@
-"""Every check of a change, in seven sessions: `uv run nox`, or one of them with `uv run nox -s lint`.
+"""The checks of a change: `uv run nox` runs the quick ones, and `uv run nox -s full` all that need only Python.
 
 Each session owns a virtual environment below `.nox` that is made from `uv.lock`, never from the index's newest. With a
 warm cache that costs a second or two. No interpreter is ever downloaded. The one that runs nox runs every test; nox
@@ -21,7 +21,7 @@ nox.needs_version = ">=2024.10"
 nox.options.default_venv_backend = "uv"
 nox.options.download_python = "never"
 nox.options.error_on_missing_interpreters = False
-nox.options.sessions = ["lint", "side_by_side"]
+nox.options.sessions = ["lint", "fast"]
 
 ROOT = Path(__file__).parent
 SITE = ROOT / "build" / "docs"
@@ -31,7 +31,7 @@ THIS_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 """The interpreter that runs nox. It runs every test, whatever its version."""
 PURE = ["core", "execution", "reconfig", "state", "typed", "wire"]
 """The test folders that the other installed interpreters run: quick ones, which depend most on the interpreter."""
-LANES = [("tests",), ("typing", "examples"), ("docs", "package", "pure")]
+LANES = [("tests",), ("lint", "typing", "examples"), ("docs", "package", "pure")]
 """Lanes run at the same time, the sessions of one lane in turn: `examples` uses the cache of `typing`."""
 HUNT = "tests/mutants/test_mutants.py::test_a_mutant_is_found_by_a_rule"
 """The test that does what the session `mutants` does."""
@@ -110,12 +110,27 @@ def typing(session: nox.Session) -> None:
     session.run("mypy", "--strict")
 
 
+@nox.session(reuse_venv=True)
+def fast(session: nox.Session) -> None:
+    """Run the fast tests, and the examples of the README on real processes."""
+    synchronize(session)
+    run_tests(session, 2, "-m", "fast", *session.posargs)
+
+
 @nox.session(venv_backend="none")
-def side_by_side(session: nox.Session) -> None:
-    """Run tests, and meanwhile typing, examples, docs, package and pure, whose output is printed when they end."""
+def full(session: nox.Session) -> None:
+    """Run tests, and meanwhile lint, typing, examples, docs, package and pure, whose output follows when they end."""
 
     def passes(lane: tuple[str, ...]) -> bool:
-        command = [sys.executable, "-m", "nox", "--sessions", *lane]
+        command = [
+            sys.executable,
+            "-m",
+            "nox",
+            "--sessions",
+            *lane,
+            "--",
+            *(session.posargs if lane == LANES[0] else ()),
+        ]
         output = None if lane == LANES[0] else subprocess.PIPE
         done = subprocess.run(command, stdout=output, stderr=subprocess.STDOUT, text=True, check=False)
         sys.stderr.write(done.stdout or "")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import time
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
@@ -56,11 +57,38 @@ def anyio_backend(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the repetitions of a test as slow."""
-    from tests.portions import other_cases, other_loops
+    """Mark the repetitions of a test as slow, and the cases of the default session as fast."""
+    from tests.portions import is_fast, other_cases, other_loops
 
     for item in [*other_loops(items), *other_cases(items)]:
         item.add_marker(pytest.mark.slow)
+    for item in filter(is_fast, items):
+        item.add_marker(pytest.mark.fast)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """With `-m fast`, skip the files that have no fast test: each worker would import them."""
+    from tests.portions import NOT_FAST
+
+    places = tuple(f"{config.rootpath}/{place}" for place in NOT_FAST)
+    return (config.option.markexpr == "fast" and str(collection_path).startswith(places)) or None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
+    """Record the CPU time of each case."""
+    began = time.process_time()
+    yield
+    item.user_properties.append(("cpu_s", time.process_time() - began))
+
+
+def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
+    """List the fast cases that have grown slow. They do not fail, because the machine may be the cause."""
+    from tests.portions import FAST_CPU_S
+
+    for report in terminalreporter.getreports("passed") if config.option.markexpr == "fast" else ():
+        if (cpu_s := dict(report.user_properties).get("cpu_s", 0)) > FAST_CPU_S:
+            terminalreporter.write_line(f"{cpu_s:.1f} s of CPU time, consider the mark `full`: {report.nodeid}")
 
 
 @pytest.fixture

@@ -1,4 +1,7 @@
-"""Long lists of cases of which some run always and the others in the session `thorough`."""
+"""Which tests run in which session.
+
+`uv run nox` runs the fast tests, `nox -s full` all but the slow ones, and `nox -s thorough` the slow ones.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,30 @@ WHOLE_CLUSTERS = tuple(
 """Where tests run whole clusters, so that each of them uses all that depends on the event loop."""
 
 LOOP_IN_A_NAME = re.compile(r"(?<=[\[-])(?:asyncio(?:\+uvloop)?|trio)(?=[\]-])")
+
+NOT_FAST = tuple(
+    f"tests/{place}"
+    for place in (
+        *("bench/", "benchmarks/", "cli/bench/", "cli/sim/", "docs/", "examples/", "failpoints/", "hostile/"),
+        *("integration/", "mutants/", "namespaces/"),
+        *("outside/", "releases/", "testing/", "test_house.py", "test_public_names.py"),
+    )
+)
+"""Tests of tools, documents and conventions, and long runs. The fast session does not even import them."""
+
+SAMPLE = 20
+"""One in so many of the tests with an event loop or a socket is fast."""
+
+FAST_CPU_S = 1.0
+"""The fast session lists the cases that need more CPU time. They are candidates for the mark `full`."""
+
+
+def is_fast(item: pytest.Item) -> bool:
+    """Return whether a case without the mark `fast` belongs to the fast session."""
+    marks = {mark.name for mark in item.iter_markers()}
+    if marks & {"slow", "full", "processes", "page"} or item.nodeid.startswith(NOT_FAST):
+        return False
+    return not marks & {"anyio", "network"} or crc32(item.nodeid.encode()) % SAMPLE == 0
 
 
 def other_loops(items: Iterable[pytest.Item]) -> Iterator[pytest.Item]:

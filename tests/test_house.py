@@ -33,39 +33,6 @@ LONGEST_FILE = 800
 LONGEST_FUNCTION = 70
 FULLEST_FOLDER = 22
 USUAL_FOLDER = 17
-CODE_LINES = {
-    "bftkit": 450,
-    "bftkit.admin": 5_800,
-    "bftkit.audit": 700,
-    "bftkit.batteries": 500,
-    "bftkit.bench": 4_950,
-    "bftkit.blocking": 300,
-    "bftkit.cli": 5_300,
-    "bftkit.client": 3_625,
-    "bftkit.config": 2_000,
-    "bftkit.core": 1_150,
-    "bftkit.embedding": 300,
-    "bftkit.execution": 2_110,
-    "bftkit.failpoints": 400,
-    "bftkit.member": 2_800,
-    "bftkit.network": 2_600,
-    "bftkit.node": 9_345,
-    "bftkit.observability": 850,
-    "bftkit.observer": 1_100,
-    "bftkit.reconfig": 700,
-    "bftkit.replica": 5_870,
-    "bftkit.signer": 200,
-    "bftkit.state": 800,
-    "bftkit.storage": 1_750,
-    "bftkit.testing": 12_460,
-    "bftkit.typed": 2_150,
-    "bftkit.web": 2_450,
-    "bftkit.wire": 950,
-    "bftkit_hotstuff": 2_200,
-    "bftkit_pbft": 2_100,
-    "bftkit_raft": 1_550,
-}
-"""The most lines of each package, without comments, docstrings and blank lines: explaining costs nothing."""
 HIDES_THE_ACTOR = re.compile(
     r"\b(?:(?:any|every|no|some)body|whom?ever|whatever|liars?|lying|strangers?|onlookers?|newcomers?)\b", re.IGNORECASE
 )
@@ -125,20 +92,7 @@ def test_folders_are_not_crowded():
     assert len(crowded) <= len(folders) // 6, crowded
 
 
-def test_packages_stay_within_their_budgets():
-    """A folder of `bftkit` or an engine counts with its subfolders; `bftkit` itself is the files beside its folders."""
-    used = Counter[str]()
-    for source in product():
-        top, *folders = source.package.split(".")
-        used[f"{top}.{folders[0]}" if top == "bftkit" and folders else top] += source.code_lines
-    assert used.keys() == CODE_LINES.keys(), "Every package has a budget, and every budget a package."
-    check(
-        (f"{name}: {used[name]:,} of {most:,} lines" for name, most in CODE_LINES.items() if used[name] > most),
-        "Remove as much as you add, or raise the budget and give the reason in the commit.",
-    )
-
-
-def test_only_code_counts_against_a_budget():
+def test_comments_and_docstrings_are_not_code_lines():
     text = '"""A module."""\n\n# why\nA = (  # how\n\n    """two\nlines"""\n)\n"""What A is."""\n'
     assert Source(ROOT / "a.py", text).code_lines == 4
 

@@ -12,6 +12,7 @@ from tests.docs.pages import ROOT, Page, blocks_of, text_of
 (EXAMPLE,) = blocks_of(text_of("README.md"), "python")
 
 
+@pytest.mark.fast
 @pytest.mark.processes
 @pytest.mark.page("README.md")
 def test_the_readme_runs(page: Page) -> None:
@@ -23,7 +24,7 @@ def test_the_readme_runs(page: Page) -> None:
         "--seeds 0:400": "--seeds 0:5",
     }
     printed = page.run()
-    for result in ("verdict ok", "* side_by_side -> Run tests", "pbft -> hotstuff: live", "5 schedules of pbft"):
+    for result in ("verdict ok", "* fast -> Run the fast tests", "pbft -> hotstuff: live", "5 schedules of pbft"):
         assert result in printed
 
 
@@ -31,6 +32,7 @@ def test_the_example_is_short() -> None:
     assert len([line for line in EXAMPLE.splitlines() if line.strip()]) <= 30
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 async def test_the_class_of_the_example_survives_garbage_and_exceptions() -> None:
     module = ModuleType("example")

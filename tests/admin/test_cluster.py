@@ -154,6 +154,7 @@ class Placed(Sum):
         return super().apply(command)
 
 
+@pytest.mark.full
 async def test_commands_of_an_embedded_node_never_run_on_the_event_loop():
     """There, a single slow command would stop the program around the node."""
     async with four(Placed) as cluster:
@@ -417,6 +418,7 @@ async def test_a_full_disk_stalls_its_node_alone_until_there_is_space(monkeypatc
         assert about_disk == [DiskFull(), DiskHasSpace()]
 
 
+@pytest.mark.full
 async def test_a_leader_whose_disk_is_full_lets_another_one_lead(monkeypatch):
     monkeypatch.setattr(handover, "CHECK_INTERVAL_MS", 10)
     cluster, storage = with_moody_disk("n2", engine="raft", options={}, limits=Limits(checkpoint_interval=4))

@@ -44,6 +44,7 @@ def test_a_new_cluster_and_each_of_its_folders_is_fine(net):
         assert check_cluster_files([path], load_engines()) == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("file", "old", "new", "message"),
     [
@@ -107,6 +108,7 @@ async def test_a_setting_that_was_edited_after_the_first_start(tmp_path):
     assert "was 128 when n0 first started" in only_problem(tmp_path / "net").message
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("file", ["n1/bftkit.toml", "n1/genesis.toml", "client/client.toml"])
 @pytest.mark.parametrize(("version", "age"), [(0, "older"), (2, "newer")])
 def test_the_version_of_a_file_comes_before_its_unknown_keys(net, file, version, age):

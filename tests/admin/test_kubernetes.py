@@ -64,6 +64,7 @@ def test_a_cluster_that_cannot_run_is_not_written(tmp_path, capsys, options, wor
     assert words in " ".join(capsys.readouterr().err.split()) and not (tmp_path / "prod").exists()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("spoil", "words"),
     [

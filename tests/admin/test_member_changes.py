@@ -184,6 +184,7 @@ async def test_a_node_that_lacks_its_new_key_releases_its_disk_and_starts_once_i
         assert (await net.start("n2")).runtime.settings.epoch == 1
 
 
+@pytest.mark.full
 async def test_a_new_key_stays_if_the_answers_to_its_request_come_too_late(tmp_path, monkeypatch):
     async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
         ask, folder = operator._replicas.ask, ClusterFolder(net.folder)

@@ -168,6 +168,7 @@ async def test_a_change_that_has_not_begun_is_taken_back_once_the_log_rules_it_o
         assert any(node.runtime.replica.changes.is_closed(change) for node in net.nodes.values())
 
 
+@pytest.mark.full
 async def test_a_change_to_an_engine_that_a_member_lacks_is_taken_back(tmp_path):
     def find(name):
         if name == "hotstuff":
@@ -292,6 +293,7 @@ async def test_without_a_key_or_a_cluster_there_is_no_request(tmp_path):
             await operator.refresh()
 
 
+@pytest.mark.full
 async def test_no_request_is_sent_while_another_change_is_pending(tmp_path, monkeypatch):
     async with loopback_net(tmp_path) as net, Operator.open(net.folder) as first, Operator.open(net.folder) as second:
         command = await signed_request(second, engine="hotstuff")
@@ -310,6 +312,7 @@ async def test_no_request_is_sent_while_another_change_is_pending(tmp_path, monk
         assert (await second.carry_out(command)).live
 
 
+@pytest.mark.full
 async def test_a_request_that_another_one_overtakes_is_refused_for_good(tmp_path, monkeypatch):
     monkeypatch.setattr(operator_module, "SCHEDULED_S", 0.05)
     async with loopback_net(tmp_path) as net, Operator.open(net.folder) as first, Operator.open(net.folder) as second:

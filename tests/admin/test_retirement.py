@@ -11,6 +11,7 @@ from bftkit.plugins import load_engine
 from bftkit.wire.auth import SigningKey
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("later", "removed"),
     [

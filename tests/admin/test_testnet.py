@@ -95,6 +95,7 @@ def test_chosen_ports_are_not_chosen_again():
         node.bind(("127.0.0.1", rows[0].start))
 
 
+@pytest.mark.full
 def test_many_small_reservations_leave_room_for_a_long_row(monkeypatch):
     reserved = set()
 

@@ -89,6 +89,7 @@ def test_a_log_without_any_header_cannot_be_read(disk):
         inspect_log(disk, "log")
 
 
+@pytest.mark.full
 def test_an_inspection_agrees_with_a_start():
     """Real logs, damaged anywhere, with the last flush covered by the mark or not."""
     random, refused = Random(5), 0

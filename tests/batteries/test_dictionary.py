@@ -16,6 +16,7 @@ KEYS = st.sampled_from("abc")
 VALUES = st.sampled_from(["", "1", "-7", "red"])
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(KEYS, st.none() | VALUES)))
 def test_it_has_the_last_value_of_each_key(changes):
     store, model = Dict(), {}
@@ -30,6 +31,7 @@ def test_it_has_the_last_value_of_each_key(changes):
     assert store.size() == len(model)
 
 
+@pytest.mark.full
 @given(KEYS, st.none() | VALUES, st.none() | VALUES, VALUES)
 def test_a_swap_changes_only_the_expected_value(key, present, expected, value):
     store = Dict(entries={} if present is None else {key: present})
@@ -46,6 +48,7 @@ def test_it_speaks_the_words_of_the_command_line():
         to_command(store, ["get", "colour"])
 
 
+@pytest.mark.full
 @given(st.dictionaries(st.text("a/\0", max_size=3), VALUES), st.text("a/\0", max_size=2), st.integers(1, 3))
 def test_the_pages_of_a_scan_are_the_keys_with_its_prefix(entries, prefix, limit):
     store, found = Dict(entries=entries), []

@@ -149,6 +149,7 @@ CALLS = st.one_of(
 )
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.sampled_from([BANK, OTHER_BANK]), CALLS), max_size=12))
 def test_no_command_breaks_the_total(calls):
     ledger = Ledger()
@@ -192,6 +193,7 @@ def payments(random: Random) -> bytes:
     return interface_of(Ledger).make_command(random)
 
 
+@pytest.mark.full
 def test_no_fault_makes_members_disagree():
     outcome = simulate(Ledger, seed=3, faults="all", commands=payments)
     assert outcome.ok and outcome.changed_state, outcome.violations

@@ -171,6 +171,7 @@ async def test_a_block_whose_lease_was_taken_away_is_cancelled_at_the_next_renew
     assert anyio.current_time() < 4
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(3))
 @in_virtual_time
 async def test_no_two_blocks_overlap_with_old_times_wrong_clocks_and_lost_commands(seed):

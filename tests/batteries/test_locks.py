@@ -1,5 +1,6 @@
 """Leases: one holder at a time, until the end that it was told, and with rising tokens."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -56,6 +57,7 @@ def test_a_late_timer_neither_prolongs_its_lease_nor_ends_the_next():
 STEPS = st.tuples(st.sampled_from(["acquire", "renew", "release"]), st.integers(0, 2), st.integers(1, 3))
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(STEPS, st.integers(0, 2)), max_size=20))
 def test_no_two_holders_are_ever_told_that_they_have_the_lock(steps):
     locks, told = Timed(Locks), dict[str, Lease]()

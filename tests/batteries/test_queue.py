@@ -1,5 +1,6 @@
 """Queues: in order, to one worker at a time, and until a job is acknowledged."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -28,6 +29,7 @@ def test_a_job_is_delivered_again_after_the_time_of_its_worker_until_it_is_ackno
     assert (queues.call(Queue.take, "a", 5), queues.call(Queue.peek, "a")) == (None, None)
 
 
+@pytest.mark.full
 @given(st.lists(st.sampled_from(["push", "take", "do", "wait"]), max_size=30))
 def test_no_job_is_lost_and_none_comes_back_after_its_acknowledgement(steps):
     queues, pushed, done = Timed(Queue), [], []

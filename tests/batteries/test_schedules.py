@@ -8,6 +8,7 @@ from tests.batteries.schedules.__main__ import main
 from tests.batteries.schedules.run import run_seed
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
 @pytest.mark.quick("raft")
 def test_no_bodies_overlap_tokens_rise_and_no_job_or_event_is_lost(engine):
@@ -21,14 +22,17 @@ def test_no_bodies_overlap_tokens_rise_and_no_job_or_event_is_lost(engine):
     assert total["with a wrong clock" if engine == "raft" else "leases granted an hour late"]
 
 
+@pytest.mark.full
 def test_a_member_that_floods_with_wrong_signatures_may_make_the_batch_for_a_timer():
     assert run_seed("pbft", 10_540)[0] is None
 
 
+@pytest.mark.full
 def test_a_lock_is_taken_although_the_lying_origin_orders_nothing():
     assert run_seed("pbft", 10_812)[0] is None
 
 
+@pytest.mark.full
 def test_a_seed_repeats_its_schedule():
     assert run_seed("raft", 5) == run_seed("raft", 5)
 

@@ -69,6 +69,7 @@ def test_a_renewal_mends_an_interrupted_one(net, capsys):
     assert renew(capsys, "--cluster", "net/n1", "--authority", "net/authority") == [("node", "n1", True)]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from bftkit.cli.main import CHECK_FAILED, FINE, USAGE, run
 
 WRONG = "tests.testing.determinism.wrong_applications"
 
 
+@pytest.mark.full
 def test_deterministic_and_other_applications(tmp_path, capsys):
     commands = tmp_path / "commands.txt"
     commands.write_text('put colour "dark blue"\n\nput boats 1\n')
@@ -29,6 +32,7 @@ def test_deterministic_and_other_applications(tmp_path, capsys):
     assert (finding["effect"], finding["command"], finding["cause"]) == ("raises", "huge", None)
 
 
+@pytest.mark.full
 def test_commands_that_fail_or_change_nothing_are_shown(tmp_path, capsys):
     commands = tmp_path / "commands.txt"
     commands.write_text("1\nred\n")

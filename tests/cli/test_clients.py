@@ -150,6 +150,7 @@ async def start_all(stack: AsyncExitStack, folder: str, count: int) -> list[Node
     return [await stack.enter_async_context(Node.open(f"{folder}/n{index}", Dict())) for index in range(count)]
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 async def test_a_revocation_binds_a_member_that_joins_later(bftkit):
     write_testnet(Path("net"), NewCluster(base_port=0, engine="raft", replicas=3))
@@ -165,6 +166,7 @@ async def test_a_revocation_binds_a_member_that_joins_later(bftkit):
         assert holders(joined) == []
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 async def test_a_revocation_binds_a_member_that_catches_up_by_snapshot_also_after_its_restart(bftkit, monkeypatch):
     limits = LimitsSection(checkpoint_interval=8)
@@ -191,6 +193,7 @@ async def test_a_revocation_binds_a_member_that_catches_up_by_snapshot_also_afte
                 assert "revoked the certificate of 'web' in epoch 1" in await refusal_by(returned, folder)
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 @pytest.mark.parametrize("backup", ["before", "after"])
 async def test_a_restored_cluster_refuses_a_revoked_client_whatever_the_age_of_the_backup(bftkit, backup):

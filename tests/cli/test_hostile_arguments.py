@@ -174,6 +174,7 @@ def outcome(line: list[str]) -> int | str | None:
         return USAGE if error.args == (USAGE,) and " ".join(line) in VERBS else traceback.format_exc(limit=-3)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("verb", VERBS)
 @pytest.mark.usefixtures("nothing_starts")
 def test_no_argument_gives_a_traceback(verb):

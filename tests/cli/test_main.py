@@ -108,6 +108,7 @@ def test_an_unwritable_report_is_rejected_before_measuring(tmp_path, capsys, mon
     assert "no permission to write in" in capsys.readouterr().err
 
 
+@pytest.mark.full
 def test_optimised_python_is_refused():
     done = subprocess.run(
         [sys.executable, "-O", "-c", "from bftkit.cli.main import main; main()"],

@@ -59,6 +59,7 @@ def test_a_table_that_cannot_be_narrower_loses_nothing():
 WORDS = st.text("abc019,漢", min_size=1, max_size=24)
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(WORDS, st.lists(WORDS, max_size=5).map(" ".join)), min_size=1, max_size=12))
 def test_no_table_is_wider_than_80_columns_or_loses_a_character(columns):
     names, cells = zip(*columns, strict=True)

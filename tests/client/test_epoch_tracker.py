@@ -160,6 +160,7 @@ def test_a_new_key_changes_an_index_and_a_new_weight_does_not():
         assert changed_indices(first, later) == ((1,) if is_changed else ())
 
 
+@pytest.mark.full
 @given(st.lists(st.sets(st.integers(0, 9), min_size=1), min_size=2, max_size=6))
 def test_every_member_has_one_index_and_keeps_it_if_possible(epochs):
     members_by_index: tuple[Member, ...] = ()

@@ -108,6 +108,7 @@ async def test_commands_that_are_missing_or_of_another_client_have_no_proof(tmp_
             await client.admin.prove(receipt)
 
 
+@pytest.mark.full
 async def test_forged_proofs_are_skipped(tmp_path):
     async with net_of(tmp_path) as net, Client.open(net.folder) as client:
         receipt = await client.submit(put(b"a", b"1"))

@@ -3,6 +3,7 @@
 from itertools import pairwise
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -101,6 +102,7 @@ def test_commands_of_one_turn_share_an_envelope():
     assert {run.command_id(offset) for run, offset in places} == {((1, 0), number) for number in range(1, 6)}
 
 
+@pytest.mark.full
 @given(st.lists(st.integers(0, 60), min_size=1, max_size=40), st.integers(1, 7), st.integers(10, 100))
 def test_runs_keep_the_order_and_their_limits(sizes, run_commands, run_bytes):
     world = opened(policy=SessionPolicy(run_commands=run_commands, run_bytes=run_bytes))
@@ -360,6 +362,7 @@ def test_unfinished_lists_signed_and_queued_runs():
 # -- random runs ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @given(
     seed=st.integers(0, 2**32),
     turns=st.lists(st.integers(0, 9), min_size=1, max_size=120),

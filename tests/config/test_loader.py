@@ -198,6 +198,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.full
 @given(st.sets(st.sampled_from(sorted(MISTAKES)), min_size=1))
 def test_all_mistakes_are_reported_together(tmp_path_factory, chosen):
     text = GENESIS

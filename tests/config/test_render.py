@@ -54,6 +54,7 @@ GENESIS = GenesisConfig(
 )
 
 
+@pytest.mark.full
 @given(st.text(st.characters(codec="utf-8", exclude_categories=["Cs"])))
 def test_any_text_is_written_as_toml(text):
     assert tomllib.loads(f"{toml_key(text)} = {toml_value(text)}") == {text: text}

@@ -2,6 +2,7 @@
 
 import tomllib
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -127,6 +128,7 @@ def paths_of(value, path=()):
             yield from paths_of(item, (*path, number))
 
 
+@pytest.mark.full
 @given(TABLES)
 def test_every_key_and_value_of_a_written_file_is_found(content):
     scalars = [f"{toml_key(name)} = {toml_value(item)}" for name, item in content.items() if not isinstance(item, dict)]

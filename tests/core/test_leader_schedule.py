@@ -104,6 +104,7 @@ def may_stop(weights, faults: int, successive: int) -> bool:
     return any(all(run & set(silent) for run in runs) for silent in combinations(range(len(weights)), faults))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("successive", [1, 2, 3])
 @pytest.mark.quick("1", "2")
 def test_all_weights_of_four_are_judged_as_if_each_set_of_silent_members_was_tried(successive):

@@ -395,6 +395,7 @@ REQUESTS = st.one_of(
 )
 
 
+@pytest.mark.full
 @given(st.lists(st.lists(REQUESTS, min_size=1, max_size=8), max_size=8), st.integers(0, 8))
 def test_two_replicas_that_execute_the_same_log_agree_wherever_one_restarts(batches, restart):
     one, other = Runner(), Runner()
@@ -408,6 +409,7 @@ def test_two_replicas_that_execute_the_same_log_agree_wherever_one_restarts(batc
     assert list(one.executor.snapshot()) == list(other.executor.snapshot())
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.integers(1, 12), st.integers(1, 4)), min_size=1, max_size=12))
 def test_in_one_batch_every_sequence_executes_at_most_once(runs):
     runner = Runner()

@@ -94,6 +94,7 @@ def run_lasting(monkeypatch, first: int, count: int, **how) -> tuple[Counter[str
     return done, faults
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ["pbft", "raft", "hotstuff"])
 @pytest.mark.quick("raft")
 def test_whenever_a_member_crashes_it_goes_on_from_its_last_commit(engine, monkeypatch):
@@ -102,6 +103,7 @@ def test_whenever_a_member_crashes_it_goes_on_from_its_last_commit(engine, monke
     assert any("_commit" in name for name in faults)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("broken", "says"),
     [

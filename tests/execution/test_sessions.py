@@ -239,6 +239,7 @@ def test_two_sessions_of_one_holder_outlive_unused_ones():
 USES = st.lists(st.tuples(st.integers(0, 11), st.integers(0, 2), st.integers(0, 5)), max_size=90)
 
 
+@pytest.mark.full
 @given(USES, st.sets(st.integers(0, 90)))
 def test_eviction_is_that_of_the_plain_rule_wherever_a_replica_restarted(uses, restarts):
     sessions, steady = table(max_sessions=6), table(max_sessions=6)
@@ -300,6 +301,7 @@ OPERATIONS = st.lists(
 )
 
 
+@pytest.mark.full
 @given(OPERATIONS, st.integers(0, 50))
 def test_every_sequence_executes_at_most_once_and_replies_stay_equal(operations, restart):
     sessions = table(session_reply_bytes=40)

@@ -191,6 +191,7 @@ EFFECTS = {
 }
 
 
+@pytest.mark.full
 @given(st.lists(st.sampled_from([b"x", b"y", *(name.encode() for name in EFFECTS)])), st.sets(st.integers(0, 9)))
 def test_apply_and_apply_batch_give_equal_results(commands, skip):
     single, several = Single(**EFFECTS), Several(**EFFECTS)

@@ -78,6 +78,7 @@ class Group(Subscriptions):
             self.queries.on_answer(member, AdminResponse(request.id, b"\xc1" if lie == "nonsense" else body))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "seeds", [range(18), pytest.param(range(18, 2_000), marks=[pytest.mark.slow, pytest.mark.timeout(600)])], ids=str
 )

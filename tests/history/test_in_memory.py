@@ -172,6 +172,7 @@ def counting_calls():
         sys.setprofile(before)
 
 
+@pytest.mark.full
 @on_asyncio
 async def test_a_thousand_idle_watchers_cause_no_decision_no_write_and_little_work(monkeypatch):
     monkeypatch.setattr("bftkit.node.history.waiting.WAIT_S", 3_600)

@@ -107,6 +107,7 @@ async def test_a_reader_misses_nothing_across_a_state_transfer_three_engines_and
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.full
 async def test_a_member_neither_forges_nor_hides_a_block():
     forged, asked = chain_of(20, b"fake"), []
 

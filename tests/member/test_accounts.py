@@ -91,6 +91,7 @@ def test_on_a_slow_machine_a_flood_gets_the_same_share_of_the_time(monkeypatch):
     assert flood_us(Stage(), 10_000) == pytest.approx(SAVED_US + 10_000 * SHARE_US_PER_MS / 5, rel=0.01)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
 def test_no_member_of_a_correct_group_waits_while_one_has_all_clients(engine):
     group = Group(engine, 4)

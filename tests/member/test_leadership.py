@@ -44,6 +44,7 @@ def links_of(name: str, *, outward: bool = True, inward: bool = True) -> set[tup
     return {(name, other) for other in others if outward} | {(other, name) for other in others if inward}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("lost", [{}, {"outward": False}, {"inward": False}], ids=["both", "inward", "outward"])
 def test_an_idle_leader_whose_messages_are_lost_names_no_leader_and_another_one_takes_over(engine, lost):
@@ -117,6 +118,7 @@ def tolerated(members: list[Driven]) -> set[int]:
     return {driven.member.leadership.tolerated_failures for driven in members}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ENGINES)
 def test_every_idle_member_notices_a_lost_quorum_within_five_seconds(engine):
     """Pairs of members fall silent, each at another moment between two pings."""

@@ -161,6 +161,7 @@ def test_requests_that_are_readable_together_are_one_batch_one_sync_and_one_writ
     assert [(batches, syncs, sum(writes)) for batches, syncs, writes in followers] == [(1, 1, 1)] * 2
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("engine", "size"), [("raft", 3), ("pbft", 4), ("hotstuff", 4)])
 def test_twenty_callers_cost_as_many_batches_and_syncs_as_one(engine, size):
     one, twenty = ([cost[:2] for cost in cost_of_callers(engine, size, callers)] for callers in (1, 20))

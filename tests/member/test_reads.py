@@ -219,6 +219,7 @@ def test_the_commit_votes_of_pbft_count_beyond_their_view():
     assert [(one.replica.commits.position, one.replica.voted_positions.own()) for one in group.members] == [(0, 1)] * 4
 
 
+@pytest.mark.full
 @BYZANTINE
 @pytest.mark.parametrize("down", [0, 1])
 def test_a_thousand_reads_cause_no_decision_no_signature_and_no_write(engine, down):

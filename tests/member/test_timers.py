@@ -1,5 +1,6 @@
 """The timer heap behaves like a dictionary of deadlines, in bounded space."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -40,6 +41,7 @@ class NaiveTimers:
         return min(self.deadlines.values(), default=None)
 
 
+@pytest.mark.full
 @given(OPERATIONS)
 def test_the_heap_behaves_like_a_dictionary_of_deadlines(operations):
     clever: TimerHeap = TimerHeap()

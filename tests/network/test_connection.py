@@ -274,6 +274,7 @@ async def test_a_peer_that_does_not_read_is_disconnected(cluster):
         assert await ended(first) == "the other side did not read for 200 ms"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("overflows", [True, False])
 async def test_a_peer_that_did_not_read_gets_no_old_batches_if_some_were_lost_anyway(cluster, overflows):
     mib, batch = 1 << 20, encode_frame(FrameType.BODY, bytes(256 * 1024))

@@ -74,6 +74,7 @@ async def start_a_fleet(host, failing_claims):
     return handshakes
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("host", [HOST, "127.0.0.1"])
 @pytest.mark.quick("192.0.2.1")
 def test_a_fleet_gets_in_within_ten_seconds_and_an_operator_at_once_while_others_at_their_address_fail(

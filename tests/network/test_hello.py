@@ -66,6 +66,7 @@ def test_a_hello_has_the_current_key_and_names_the_newer_ones():
     assert (presence().key, presence().newer_keys) == (keys[1], (keys[2],)), "an older key is no longer used"
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 @pytest.mark.parametrize("secure", [True, False])
 @pytest.mark.parametrize("name", ["n0", "n1"], ids=["dials", "accepts"])

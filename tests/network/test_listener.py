@@ -175,6 +175,7 @@ def try_admit(connections, host, **signs):
         return connections.admit(host, **signs)
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 @pytest.mark.parametrize("holds", [False, True])
 @pytest.mark.parametrize(

@@ -109,6 +109,7 @@ def test_limits_below_one_are_refused():
         Outbox(max_bytes=0)
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(1, 30)) | st.none(), max_size=60))
 def test_the_limits_hold_and_nothing_is_lost_without_being_counted(script):
     outbox = Outbox(max_bytes=100, max_messages=7, write_bytes=25)

@@ -31,6 +31,7 @@ def test_the_setting_outbox_bytes_is_for_peers_only(tmp_path):
     assert parts.port._endpoint.tuning.outbox_bytes == CLIENT_OUTBOX_BYTES
 
 
+@pytest.mark.full
 def test_a_hello_has_room_for_many_members_with_long_names(tmp_path):
     write_testnet(tmp_path / "net", NewCluster(replicas=60, insecure=True))
     file = tmp_path / "net" / "n00" / "bftkit.toml"

@@ -57,6 +57,7 @@ def piece(number: int) -> bytes:
     return number.to_bytes(8, "big") * (MIB // 8)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mib", [96, pytest.param(2_048, marks=[pytest.mark.slow, pytest.mark.timeout(1_800)])])
 def test_a_state_transfer_needs_little_memory(mib, tmp_path):
     source = Rig(FileStorage(tmp_path / "source"), Archive(mib))

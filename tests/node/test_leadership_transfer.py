@@ -83,6 +83,7 @@ async def test_a_leader_stops_after_a_failed_transfer(monkeypatch):
         assert leader.runtime.failure is None
 
 
+@pytest.mark.full
 async def test_a_leader_that_executes_nothing_is_replaced(monkeypatch):
     """Its window follows its own checkpoints, so that it appends nothing more in the end."""
     monkeypatch.setattr(handover, "CHECK_INTERVAL_MS", 10)

@@ -64,6 +64,7 @@ sys.exit(main([sys.argv[1]]))
 """
 
 
+@pytest.mark.full
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="this system has no full device")
 def test_a_log_on_a_full_disk_neither_stops_the_node_nor_changes_its_exit_code(tmp_path):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
@@ -84,12 +85,14 @@ run_node(sys.argv[1], adapt=adapt)
 """
 
 
+@pytest.mark.full
 def test_short_work_may_block_the_event_loop_of_a_process_of_its_own(tmp_path):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     done = subprocess.run([sys.executable, "-c", ALONE, str(tmp_path / "net" / "n0")], check=False, timeout=60)
     assert done.returncode == 7
 
 
+@pytest.mark.full
 def test_a_process_ends_if_its_parent_is_gone():
     done = subprocess.run(
         [sys.executable, "-m", "bftkit.node.process", "--parent", str(os.getpid() + 1), "nowhere"], check=False

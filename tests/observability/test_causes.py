@@ -116,6 +116,7 @@ def test_a_cluster_that_cannot_decide_names_the_cause_first(statuses, summary):
     assert diagnosis.summary.startswith(summary)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "links", ["01 02 03", "20 21 23", "01 12 23", "01 12 23 30", "01 12 23 13", "01 13 03", "01 23"]
 )

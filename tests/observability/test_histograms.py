@@ -19,6 +19,7 @@ def recorded(values, precision_bits=8):
     return histogram
 
 
+@pytest.mark.full
 @given(VALUES, st.sampled_from([0.0, 0.5, 0.9, 0.99, 0.999, 1.0]), st.integers(1, 14))
 def test_a_quantile_is_within_the_relative_error(values, share, precision_bits):
     exact = sorted(values)[max(1, ceil(share * len(values))) - 1]

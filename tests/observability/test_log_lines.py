@@ -49,6 +49,7 @@ def test_the_configuration_of_the_program_is_restored(capfd):
     assert (root.level, root.handlers) == before
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("configure", "lines"),
     [("", ["n0: failed with OSError: broken"]), ("basicConfig(level=INFO)", ["INFO:bftkit.node:n0: connected to n1"])],

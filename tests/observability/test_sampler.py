@@ -18,6 +18,7 @@ def spin(until: threading.Event) -> None:
         sum(range(1_000))
 
 
+@pytest.mark.full
 def test_every_thread_that_works_is_seen():
     is_allowed = system_allows_it()
     done = threading.Event()

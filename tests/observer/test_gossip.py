@@ -71,6 +71,7 @@ def test_four_members_and_twenty_observers_a_third_of_them_faulty(engine, seed):
     assert to_twenty <= 2 * to_four
 
 
+@pytest.mark.full
 def test_a_chain_has_every_block_through_swaps_and_changes_of_the_members():
     overlay = started("raft", clients=2, reads=0.3)
     chain = [overlay.add(seed, discovers=False) for seed in ("n00", "o00", "o01")]
@@ -85,6 +86,7 @@ def test_a_chain_has_every_block_through_swaps_and_changes_of_the_members():
     assert not any(each.machine.sources.faults for each in chain)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("engine", "workload"), [("raft", None), slow("pbft", None), slow("hotstuff", TYPED)])
 def test_behind_trimmed_logs_an_observer_starts_from_a_snapshot_and_serves_its_own(engine, workload):
     overlay = started(engine, workload=workload, think_ms=20, snapshot_positions=24)
@@ -99,6 +101,7 @@ def test_behind_trimmed_logs_an_observer_starts_from_a_snapshot_and_serves_its_o
         assert len(observer.machine.chain.bodies) == len(observer.disk.bodies) < 100
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("workload", [None, slow(TYPED)], ids=["bytes", "typed"])
 def test_a_restart_continues_from_the_disk(workload):
     overlay = started("raft", workload=workload, envelopes=40, think_ms=50, snapshot_positions=24)
@@ -114,6 +117,7 @@ def test_a_restart_continues_from_the_disk(workload):
     assert (overlay.sent["n00"]["Supply"], observer.machine.chain.stable) == (supplied, stable)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ["raft", slow("pbft")])
 @pytest.mark.parametrize(
     "fault", ["alters bodies", *map(slow, ("invents blocks", "forges states", "boasts", "never answers", "withholds"))]
@@ -131,6 +135,7 @@ def test_a_faulty_seed_is_replaced(engine, fault):
     assert observer.machine.sources.faults or fault == "withholds"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("engine", "fault"), [("raft", "invents blocks"), ("pbft", "invents blocks"), ("raft", "forges states")]
 )
@@ -144,6 +149,7 @@ def test_nothing_false_is_taken_from_the_only_source(engine, fault):
     assert (observer.machine.sources.faults, observer.machine.chain.halted) == (1, "")
 
 
+@pytest.mark.full
 def test_a_false_snapshot_is_not_installed():
     overlay = started("raft", envelopes=80, think_ms=1, snapshot_positions=8)
     run(overlay, 2_500)
@@ -159,6 +165,7 @@ def test_a_false_snapshot_is_not_installed():
     assert (overlay.world.counters[f"observer link: {WRONG_CHUNK}"], observer.executor.height) == (1, 0)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("extra", [1, slow(100)])
 def test_an_observer_that_a_former_raft_member_has_deceived_takes_the_certified_state(extra):
     overlay = started("raft")
@@ -178,6 +185,7 @@ def test_an_observer_that_a_former_raft_member_has_deceived_takes_the_certified_
     assert observer.reports["caught up"] == 1
 
 
+@pytest.mark.full
 def test_an_observer_follows_a_fallback():
     overlay = started(mute("pbft"))
     observer = overlay.add("n00", discovers=False)
@@ -189,6 +197,7 @@ def test_an_observer_follows_a_fallback():
     assert observer.executor.height > observer.machine.chain.newest.start.height
 
 
+@pytest.mark.full
 def test_faulty_observers_in_all_places_of_the_members_cut_off_no_other():
     overlay = started("raft", think_ms=700)
     for member in MEMBERS:
@@ -219,6 +228,7 @@ def troubled(engine: str, profile: str, seed: int) -> None:
         overlay.settle([each for each in observers[2:] if each.world.seeds[0] in seeds], 60_000)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seeds", [range(1), slow(range(1, 4))], ids=["one", "more"])
 @pytest.mark.parametrize("profile", ["changes", slow("all")])
 @pytest.mark.parametrize("engine", ENGINES)

@@ -28,6 +28,7 @@ def replace_leader(nodes) -> None:
             node.turn(SuspectLeader(now, leader) if suspects else TransferLeadership(now, successor))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
 @pytest.mark.parametrize("leaders", ["steady", "changing"])
 # No light load with frequent snapshots: a full backlog, once executed, briefly exceeds the simulator's bound for those.
@@ -72,6 +73,7 @@ def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapsh
     settle(world)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
 @pytest.mark.parametrize("leaders", ["steady", "changing"])
 @pytest.mark.quick("changing-pbft")

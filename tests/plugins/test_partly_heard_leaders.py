@@ -13,6 +13,7 @@ PROMPT_MS = 100
 """Less than any delay after which an engine repeats a message, or a replica fetches decisions."""
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_heard", [True, False], ids=["one-way", "both-ways"])
 @pytest.mark.parametrize(("members", "hears"), [(4, 0), (4, 1), (5, 1), (7, 2)])
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])

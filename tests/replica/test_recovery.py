@@ -205,6 +205,7 @@ def test_after_two_snapshots_the_log_is_trimmed_and_what_is_left_suffices_for_ei
         assert late.ref in again.uncommitted
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("has_waiting_body", [False, True])
 def test_runs_with_one_snapshot_each_trim_the_log_and_keep_the_older_snapshot_usable(has_waiting_body):
     host, lengths = fresh(snapshot_positions=4), []

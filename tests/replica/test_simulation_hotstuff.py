@@ -19,6 +19,7 @@ ONCE_RED = [
 ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("seed", "replicas", "profile", "settings", "why"), ONCE_RED)
 def test_a_seed_that_was_red_stays_green(seed, replicas, profile, settings, why):
     outcome = run_schedule(
@@ -27,6 +28,7 @@ def test_a_seed_that_was_red_stays_green(seed, replicas, profile, settings, why)
     assert outcome.violations == (), why
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("settings", [(), (("leaders", "round_robin"),), THREE_CHAIN], ids=str)
 @pytest.mark.parametrize("silent", [(2,), (1, 2), (1, 4)], ids=str)
 @pytest.mark.quick(

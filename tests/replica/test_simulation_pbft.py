@@ -17,6 +17,7 @@ from tests.replica.schedules import run_range, total, unchanged
 SEEDS = 40
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("first", one_in(24, range(0, 120, 5)))
 def test_four_members(first):
     run_range(first, 5, engine="pbft", replicas=4)
@@ -34,6 +35,7 @@ def test_six_members(first):
     run_range(first, 10, engine="pbft", replicas=6)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("first", one_in(20, range(0, 40, 2)))
 def test_seven_members(first):
     run_range(first, 2, engine="pbft", replicas=7)
@@ -73,6 +75,7 @@ def world_of(seed: int, members: int = 4, faulty=None, **profile) -> World:
     return make_world(seed, load_engine("pbft"), members, Profile(**profile), byzantine=faulty)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("members", [4, 7])
 @pytest.mark.quick("*-0")
@@ -84,6 +87,7 @@ def test_a_group_survives_as_many_silent_members_as_it_tolerates(seed, members):
     assert world.counters["view"] > members
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.quick("0")
 def test_a_primary_that_equivocates_does_not_divide_the_group(seed):
@@ -93,6 +97,7 @@ def test_a_primary_that_equivocates_does_not_divide_the_group(seed):
     assert world.counters["accused"] > 0, "the one who heard both stories has the proof"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("behaviour", ["boasting", "bodies for one"])
 @pytest.mark.parametrize("member", [0, 3])
 @pytest.mark.parametrize("seed", range(4))
@@ -105,6 +110,7 @@ def test_a_group_survives_a_member_that_misstates_what_it_has(seed, member, beha
     assert world.checkers.commits > 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", [7013, 7051])
 @pytest.mark.quick("7051")
 def test_a_member_that_hears_of_later_checkpoints_only_keeps_its_log_short(seed):
@@ -117,6 +123,7 @@ def test_a_member_that_hears_of_later_checkpoints_only_keeps_its_log_short(seed)
     assert world.checkers.commits > 60
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("seed", "members", "profile"),
     [

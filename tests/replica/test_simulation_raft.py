@@ -28,11 +28,13 @@ AWAY = Profile(
 """One member is down for long while the others take checkpoints and snapshots in quick succession."""
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("first", one_in(15, range(0, 120, 8)))
 def test_three_members(first):
     run_range(first, 8, engine="raft", replicas=3)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("members", [1, 2])
 @pytest.mark.parametrize("first", one_in(8, range(0, 40, 5)))
 def test_groups_that_tolerate_no_fault(members, first):
@@ -68,6 +70,7 @@ def test_a_member_that_was_away_for_long_takes_over_a_state():
     assert total(outcomes, "state transfers") > 0
 
 
+@pytest.mark.full
 def test_a_member_that_lags_is_not_left_behind_by_what_it_offers():
     """Batches that it cannot know to be decided are ordered once more, and must not keep it from catching up."""
     assert run_schedule(7, engine="raft", replicas=3, profile=AWAY).commits < 500
@@ -80,6 +83,7 @@ def test_nor_where_each_batch_takes_a_position():
     assert outcome.violations == ()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("first", one_in(6, range(0, 12, 2)))
 def test_leases_change_nothing_about_what_is_decided(first):
     spec = load_engine("raft")
@@ -109,6 +113,7 @@ def test_other_profiles(profile):
     run_range(40_000, 10, engine="raft", replicas=3, profile=profile)
 
 
+@pytest.mark.full
 def test_the_same_seed_gives_the_same_run():
     first, second = (run_schedule(4, engine="raft", replicas=3) for _ in range(2))
     assert first.trace_hash == second.trace_hash

@@ -10,6 +10,7 @@ from tests.replica.schedules import run_range, total
 SEEDS = 60
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("first", one_in(16, range(0, 240, 15)))
 def test_schedules_of_all_faults(first):
     run_range(first, 15, engine="solo", replicas=1)
@@ -29,6 +30,7 @@ def test_schedules_of_crashes_exercise_what_they_are_for():
     assert all(outcome.acknowledged == outcome.commands for outcome in kept)
 
 
+@pytest.mark.full
 def test_a_calm_schedule_acknowledges_every_command_and_loses_nothing():
     for outcome in run_range(0, 20, engine="solo", replicas=1, profile="calm"):
         assert outcome.acknowledged == outcome.commands

@@ -27,6 +27,7 @@ def test_the_traces_are_those_that_are_known(golden):
     golden(FILE, "".join(line_of(*run) for run in RUNS))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("engine", "replicas"), [("solo", 1), ("pbft", 4), ("raft", 3), ("hotstuff", 4)])
 def test_one_trace_of_each_engine_is_known(engine, replicas):
     assert line_of(engine, replicas, "all", 0) in FILE.read_text(encoding="utf-8")

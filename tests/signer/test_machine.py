@@ -258,6 +258,7 @@ _STEPS = st.tuples(
 )
 
 
+@pytest.mark.full
 @settings(suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(_STEPS, min_size=3, max_size=12))
 def test_no_requests_and_crashes_make_it_contradict_itself(steps):

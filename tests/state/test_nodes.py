@@ -2,6 +2,8 @@
 
 from contextlib import suppress
 
+import pytest
+
 from bftkit.errors import StateDamaged
 from bftkit.state.nodes import LEAF_BYTES
 from tests.state.states import change, flipped, rows_with, sample, stored, view_of
@@ -18,6 +20,7 @@ def damaged_states(content):
         database.blobs[number] = blob
 
 
+@pytest.mark.full
 def test_a_flipped_bit_never_gives_a_wrong_value_whatever_is_cached():
     content = sample(7, LEAF_BYTES // 4)
     absent = dict.fromkeys(b"absent %d" % number for number in range(30))

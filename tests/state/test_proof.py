@@ -51,6 +51,7 @@ def test_a_proof_of_another_state_is_refused():
         proved_value(checkpoint, b"a", prover(sample(3) | {b"a": b"forged"})[1](b"a"))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("key", [b"row 000007", b"long", ABSENT[0]])
 def test_an_altered_proof_is_refused_or_says_the_same(key):
     checkpoint, prove = prover(CONTENT)

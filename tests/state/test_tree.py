@@ -37,6 +37,7 @@ def check_history(*steps):
         assert all(rows.get(key) is None for key in changes if key not in content)
 
 
+@pytest.mark.full
 @given(st.lists(st.dictionaries(st.sampled_from(KEYS), st.none() | st.sampled_from(SIZES)), max_size=6))
 def test_the_root_depends_on_the_content_alone(steps):
     check_history(*steps)
@@ -52,6 +53,7 @@ def test_the_root_is_the_same_if_one_row_grows_while_its_neighbour_is_deleted():
         check_history({one: LEAF_BYTES // 2, other: LEAF_BYTES // 2}, {one: PIECE_BYTES - 1, other: None})
 
 
+@pytest.mark.full
 def test_the_root_is_the_same_on_both_sides_of_the_size_of_a_leaf():
     few, many = [b"a", b"b"], [b"%d" % number for number in range(12)]
     for size in range(LEAF_BYTES - 1_100, LEAF_BYTES - 700):

@@ -117,7 +117,7 @@ class History(RuleBasedStateMachine):
             self.slow_collection.stop()
 
 
-TestHistory = History.TestCase
+TestHistory = pytest.mark.full(History.TestCase)
 TestHistory.settings = settings(stateful_step_count=25, max_examples=settings().max_examples // 3)
 
 
@@ -162,6 +162,7 @@ def test_a_released_version_frees_its_nodes_while_older_and_newer_ones_are_kept(
     assert sizes[-1] < 1.1 * sizes[3]
 
 
+@pytest.mark.full
 def test_a_commit_deletes_a_bounded_part_of_a_large_version():
     content = sample(2_000, 4_000)
     database, rows, versions = stored(content)

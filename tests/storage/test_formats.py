@@ -80,6 +80,7 @@ def folder(recorded, tmp_path) -> Path:
     return Path(shutil.copytree(recorded, tmp_path / "node"))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("with_snapshots", [True, False])
 def test_the_data_of_every_format_is_read(folder, with_snapshots):
     if not with_snapshots:

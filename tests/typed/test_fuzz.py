@@ -27,6 +27,7 @@ def any_command(random):
     return msgspec.msgpack.encode(random.choice(changed)())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ["pbft", "raft", "hotstuff"])
 @pytest.mark.quick("pbft")
 def test_random_commands_never_stop_a_member_or_split_the_state(engine):

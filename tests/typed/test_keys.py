@@ -28,6 +28,7 @@ KINDS = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", KINDS, ids=str)
 @settings(max_examples=settings().max_examples // 4)
 @given(data=st.data())

@@ -42,6 +42,7 @@ def short_pauses(monkeypatch):
     monkeypatch.setattr(proofs, "CHECKPOINT_PAUSE_S", 0.01)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", one_in(3, ENGINES))
 async def test_a_proof_shows_the_last_write_or_that_there_is_no_row(tmp_path, engine):
     disks = OnDisk(tmp_path, engine=engine, interval=8)

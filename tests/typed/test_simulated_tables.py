@@ -20,6 +20,7 @@ FAULTS = {
 """Profiles by what must happen in some of their runs."""
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("engine", "wanted", "least"),
     [
@@ -39,6 +40,7 @@ def test_tables_survive(engine, wanted, least):
     pytest.fail(f"only {seen[wanted]} {wanted}")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", MEMBERS)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
 @pytest.mark.quick("0-raft")

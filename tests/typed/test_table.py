@@ -165,7 +165,7 @@ class AgainstDictionary(RuleBasedStateMachine):
             self.folder.cleanup()
 
 
-TestAgainstDictionary = AgainstDictionary.TestCase
+TestAgainstDictionary = pytest.mark.full(AgainstDictionary.TestCase)
 TestAgainstDictionary.settings = settings(stateful_step_count=15, max_examples=settings().max_examples // 8)
 
 

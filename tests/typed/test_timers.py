@@ -156,6 +156,7 @@ def test_a_query_cannot_schedule():
     assert Chain(Careless()).call(Careless.peek) == CommandFailure("RuntimeError")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
 @pytest.mark.quick("hotstuff")
 def test_members_agree_on_timers_and_hooks_under_faults(engine):

@@ -1,6 +1,7 @@
 """Typed commands of a later version, in the simulator: changes of the engine also raise the version."""
 
 import msgspec
+import pytest
 
 from bftkit import Replicated, command
 from bftkit.testing import Profile, simulate
@@ -27,6 +28,7 @@ class Growing(Replicated):
         raise ArithmeticError
 
 
+@pytest.mark.full
 def test_members_agree_from_which_height_on_a_version_is_in_force():
     totals = dict.fromkeys(["Rejected", "LookupError", "ArithmeticError"], 0)
     for seed in range(8):
@@ -37,6 +39,7 @@ def test_members_agree_from_which_height_on_a_version_is_in_force():
     assert all(totals.values()), totals
 
 
+@pytest.mark.full
 def test_a_run_without_changes_begins_with_the_newest_version():
     outcome = simulate(Growing, seed=1, faults=Profile())
     assert outcome.ok

@@ -70,6 +70,7 @@ def test_a_token_has_its_rights_and_stands_in_the_url_of_streams_only():
     assert outcome(guard, query=f"access_token={text}", accept="text/event-stream") == ["write"]
 
 
+@pytest.mark.full
 def test_the_rate_counts_for_each_address_with_guesses_of_tokens_and_in_bounded_memory():
     guard = guard_of(rate=0.001, calls=10**6)
     assert [outcome(guard, authorization="Bearer guess") for _ in range(2)] == [401, 429]

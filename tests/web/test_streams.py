@@ -45,6 +45,7 @@ class Stalled:
             self.messages.append(json.loads(event["body"].partition(b"data: ")[2]))
 
 
+@pytest.mark.full
 async def test_events_resume_within_a_block_and_from_before_the_gateway_has_followed(site, folder, client):
     async with site.stream("/events") as messages:
         (position,) = await take(messages, 1)

@@ -37,6 +37,7 @@ TREES = st.builds(
 )
 
 
+@pytest.mark.full
 @given(st.one_of(VOTES, TREES))
 def test_round_trip(message):
     data = CODEC.encode(message)

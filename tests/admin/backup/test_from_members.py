@@ -103,6 +103,7 @@ def withhold_chunks(node: Node) -> None:
     node.runtime._admin.take = silent  # type: ignore[method-assign, assignment]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("lie", [forge_state, forge_chunks, forge_height, withhold_chunks])
 async def test_one_byzantine_member_cannot_spoil_a_backup(tmp_path, monkeypatch, lie: Callable[[Node], None]):
     monkeypatch.setattr(from_members, "FIRST_PATIENCE_S", 0.2)
@@ -119,6 +120,7 @@ async def test_one_byzantine_member_cannot_spoil_a_backup(tmp_path, monkeypatch,
         assert await counted(new) == 1
 
 
+@pytest.mark.full
 async def test_a_member_that_offers_first_and_delivers_without_end_is_given_up(tmp_path, monkeypatch):
     monkeypatch.setattr(from_members, "AGREEMENT_S", 0.05)
     download, offers, is_lured = from_members._Members._download, from_members._Members._offers, False

@@ -3,6 +3,7 @@
 from collections import Counter
 from itertools import combinations, product
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -33,6 +34,7 @@ def squares(values) -> int:
 shapes = given(groups=st.integers(2, 24), size=st.integers(1, 5), spare=st.integers(0, 6))
 
 
+@pytest.mark.full
 @shapes
 def test_a_new_machine_takes_its_share_and_nothing_else_moves(groups, size, spare):
     few, more = machines(size + spare), machines(size + spare + 1)
@@ -57,6 +59,7 @@ def test_the_groups_of_a_removed_machine_move_and_hardly_another(groups, size, s
     assert sum(move.old in few for move in all_moves(before, after, few)) <= 1
 
 
+@pytest.mark.full
 @given(st.data(), st.lists(st.sampled_from("abc"), min_size=3, max_size=5), st.integers(1, 3))
 def test_no_placement_is_better_spread_whatever_the_start(data, zones, size):
     domains = dict(zip(machines(len(zones)), zones, strict=True))
@@ -73,6 +76,7 @@ def test_no_placement_is_better_spread_whatever_the_start(data, zones, size):
     assert place_groups(seated(placed), domains) == placed
 
 
+@pytest.mark.full
 @given(groups=st.integers(2, 10), size=st.integers(1, 4), spare=st.integers(0, 3))
 def test_planning_anew_after_every_step_takes_no_more_moves(groups, size, spare):
     seats, more = seated(place_groups([Seats(size)] * groups, machines(size + spare))), machines(size + spare + 1)
@@ -90,6 +94,7 @@ def test_no_failure_domain_is_crowded_between_two_moves():
     assert {(move.old, move.new) for move in moves} == {("n0", "n3"), ("n1", "n2")}
 
 
+@pytest.mark.full
 @shapes
 def test_a_machine_that_is_down_gets_a_group_only_if_no_other_can(groups, size, spare):
     before = place_groups([Seats(size)] * groups, machines(size + spare + 1))

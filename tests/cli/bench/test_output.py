@@ -37,6 +37,7 @@ def test_the_command_of_a_result_repeats_it_and_overwrites_nothing(plans, capsys
     assert [plan.rate for plan in plans[:2]] == [10, 20]
 
 
+@pytest.mark.full
 def test_a_saved_result_gives_the_same_files_without_measuring(plans, capsys):
     def into(folder):
         Path(folder).mkdir()

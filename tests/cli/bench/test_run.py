@@ -82,6 +82,7 @@ def test_repeats_are_shown_as_intervals(measured, capsys):
     assert entry["spread"]["confidence"] == 0.75
 
 
+@pytest.mark.full
 def test_a_report_is_written_beside_the_table(measured, tmp_path, capsys):
     report = tmp_path / "report.html"
     assert run(["bench", "run", "--engine", "raft,pbft", "--html", str(report)]) == FINE

@@ -147,6 +147,7 @@ async def test_a_running_member_is_not_given_a_key_that_it_lacks(tmp_path, capsy
         assert json.loads(capsys.readouterr().out)["epoch"] == 1
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 async def test_a_dry_run_fails_like_the_rotation_if_the_keys_are_elsewhere(tmp_path, capsys):
     async with loopback_net(tmp_path) as net:
@@ -158,6 +159,7 @@ async def test_a_dry_run_fails_like_the_rotation_if_the_keys_are_elsewhere(tmp_p
             assert "--public-key" in capsys.readouterr().err
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("in_token", [False, True])
 @pytest.mark.parametrize(
     ("words", "earlier"), [(["s0"], "s0/keys/consensus.key"), (["n1", "--out", "operator"], "operator/signing.key")]

@@ -34,6 +34,7 @@ def fail_with(error: Exception, monkeypatch) -> None:
     monkeypatch.setattr(Client, "open", connected)
 
 
+@pytest.mark.full
 @each_call
 def test_a_cluster_that_does_not_run(words, capsys):
     assert run([*words.split(), "--timeout", "0.1", "--json"]) == UNREACHABLE
@@ -42,6 +43,7 @@ def test_a_cluster_that_does_not_run(words, capsys):
     assert told.err == f"bftkit: {json.loads(told.out)['error']}\n"
 
 
+@pytest.mark.full
 @each_call
 @pytest.mark.parametrize(("kind", "argument"), [(OutcomeUnknown, ((1, 0), 1)), (HandshakeRefused, "another cluster")])
 def test_a_cluster_that_gives_no_answer(words, kind, argument, monkeypatch, capsys):

@@ -166,6 +166,7 @@ def test_audit_logs_are_compared_within_their_group(net):
     assert "according to copy.jsonl" in text("audit verify copy.jsonl net", CHECK_FAILED)
 
 
+@pytest.mark.full
 def test_a_client_that_one_group_has_revoked_is_not_listed_as_revoked_or_renewed(net):
     text("clients add eve")
     with in_thread(net, 0, 1):

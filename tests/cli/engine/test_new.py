@@ -31,6 +31,7 @@ def spec():
     return runpy.run_path("lead/src/bftkit_lead/engine.py")["bftkit_engine"]()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["a", "tendermint_lite", "class", "x-" + "y" * (LONGEST_NAME - 2)])
 def test_a_tidy_package_is_written(name, capsys):
     assert run(["engine", "new", name, "--json"]) == FINE

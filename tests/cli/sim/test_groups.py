@@ -28,6 +28,7 @@ def document(capsys) -> dict:
     return json.loads(out)
 
 
+@pytest.mark.full
 def test_a_campaign_has_the_keys_that_scripts_read(capsys):
     assert (
         run(["sim", "run", "--engine", "pbft", "--seeds", "3:9", "--profile", "network", "--jobs", "1", "--json"]) == 0
@@ -54,6 +55,7 @@ def test_a_violation_exits_with_4_and_names_the_replay_command(capsys, broken, m
     assert violation["replay"].startswith("bftkit sim replay 0 ")
 
 
+@pytest.mark.full
 def test_a_campaign_that_is_slower_than_asked_for_ends_with_1(capsys):
     command = ["sim", "run", "--engine", "solo", "--seeds", "0:2", "--profile", "calm", "--jobs", "1", "--json"]
     assert run([*command, "--least-events-per-s", "0.001"]) == 0
@@ -89,6 +91,7 @@ def test_a_schedule_is_played_again_in_a_group_of_the_same_size(capsys):
     assert document(capsys)["replicas"] == 1
 
 
+@pytest.mark.full
 def test_a_schedule_is_played_again_with_trace_and_chart(capsys, tmp_path):
     trace, chart = tmp_path / "trace.jsonl", tmp_path / "chart.html"
     assert run(["sim", "replay", "3", "--profile", "network", "--trace", str(trace), "--chart", str(chart)]) == 0
@@ -103,6 +106,7 @@ def test_a_schedule_is_played_again_with_trace_and_chart(capsys, tmp_path):
     assert found["trace_hash"] in words
 
 
+@pytest.mark.full
 def test_a_failing_schedule_is_made_small_and_replays_from_its_file(capsys, tmp_path, broken):
     out = tmp_path / "case.json"
     assert run(["sim", "shrink", "7", "--profile", "network", "--runs", "120", "--out", str(out), "--json"]) == 0

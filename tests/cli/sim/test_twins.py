@@ -47,6 +47,7 @@ def test_a_range_is_half_open_and_workers_change_nothing(capsys):
     assert documents[0] == documents[1]
 
 
+@pytest.mark.full
 def test_more_faulty_members_than_allowed_are_a_violation_with_its_replay(capsys):
     assert play("--views", "1", "--twins", "2", "--jobs", "1", "--json") == UNSAFE
     found = json.loads(capsys.readouterr().out)["violations"]
@@ -61,6 +62,7 @@ def test_more_faulty_members_than_allowed_are_a_violation_with_its_replay(capsys
     assert found[0]["scenario"] in text
 
 
+@pytest.mark.full
 def test_the_group_can_be_reconfigured_meanwhile(capsys, tmp_path):
     assert play("--views", "1", "--change", "--range", "5:7", "--jobs", "1", "--json") == FINE
     document = json.loads(capsys.readouterr().out)

@@ -224,6 +224,7 @@ async def test_operators_may_connect_beyond_the_limit_of_clients(cluster):
         await handler.until(lambda: len(handler.ups) == 4)
 
 
+@pytest.mark.full
 async def test_the_connections_of_an_operator_are_limited(tmp_path):
     cluster = Cluster(tmp_path, ("n0",), secure=False)
     async with open_port(cluster, max_connections=1) as (_, handler, connect):

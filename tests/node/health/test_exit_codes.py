@@ -54,6 +54,7 @@ async def test_an_error_of_the_system(member, monkeypatch, call, number):
         assert await code_of_start(member, os.strerror(number)) == 1
 
 
+@pytest.mark.full
 def test_a_volume_that_is_not_there_yet_through_the_command_line(member):
     shutil.rmtree(member / "data")
     (member / "data").symlink_to("/no/such/volume")

@@ -194,6 +194,7 @@ def test_a_blocking_node_joins_the_global_registry(tmp_path):
     assert _live(REGISTRY) == {}
 
 
+@pytest.mark.full
 def test_a_node_without_metrics_does_not_load_their_library():
     program = "import sys, bftkit.node.process, bftkit.blocking.node; sys.exit('prometheus_client' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)

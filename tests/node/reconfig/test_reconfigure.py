@@ -85,6 +85,7 @@ async def test_a_group_whose_next_engine_decides_nothing_returns_to_the_previous
         assert int((await node.submit(b"1")).result) == 3
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("before", "after"), [("pbft", "hotstuff"), ("hotstuff", "raft"), ("raft", "pbft")])
 @pytest.mark.quick("raft-pbft", "pbft-hotstuff")
 async def test_a_group_changes_its_engine_under_load_and_loses_and_repeats_nothing(before, after):

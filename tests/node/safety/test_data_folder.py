@@ -69,6 +69,7 @@ def test_a_folder_without_permissions_is_an_error(tmp_path):
         os.seteuid(0)
 
 
+@pytest.mark.full
 def test_a_read_only_file_system_is_an_error(member):
     (member / "data").mkdir(exist_ok=True)
     mount = 'mount --bind "$0" "$0" && mount -o remount,ro,bind "$0" || exit 77; exec "$@"'

@@ -61,12 +61,14 @@ def damage_all(engine: str, images: int) -> Counter[str]:
     return seen
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ["pbft", "raft"])
 @pytest.mark.quick("pbft")
 def test_the_group_survives_one_damaged_disk(engine):
     assert damage_one(engine, 25).keys() == {"unharmed", "repaired", "refused"}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ["pbft", "raft"])
 @pytest.mark.quick("raft")
 def test_damage_to_all_disks_may_stop_members_but_causes_no_divergence(engine):

@@ -74,6 +74,7 @@ async def test_a_crash_before_the_first_start_is_recorded_is_harmless(folder, mo
         assert marker_of(folder).is_file()
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 async def test_a_folder_that_is_copied_again_from_its_template_freezes_and_the_others_go_on(tmp_path):
     net = tmp_path / "net"

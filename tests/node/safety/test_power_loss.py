@@ -70,6 +70,7 @@ def lose_power_everywhere(engine: str, every: int) -> dict[str, int]:
     return seen
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ["pbft", "raft"])
 @pytest.mark.quick("raft")
 def test_no_promise_is_lost_in_a_power_failure(engine):
@@ -83,6 +84,7 @@ def test_no_promise_is_lost_at_any_boundary(engine):
     assert sum(lose_power_everywhere(engine, every=1).values()) > 1_000
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ["pbft", "raft", "hotstuff"])
 @pytest.mark.quick("hotstuff")
 def test_a_start_interrupted_twenty_times_recovers_the_same_state(engine):
@@ -113,6 +115,7 @@ def test_a_start_interrupted_twenty_times_recovers_the_same_state(engine):
     assert member.check_restart(disk, found) == found
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", one_in(2, MUTANTS))
 def test_a_promise_before_the_sync_is_detected(name):
     with applied(load_mutants()[name]), pytest.raises((AssertionError, BftkitError)):

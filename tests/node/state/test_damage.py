@@ -160,6 +160,7 @@ def stopped() -> dict[str, Stopped]:
     return {}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("kind", "seed"), CASES)
 async def test_damage_loses_nothing_and_gives_no_wrong_answer(stopped, kind, seed, tmp_path, tmp_path_factory):
     # Each engine meets each kind of damage; further cases take the engine that costs least.

@@ -66,6 +66,7 @@ class KeepingHost(Host):
         return [replace(event, now=self.now) for event in events]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("kind", "lag", "run"), [*((kind, 41, 30) for kind in APPLICATIONS), ("database", 0, 12)])
 def test_the_log_stays_short(kind, lag, run):
     tuning = ReplicaTuning(snapshot_spread=0, snapshot_bytes=5_000, snapshot_positions=28 if lag else 1_000)

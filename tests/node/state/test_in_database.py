@@ -109,6 +109,7 @@ def proved_balance(node: Node, number: int) -> int:
     return field.values.decode(proved_value(checkpoint, row, steps)).balance
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("ends_epoch", [False, True], ids=["stable checkpoint", "end of an epoch"])
 async def test_after_a_restart_the_certified_state_is_proved_and_served(tmp_path, ends_epoch):
     disks = OnDisk(tmp_path, interval=16, tuning=NO_SNAPSHOTS)

@@ -132,6 +132,7 @@ class Reworded(Bank):
         return self.deposits
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("program", [OtherResult, OtherState])
 @pytest.mark.parametrize("commits", [0, 3], ids=["at once", "after commits"])
 async def test_a_body_with_other_results_stops_the_start(tmp_path, program, commits):
@@ -326,6 +327,7 @@ async def test_a_large_field_is_logged_once(caplog):
     assert "text" in warning.getMessage()
 
 
+@pytest.mark.full
 def test_check_app_names_a_large_field(capsys):
     assert run(["check-app", "tests.node.state.test_program_file:Diary", "--count", "10"]) == 0
     assert "".join(capsys.readouterr()).count("make it a Table") == 1

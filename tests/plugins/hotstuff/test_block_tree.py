@@ -2,6 +2,8 @@
 
 import random
 
+import pytest
+
 from bftkit_hotstuff.block_tree import MAX_ASIDE, BlockTree
 from bftkit_hotstuff.messages import GENESIS, Block
 from tests.plugins.hotstuff.parts import block_on, chain_of
@@ -86,6 +88,7 @@ def test_behind_a_state_without_a_block_anything_at_the_next_height_may_follow()
     assert not tree.is_joined(tree.nodes[chain[3].header().id])
 
 
+@pytest.mark.full
 def test_what_is_aside_is_never_too_much_and_the_newest_branch_stays_whole():
     chain = chain_of(MAX_ASIDE // 2)
     tree = planted(chain)

@@ -6,6 +6,7 @@ from bftkit.testing.conformance import conformance_cases
 from tests.portions import one_seed
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("case", one_seed(conformance_cases("hotstuff")), ids=str)
 @pytest.mark.quick("*-4-1")
 def test_it_keeps_its_promises(case):

@@ -18,6 +18,7 @@ def qc_of(number: int):
     return qc_for(Block(number, number, 0, (), GENESIS_QC)) if number else GENESIS_QC
 
 
+@pytest.mark.full
 def test_jolteon_votes_exactly_where_the_paper_says():
     """ "(1) r = qc.r + 1; or (2) r = tc.r + 1 and qc.r >= max {qc_high.r | qc_high in tc}"."""
     for number, justified in product(ROUNDS, range(5)):

@@ -13,6 +13,7 @@ from tests.portions import one_in
 CAP_MS = 8_000
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("members", one_in(3, [4, 5, 6, 7]))
 @pytest.mark.parametrize("settings", [(), (("rules", "three_chain"),), (("leaders", "round_robin"),)], ids=str)
 @pytest.mark.quick("*-4")
@@ -47,6 +48,7 @@ def give_work(group: EngineGroup, count: int, alive: list[int]) -> list[int]:
     return took
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("members", "dead"), [(4, (2,)), (7, (2, 5)), (7, (3, 4))])
 def test_silent_leaders_in_turn_cost_a_bounded_time(members, dead):
     """Each turn of a silent leader costs a timeout, and a quarter for the votes that he was to count."""
@@ -105,6 +107,7 @@ def test_a_group_with_nothing_to_do_is_quiet():
     assert all(not instance.timers for instance in group.instances)
 
 
+@pytest.mark.full
 def test_with_a_cut_link_no_block_waits_for_a_second_request_for_its_batches():
     world = World(1, Profile(clients=4, envelopes=40, think_ms=1), engine="hotstuff", replicas=4)
     world.start()

@@ -247,6 +247,7 @@ def test_a_member_that_votes_and_never_proposes_costs_a_small_part_of_the_time(r
     assert max(gaps) <= 1_600
 
 
+@pytest.mark.full
 def test_who_was_passed_over_leads_again():
     group = group_of(4, 1, interval=64, leaders="round_robin")
     group.deliverable = lambda sender, receiver, what: sender != 2 or not isinstance(what, Proposal)
@@ -275,22 +276,27 @@ def test_who_is_dead_for_long_costs_nothing_when_another_round_fails(leaders):
     assert max(loaded(group, 4_000)) <= 250
 
 
+@pytest.mark.full
 def test_a_member_that_never_proposes_costs_little_more_than_its_own_rounds():
     assert beside_a_silent_leader(group_of(4, 1, interval=64)) is None
 
 
+@pytest.mark.full
 def test_correct_leaders_keep_their_rounds_when_messages_are_late_and_a_member_is_dead():
     assert with_late_messages(group_of(4, 1, interval=64)) is None
 
 
+@pytest.mark.full
 def test_a_leader_gains_no_time_by_making_its_successor_look_slow():
     assert beside_a_leader_that_blames_its_successor(group_of(4, 1, interval=64)) is None
 
 
+@pytest.mark.full
 def test_a_leader_that_collects_votes_late_costs_little_more_than_its_own_rounds():
     assert beside_a_late_collector(group_of(4, 1, interval=64)) is None
 
 
+@pytest.mark.full
 def test_a_skipped_leader_is_not_offered_the_batches_in_each_turn():
     assert with_offers_to_a_silent_leader(group_of(4, 1, interval=64)) is None
 

@@ -17,6 +17,7 @@ OPTIONS = [
 ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("options", OPTIONS, ids=lambda options: f"{options.rules}, {options.leaders}")
 @pytest.mark.parametrize("views", one_in(2, [3, 7]))
 def test_no_scenario_divides_or_stops_the_honest(options, views):
@@ -25,11 +26,13 @@ def test_no_scenario_divides_or_stops_the_honest(options, views):
     assert result.views == 60 * views
 
 
+@pytest.mark.full
 def test_losses_and_restarts_do_not_either():
     plan = TwinsPlan("hotstuff", losses=("", "votes", "proposals", "view changes"), restarts=True, seed=3)
     assert run_twins(plan, range(60)).violations == ()
 
 
+@pytest.mark.full
 def test_the_scenarios_find_the_rule_without_consecutive_rounds():
     """The flaw of an early Fast-HotStuff, which relab/hotstuff keeps on purpose."""
     with applied(load_mutants()["hotstuff: rounds of a chain may have gaps"]):

@@ -25,6 +25,7 @@ def gaps_in(group: EngineGroup, length: int, rounds: int) -> None:
     group.deliverable = None
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("interval", "rounds"), [(1, 14), (1, 60), (4, 40), (16, 80)])
 @pytest.mark.parametrize(("rules", "length"), [("jolteon", 2), ("three_chain", 3)])
 @pytest.mark.quick("*-14", "*-40")
@@ -56,6 +57,7 @@ def test_more_than_ever_wait_in_the_window_of_a_usual_interval(monkeypatch):
     assert group.instances[0].engine.state.committed > 520
 
 
+@pytest.mark.full
 def test_the_newest_branch_is_kept_however_little_is_kept_aside(monkeypatch):
     monkeypatch.setattr(block_tree, "MAX_ASIDE", 4)
     group = group_of(4, 1)

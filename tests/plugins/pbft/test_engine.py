@@ -111,6 +111,7 @@ inputs = st.one_of(
 )
 
 
+@pytest.mark.full
 @settings(max_examples=300)
 @given(st.lists(inputs, max_size=40))
 def test_nothing_that_is_well_formed_makes_it_raise(things):

@@ -66,6 +66,7 @@ def test_it_asks_once_for_later_views_as_soon_as_it_is_within_a_window():
     assert asked == [[], [FetchNewView(2)], []]
 
 
+@pytest.mark.full
 def test_a_primary_enters_the_newest_view_of_an_idle_group_once_it_has_caught_up():
     profile = Profile(clients=3, envelopes=30, think_ms=20, duration_ms=MINUTE_MS, snapshot_positions=2_048)
     world = seeded_world(1, engine="pbft", profile=profile)

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -80,6 +81,7 @@ def view_changes(draw: st.DrawFn) -> list[ViewChange]:
     return votes
 
 
+@pytest.mark.full
 @given(view_changes())
 def test_the_starting_point_is_what_the_paper_says(votes):
     checkpoint, proposals = starting_point(votes)
@@ -89,6 +91,7 @@ def test_the_starting_point_is_what_the_paper_says(votes):
     assert [one.position for one in proposals] == sorted(expected)
 
 
+@pytest.mark.full
 @given(view_changes(), st.randoms(use_true_random=False))
 def test_the_starting_point_does_not_depend_on_the_order_of_the_votes(votes, chance):
     mixed = list(votes)

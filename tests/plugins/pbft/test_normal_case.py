@@ -211,6 +211,7 @@ def test_a_commit_carries_a_quorum_of_commit_votes():
     assert len(commit.proof.certificate.signers) == 3
 
 
+@pytest.mark.full
 def test_every_order_of_the_messages_of_one_position_commits_it():
     """All 5,040 orders of a pre-prepare, three PREPAREs and three COMMITs of others."""
     votes = [signed(index, Prepare(0, 1, DA)) for index in (0, 2, 3)]

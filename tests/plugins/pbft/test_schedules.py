@@ -87,6 +87,7 @@ def run_schedule(members: int, seed: int) -> EngineGroup:
     return group
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("first", one_in(2, [0, 30]))
 @pytest.mark.parametrize("members", one_in(2, [4, 5, 6, 7]))
 @pytest.mark.quick("4-0")
@@ -116,6 +117,7 @@ def run_with_byzantine_members(members: int, seed: int) -> None:
     group.run_until(lambda: all_is_done(group, correct), bound_ms(group))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("first", one_in(2, [0, 20]))
 @pytest.mark.parametrize("members", [4, 5, 6, 7])
 @pytest.mark.quick("4-0")
@@ -161,6 +163,7 @@ def time_to_heal(members: int, duration: int) -> int:
     return group.run_until(lambda: all_is_done(group, list(range(members))), bound_ms(group))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("members", [4, 7])
 def test_the_bound_after_healing_does_not_depend_on_how_long_the_fault_lasted(members):
     assert max(time_to_heal(members, duration) for duration in (5_000, 500_000)) <= CAP_MS

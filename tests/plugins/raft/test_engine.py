@@ -1,5 +1,6 @@
 """The engine as the library sees it."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -101,6 +102,7 @@ inputs = st.one_of(
 )
 
 
+@pytest.mark.full
 @settings(max_examples=300)
 @given(st.lists(inputs, max_size=40))
 def test_nothing_that_is_well_formed_makes_it_raise(things):
@@ -135,6 +137,7 @@ def test_nothing_that_is_well_formed_makes_it_raise(things):
     lone.step(EpochEnded(lone.now, lone.state.commit))
 
 
+@pytest.mark.full
 @settings(max_examples=200)
 @given(st.lists(messages(), max_size=30))
 def test_what_a_member_acknowledged_is_in_its_records(things):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -44,6 +45,7 @@ def test_a_single_client_is_served_in_order():
     assert (len(queue), queue.size) == (0, 0)
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(1, 300_000)), max_size=60))
 def test_everything_comes_out_once_and_each_client_keeps_its_order(requests):
     queue = RequestQueue()

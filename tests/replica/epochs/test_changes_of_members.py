@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from bftkit.reconfig.change import Change
@@ -36,6 +37,7 @@ def led_by_the_last_member() -> World:
     raise AssertionError("the last member never leads")
 
 
+@pytest.mark.full
 def test_a_leader_is_removed_under_load_and_added_again_without_the_state():
     world = led_by_the_last_member()
     leader = world.nodes[4]

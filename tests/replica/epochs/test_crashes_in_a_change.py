@@ -100,6 +100,7 @@ def crash(victims: tuple[int, ...], phase: str, before: str, after: str) -> None
     assert {node.replica.settings.spec.name for node in course.world.nodes} == {after}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("phase", PHASES)
 @pytest.mark.parametrize(
     ("before", "after"),
@@ -134,6 +135,7 @@ GIVING_UP: dict[str, Callable[[Course, SimulatedNode], bool]] = {
 """The phases in which a group abandons an epoch without commits."""
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("phase", GIVING_UP)
 @pytest.mark.parametrize(
     "engine",
@@ -147,6 +149,7 @@ def test_a_group_that_falls_back_survives_crashes_in_every_phase(engine, phase):
         assert {link.fell_back for link in course.world.nodes[0].replica.transitions} == {False, True}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("broken", "phase", "victim"),
     [

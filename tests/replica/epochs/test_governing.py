@@ -123,6 +123,7 @@ def council(seed: int, engine: str, behaviour: str, first: bytes, profile: Profi
     return World(seed, profile, engine=engine, replicas=5, workload=workload, byzantine={4: behaviour})
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
 @pytest.mark.quick("pbft")
 def test_the_application_removes_a_member_that_equivocates(engine):
@@ -134,12 +135,14 @@ def test_the_application_removes_a_member_that_equivocates(engine):
     ] * 4
 
 
+@pytest.mark.full
 def test_a_silent_member_cannot_veto_a_change():
     world = council(1, "pbft", "silent", encode_call(Council.swap, EngineChoice.of(load_engine("hotstuff"))))
     assert finish(world).violations == ()
     assert [node.replica.settings.spec.name for node in world.nodes[:4]] == ["hotstuff"] * 4
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("engine", "seed"), [("raft", 3), ("pbft", 4), ("hotstuff", 3)])
 @pytest.mark.quick("hotstuff-3")
 def test_an_application_governs_under_faults(engine, seed):

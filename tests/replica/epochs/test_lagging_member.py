@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from bftkit.replica.outputs import SaveSnapshot
 from bftkit.replica.settings import ReplicaTuning
 from tests.replica.epochs.changes import Journey
@@ -24,6 +26,7 @@ def test_a_state_that_differs_is_not_saved_after_the_epoch_has_ended():
     assert "the state at position 4 differs" in slow.replica.halted
 
 
+@pytest.mark.full
 def test_a_member_that_lags_by_more_than_an_epoch_trims_its_log():
     """Peers send it no checkpoints of its own epoch, only the transitions."""
     net = Journey(tuning=ReplicaTuning(snapshot_positions=8))

@@ -64,6 +64,7 @@ def let_the_last_one_learn(world: World) -> None:
     assert reach(world, 2, 5)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("engine", "replicas"), [("raft", 2), ("raft", 4), ("pbft", 5), ("hotstuff", 5)])
 @pytest.mark.quick("raft-2", "pbft-5")
 def test_a_learner_holds_the_state_when_it_becomes_a_member(engine, replicas):
@@ -86,6 +87,7 @@ def test_a_learner_holds_the_state_when_it_becomes_a_member(engine, replicas):
     assert learner.commits.position == world.nodes[0].replica.commits.position
 
 
+@pytest.mark.full
 def test_a_group_waits_until_a_learner_holds_the_state_before_it_becomes_a_member():
     world = World(3, PROFILE, engine="pbft", replicas=5)
     let_the_last_one_learn(world)
@@ -112,6 +114,7 @@ def test_a_removed_member_stays_until_the_others_can_continue(seed):
     assert world.nodes[1].left
 
 
+@pytest.mark.full
 def test_a_learner_keeps_no_more_than_members_do():
     world = World(3, replace(PROFILE, envelopes=150, think_ms=5), engine="pbft", replicas=5)
     let_the_last_one_learn(world)

@@ -26,6 +26,7 @@ SLOW_DISKS = Profile(
 )  # fmt: skip
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("seed", "engine", "profile"),
     [
@@ -38,6 +39,7 @@ def test_a_schedule_that_once_went_wrong_goes_right(seed, engine, profile):
     assert run_schedule(seed, engine=engine, profile=profile).violations == ()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("engine", "seed"),
     [
@@ -53,6 +55,7 @@ def test_a_drawn_schedule_that_once_went_wrong_goes_right(engine, seed):
     assert run_schedule(seed, engine=engine, replicas=5).violations == ()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("engine", "seed"),
     [
@@ -68,6 +71,7 @@ def test_a_schedule_aimed_at_changes_that_once_went_wrong_goes_right(engine, see
     assert run_schedule(seed, engine=engine, replicas=5, profile="changes").violations == ()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("seed", "engine", "silent_ms"),
     [

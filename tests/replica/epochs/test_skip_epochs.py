@@ -90,6 +90,7 @@ def resized(engine: str, members: int, next_engine: str, retained: int, joining:
     return place(0, genesis), replace(link, request=replace(link.request, change=change_of(genesis, config)))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engines", list(product(("scripted", "trusting"), repeat=2)), ids="-".join)
 def test_groups_of_any_size_bring_back_a_member_while_f_are_down_and_others_lag(engines):
     for members, joining in product(range(2, 11), range(4)):

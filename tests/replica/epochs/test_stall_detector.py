@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -94,6 +95,7 @@ class Waiter:
             self.signed_at = now
 
 
+@pytest.mark.full
 @given(
     st.lists(
         st.tuples(st.integers(0, PERIOD_MS - 1), st.none() | st.integers(-CYCLE_MS, 0)),

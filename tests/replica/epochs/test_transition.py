@@ -141,6 +141,7 @@ def test_no_member_enters_the_next_epoch_if_their_states_differ():
     assert net[0].replica.status().waiting_for == "signatures for epoch 1"
 
 
+@pytest.mark.full
 def test_fifty_reconfigurations_leave_only_their_transitions_in_memory():
     net = Journey(tuning=ReplicaTuning(snapshot_positions=4))
 
@@ -208,6 +209,7 @@ def test_a_replica_that_missed_several_epochs_skips_to_one_with_a_snapshot():
     assert net.agree()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("members", [4, 7])
 @pytest.mark.quick("4")
 def test_a_replica_may_miss_any_number_of_epochs(members):

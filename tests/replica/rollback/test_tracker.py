@@ -60,6 +60,7 @@ STEPS = st.lists(st.tuples(st.integers(1, 5), st.integers(0, 3)), min_size=1, ma
 """For each life, how many durable records it writes, and how many others, of which a crash keeps none."""
 
 
+@pytest.mark.full
 @given(STEPS, st.data())
 def test_an_intact_disk_covers_all_its_marks_and_they_follow_each_other(steps, data):
     index, lives, known, witness = 1, None, [], IncarnationTracker()

@@ -238,6 +238,7 @@ def test_a_peer_cannot_lengthen_a_full_backlog_with_commits_that_were_not_reques
     assert behind.replica.commits.waiting == 256
 
 
+@pytest.mark.full
 def test_a_replica_that_executes_too_slowly_has_a_bounded_backlog_and_gets_a_snapshot():
     net, ahead, behind = pair(snapshot_positions=8)
     net.start()

@@ -136,6 +136,7 @@ def test_the_members_whose_votes_are_missing_are_reported():
     assert checkpoints.waiting_on() is None
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("members", range(1, 8))
 def test_votes_prove_different_states_only_where_correct_members_differ(members):
     quorum = settings_of(members=members).membership.quorum

@@ -162,6 +162,7 @@ def test_an_installed_snapshot_skips_the_execution_below_it():
 SIZES = st.lists(st.integers(0, 3), min_size=1, max_size=9).filter(any)
 
 
+@pytest.mark.full
 @given(SIZES, st.data())
 def test_a_truncated_log_equals_one_that_never_went_further(sizes, data):
     """What was decided behind the last height of an epoch is given back, in its order."""

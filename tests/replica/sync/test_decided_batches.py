@@ -8,6 +8,7 @@ from bftkit.testing import Profile, World
 PROFILE = Profile(clients=3, envelopes=60, think_ms=5, checkpoint_interval=4, snapshot_positions=8)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ["pbft", "raft", "hotstuff"])
 @pytest.mark.quick("raft")
 def test_no_decided_batch_is_ordered_again_after_a_state_transfer_and_a_restart(engine):

@@ -61,6 +61,7 @@ def test_a_snapshot_whose_checkpoint_was_skipped_is_taken_again():
     assert host.saved[0].position == 12
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("lag", "snapshot_positions"), [(41, 4), (70, 28)])
 def test_a_member_that_always_lags_trims_its_log(lag, snapshot_positions):
     """It lags too far to count votes, and a newer certificate always comes before it has reached the last one."""
@@ -82,6 +83,7 @@ def test_a_member_that_always_lags_trims_its_log(lag, snapshot_positions):
     assert most <= snapshot_positions + 4 * lag
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("run", "snapshot_positions"), [(30, 8), (10, 28), (50, 100)])
 @pytest.mark.quick("30-8")
 def test_a_member_that_always_lags_and_restarts_often_trims_its_log(run, snapshot_positions):

@@ -142,6 +142,7 @@ ASKING_MEMBER_0 = {"pbft": (0, 4, 32, 36, 40), "hotstuff": (5, 10, 15, 18, 26)}
 """Seeds with which the member that returns asks member 0 for a snapshot, by engine."""
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("engine", "seed"), [(engine, seed) for engine, seeds in ASKING_MEMBER_0.items() for seed in seeds]
 )
@@ -158,6 +159,7 @@ def test_a_simulated_member_gets_its_snapshot_although_it_asks_a_byzantine_membe
     assert outcome.counters["state transfers"]
 
 
+@pytest.mark.full
 def test_a_source_that_sends_truncated_chunks_now_and_then_does_not_block_a_replica():
     asked = 0
 

@@ -43,6 +43,7 @@ def one_chunk():
     return behaviour
 
 
+@pytest.mark.full
 def test_a_replica_gets_a_snapshot_although_a_member_sends_only_one_chunk_of_each():
     """The correct members replace their snapshots sooner than a chunk counts as late."""
     profile = Profile(

@@ -25,6 +25,7 @@ def idle_costs(engine: str, clock_ms: int) -> tuple[Counter[str], int]:
     return sent, sum(node.log.durable_index for node in world.nodes) - records
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
 def test_it_writes_nothing_and_sends_what_it_would_without_a_time(engine):
     (sent, records), (usual, _) = idle_costs(engine, 250), idle_costs(engine, 0)

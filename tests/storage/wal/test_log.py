@@ -391,6 +391,7 @@ def test_records_read_back_after_a_failed_sync_are_written_again(disk):
     assert payloads(open_log(disk)) == expected
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mode", list(CrashMode))
 def test_a_crash_before_every_operation_keeps_what_was_acknowledged(mode):
     """Creation, flushes, rolls, trims and closing, cut short before each single operation, then recovery likewise."""

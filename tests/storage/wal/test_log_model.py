@@ -4,6 +4,7 @@ import hashlib
 import random
 from contextlib import suppress
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -128,5 +129,5 @@ class LogMachine(RuleBasedStateMachine):
             assert self.log.durable_index == self.durable
 
 
-TestLogModel = LogMachine.TestCase
+TestLogModel = pytest.mark.full(LogMachine.TestCase)
 TestLogModel.settings = settings(settings.default, max_examples=60, stateful_step_count=40)

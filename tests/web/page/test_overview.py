@@ -109,6 +109,7 @@ def test_one_faulty_member_sets_no_figure_and_no_mark(huge):
     assert [each.role for each in overview.members] == ["leader", "follower", "follower", "follower"]
 
 
+@pytest.mark.full
 def test_the_past_and_the_words_of_members_are_bounded():
     overview = after(
         *[survey(odd={"stall": "x" * 9999}), survey(["n1"])] * POINTS_KEPT, survey(odd={"stall": "x" * 9999})
