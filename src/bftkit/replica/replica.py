@@ -234,7 +234,8 @@ class Replica:
         """Return whether a message has no effect any more; see `EngineSpec.is_redundant`."""
         # The replica enters an epoch before the runtime does. Until then its engine is not that of `settings`.
         is_current = settings.epoch == self.context.settings.epoch
-        return is_current and settings.spec.is_redundant(self.host.engine, sender, message)
+        # A learner runs no engine of that spec, and has no use for any of its messages.
+        return is_current and (not settings.has_vote or settings.spec.is_redundant(self.host.engine, sender, message))
 
     # -- start and step -------------------------------------------------------------------------------------------
 

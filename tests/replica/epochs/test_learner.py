@@ -172,7 +172,7 @@ def test_engine_messages_of_a_learner_are_ignored():
     ref = make_batch(0, 1, [b"x"], 1, number=1).ref
     for message in (NoProgress(voting_paused=True), OfferBodies((ref,)), Probe(0)):
         assert validate_message(settings, lambda *claim: True, 3, message) == message
-        with pytest.raises(MalformedMessage, match="a learner has no vote"):
+        with pytest.raises(MalformedMessage, match="the role learner may not"):
             validate_message(settings, lambda *claim: True, 4, message)
 
 
@@ -182,3 +182,17 @@ def test_a_learner_takes_no_requests():
     learner = world.nodes[4].replica
     event = Submitted(learner.context.now, (Submission(7, b"key", b"data", 1),))
     assert [output for output in learner.step(event) if isinstance(output, Refuse)] == [Refuse(7, NO_VOTE, 250)]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+def test_a_learner_survives_messages_that_are_meant_for_members(engine):
+    world, overheard = World(3, PROFILE, engine=engine, replicas=5), {Probe: Probe(0)}
+    let_the_last_one_learn(world)
+    world.watchers.messages.append(lambda sender, receiver, one: sender or overheard.setdefault(type(one), one))
+    world.add_client("one more", 3)
+    world.events.run(world.events.now_us + 1_000_000)
+    assert any(isinstance(one, world.settings.spec.messages) for one in overheard.values())
+    for message in list(overheard.values()):
+        world.nodes[0].send_signed([4], message)
+    world.events.run(world.events.now_us + 100_000)  # raises if it crashes, or answers with what its role may not send

@@ -108,5 +108,5 @@ class LeaderWatch:
         """Send a probe back, or note the round trip of an own one."""
         if probe.is_echo:
             self._round_trips_ms[sender] = max(0, self._context.now - probe.sent_ms)
-        else:
+        elif self._context.settings.has_vote:  # a learner may not send one
             self._context.emit(Send(sender, Probe(probe.sent_ms, is_echo=True)))
