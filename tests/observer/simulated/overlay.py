@@ -4,7 +4,7 @@ from collections import Counter, defaultdict
 
 import msgspec
 
-from bftkit.core.ids import canonical
+from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.network.addresses.record import AddressRecord
 from bftkit.observer.sources import ObserverEnvironment
 from bftkit.testing.checks.safety import Violation
@@ -58,7 +58,7 @@ class Overlay:
     def _open_record(self, encoded: bytes) -> AddressRecord | None:
         try:
             record = msgspec.msgpack.decode(encoded, type=AddressRecord)
-        except msgspec.DecodeError:
+        except DECODE_ERRORS:
             return None
         is_valid = self.world.signatures.verify(record.public_key, record.client_address.encode(), record.signature)
         return record if is_valid else None

@@ -186,6 +186,7 @@ def test_a_learner_takes_no_requests():
 
 @pytest.mark.full
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+@pytest.mark.quick("pbft")
 def test_a_learner_survives_messages_that_are_meant_for_members(engine):
     world, overheard = World(3, PROFILE, engine=engine, replicas=5), {Probe: Probe(0)}
     let_the_last_one_learn(world)

@@ -61,6 +61,9 @@ class Checkers:
     checks signatures; the checks that need a missing argument are skipped.
     """
 
+    hostile_clients: frozenset[bytes] = frozenset()
+    """Keys of clients that may sign anything. Members must agree on their commands, which need not be unique."""
+
     def __init__(
         self,
         beside: StateMachine | ReferenceMachine | None = None,
@@ -368,9 +371,11 @@ class Checkers:
             self.commands += len(commands)
             if commands:
                 self._raise_if(member, self._watch.executes(batch.height, batch.epoch))
-            for command in commands:
+            owners = (key for key, count in batch.clients for _ in range(count))
+            unique = [command for command in commands if next(owners, None) not in self.hostile_clients]
+            for command in unique:
                 self._execute_once(command, batch.height)
-            if len(set(commands)) != len(commands):
+            if len(set(unique)) != len(unique):
                 raise Violation(f"a command was executed twice at height {batch.height}")
             self._execute_beside(member, batch, results)
         elif known != commands:

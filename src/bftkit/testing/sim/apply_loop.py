@@ -94,7 +94,7 @@ class SimulatedApplyLoop:
             self._working = True
             member.later(int(FULL_DISK_RETRY_S * 1_000_000), self._retry, kind="application")
         for answer in outcome.answers:
-            if member.honest:
+            if member.honest and answer.public_key not in context.checkers.hostile_clients:
                 context.checkers.answered(member.index, answer.reply)
             if isinstance(answer.reply, Refusal):
                 context.counters[f"refused: {answer.reply.reason.text}"] += 1

@@ -96,7 +96,8 @@ class SimulatedFrontend:
                 self._links.answer(node.index, line.client, reply)
 
     def _disconnect(self, effect: effects.Disconnect) -> None:
-        raise Violation(f"n{self._node.index} disconnects a correct client: {effect.reason}")
+        if effect.connection.public_key not in self._node.context.checkers.hostile_clients:
+            raise Violation(f"n{self._node.index} disconnects a correct client: {effect.reason}")
 
     def read(self, read: Read) -> None:
         """Queue a read for the member's next turn. A Byzantine member may confirm at once what a lagging one says."""

@@ -1,0 +1,78 @@
+"""An application that passes the arguments of its clients to every part of the library, and checks none of them."""
+
+from dataclasses import dataclass
+from datetime import datetime
+from decimal import Decimal
+from typing import Any
+
+from bftkit import (
+    EngineChoice,
+    Evidence,
+    Member,
+    Rejected,
+    Table,
+    change_engine,
+    change_members,
+    command,
+    emit,
+    now,
+    on_evidence,
+    query,
+    schedule,
+)
+from bftkit.batteries.store import Store
+
+
+@dataclass
+class Offer:
+    until_s: float
+    price: Decimal = Decimal(1)
+    details: Any = None
+    amount: int = 0
+    opens: datetime | None = None
+
+    def __post_init__(self):
+        if self.until_s < now().timestamp():
+            raise ValueError(f"{self.details} must end in the future")
+
+
+class Target(Store):
+    notes: Table[str, Any]
+    offers: Table[tuple[int, bytes], Offer]
+
+    @command
+    def note(self, key: str, value: Any) -> Any:
+        self.notes.get(key)
+        self.notes[key] = value
+        return value
+
+    @note.check
+    def check_note(self, key: str, value: Any) -> None:
+        if value is None:
+            raise Rejected(key)
+
+    @command
+    def offer(self, key: tuple[int, bytes], until: datetime, price: Decimal, details: Any) -> None:
+        self.offers[key] = offer = Offer(until.timestamp(), price, details, key[0] * 10**18, until.replace(tzinfo=None))
+        emit(offer)
+        schedule(until, Target.withdraw, key)
+
+    @command
+    def withdraw(self, key: tuple[int, bytes]) -> Offer:
+        return self.offers.pop(key)
+
+    @command
+    def admit(self, name: str, public_key: bytes, weight: int, remove: list[str], lasts: int) -> None:
+        change_members(add=[Member(name, public_key, weight)], remove=remove, lasts=lasts)
+
+    @command
+    def switch(self, engine: EngineChoice) -> None:
+        change_engine(engine, allow_downgrade=True)
+
+    @on_evidence
+    def expel(self, evidence: Evidence) -> None:
+        change_members(remove=[evidence.member])
+
+    @query
+    def everything(self) -> int:
+        return len([*self.notes.values(), *self.offers.values()])

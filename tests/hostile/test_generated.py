@@ -1,0 +1,69 @@
+"""Short generated attacks; `python -m tests.hostile` and `tests.hostile.fuzz` run long ones."""
+
+from random import Random
+
+import pytest
+from msgspec import inspect
+
+from bftkit.testing.checks.safety import Violation
+from tests.hostile import executor, nodes, record, simulated
+from tests.hostile.campaign import attack
+from tests.hostile.corpus import Object, type_info
+from tests.hostile.moves import parts
+from tests.hostile.record import Record
+from tests.test_bounded_fields import decoded_types
+
+ENGINES = ("raft", "pbft", "hotstuff")
+
+NOT_GENERATED = {
+    "Header": "edits reach it inside the links of a HotStuff proof",
+    "KeyedCall": "edits reach it inside a command",
+    "KeyedOutcome": "it is a result, on which f + 1 members agree",
+    "ReplyHead": "it is another view of a Reply",
+    "SnapshotManifest": "a node writes it itself, from parts that are generated",
+    "_SavedGroups": "it only lists the backups in a directory",
+    "Durable": "the solo engine has no peer",
+}
+
+
+def test_every_type_that_is_decoded_is_generated():
+    routes = [nodes.ROUTES, *map(simulated.routes_of, ENGINES)]
+    sent = {kind for each in routes for kinds in each.values() for kind in kinds}
+    generated = {part.cls for kind in sent for _, part in parts(type_info(kind)) if isinstance(part, Object)}
+    outermost = {
+        part.cls
+        for _, kind in decoded_types()
+        for path, part in parts(inspect.type_info(kind))
+        if isinstance(part, Object) and not any(isinstance(step.key, str) for step in path)
+    }
+    assert {each.__name__ for each in outermost - generated} == set(NOT_GENERATED)
+
+
+@pytest.mark.quick("pbft-0", "raft-1", "hotstuff-5")
+@pytest.mark.parametrize("seed", range(len(simulated.SETTINGS)))
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_simulated_cluster_survives(engine, seed):
+    attack(engine, seed, sent := Record(), 300)
+    assert sent.sent.total() > 150
+
+
+@pytest.mark.network
+def test_real_nodes_and_clients_survive():
+    attack("nodes", 0, sent := Record(), 300)
+    assert {route for route, _ in sent.sent} == set(nodes.ROUTES)
+
+
+def test_the_executor_survives_mutated_logs():
+    random, scripts = Random(0), list(executor.scripts())
+    ends = list(map(executor.execute, scripts))
+    assert any(each.changes.state.epoch for each in ends)
+    assert all(each.applied or len(each.sessions) for each in ends)
+    for script in scripts * 5:
+        executor.execute(executor.mutated(script, random))
+
+
+def test_a_step_without_end_is_a_violation(monkeypatch):
+    monkeypatch.setattr(record, "STEP_CPU_S", 0.05)
+    with pytest.raises(Violation, match="unbounded work"), (watched := Record()).watching():
+        watched.begin_step()
+        sum(1 for _ in range(2**62))

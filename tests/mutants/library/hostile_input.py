@@ -1,0 +1,113 @@
+"""The rules that keep hostile input from stopping a member, broken on purpose."""
+
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, get_args
+
+import anyio
+import msgspec
+import pytest
+
+from bftkit.core.skip import BATCH
+from bftkit.errors import ConfigurationError, MalformedMessage
+from bftkit.execution.requests import AnyRequest, ClientRequest, CloseSession, OpenSession, ReadRequest, SignedCommands
+from tests.core import test_bounds
+from tests.hostile import simulated
+from tests.hostile.campaign import draw
+from tests.hostile.moves import moves
+from tests.hostile.record import Record
+from tests.member import test_skip_gate
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, answering, fails, rewriting
+from tests.replica.epochs import test_learner
+from tests.typed import test_user_code_in_codecs as codecs
+from tests.wire import test_permissions
+
+
+class _Unbounded(ClientRequest, frozen=True, tag=1):
+    session: tuple[int, int]
+    first: int
+    count: int
+    acknowledged: int
+    commands: msgspec.Raw
+    signature: bytes
+
+
+def _decode_unbounded(blob: bytes) -> list[Any]:
+    requests = msgspec.msgpack.decode(blob, type=list[OpenSession | _Unbounded | ReadRequest | CloseSession])
+    return [SignedCommands(*msgspec.structs.astuple(one)) if isinstance(one, _Unbounded) else one for one in requests]
+
+
+def generated_batches_leave_the_state_encodable() -> None:
+    strategy = moves({"member in a batch": get_args(AnyRequest)})
+    for seed in range(3):
+        try:
+            simulated.attack(simulated.Scenario("pbft", seed, "typed"), draw(strategy, seed, 300), Record())
+        except (OverflowError, msgspec.ValidationError, MalformedMessage) as error:
+            pytest.fail(str(error))
+
+
+def a_node_denies_what_the_table_does_not_list() -> None:
+    with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
+        anyio.run(test_permissions.test_a_node_serves_each_role_only_its_requests, Path(directory), patch)
+
+
+def _look_at_a_row_that_raises() -> str | None:
+    """An exception while a row is decoded stops no node."""
+    try:
+        codecs.test_any_exception_while_a_row_is_decoded_fails_only_the_call(("prices", "small"), ValueError())
+    except ConfigurationError as error:
+        return str(error)
+    return None
+
+
+MUTANTS = [
+    Mutant(
+        "hostile: the sequences in a batch are unbounded",
+        "Sums of the numbers in a request can be encoded.",
+        "bftkit.execution.requests:decode_batch",
+        lambda original: _decode_unbounded,
+        (GroupTest(generated_batches_leave_the_state_encodable),),
+    ),
+    Mutant(
+        "hostile: an engine may have unbounded messages",
+        "Every field of a message has a bounded type.",
+        "bftkit.core.bounds:unbounded_fields",
+        answering([]),
+        fails(test_bounds.test_an_engine_with_an_unbounded_field_is_refused, int),
+    ),
+    Mutant(
+        "hostile: every role may send every request",
+        "A node authorizes a request before it works on it.",
+        "bftkit.node.frontend.client_listener:ClientConnection.authorized_requests",
+        rewriting(" in ALLOWED:", ":"),
+        fails(a_node_denies_what_the_table_does_not_list),
+    ),
+    Mutant(
+        "hostile: user code in a decoder counts as damage",
+        "An exception of the application fails only its call.",
+        "bftkit.typed.values:ValueCodec.user_error",
+        answering(None),
+        (DirectCheck(_look_at_a_row_that_raises),),
+    ),
+    Mutant(
+        "hostile: a row of another program only fails its call",
+        "An error that concerns one machine stops its node.",
+        "bftkit.typed.values:ValueCodec.user_error",
+        answering(ValueError()),
+        fails(codecs.test_a_row_of_another_program_still_stops_the_node),
+    ),
+    Mutant(
+        "hostile: a minority skips an entry",
+        "A member skips a log entry only together with a quorum.",
+        "bftkit.member.skip_gate:SkipGate.end_turn",
+        rewriting("quorum.quorum", "quorum.weak"),
+        (GroupTest(test_skip_gate.test_a_minority_does_not_skip_an_entry_of_its_own_log, (BATCH,)),),
+    ),
+    Mutant(
+        "hostile: a learner asks the engine about a vote",
+        "No message of a member crashes a learner.",
+        "bftkit.replica.replica:Replica.is_redundant",
+        rewriting("not settings.has_vote or ", ""),
+        (GroupTest(test_learner.test_a_learner_survives_messages_that_are_meant_for_members, ("pbft",)),),
+    ),
+]
