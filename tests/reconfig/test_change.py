@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.core.certificate import QuorumCertificate
-from bftkit.core.epoch import Limits, Operators
+from bftkit.core.epoch import Limits, Operators, Revocation
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel
 from bftkit.reconfig.change import authority_problem, cancel_statement, change_problem, present_engine
@@ -121,3 +121,9 @@ def test_a_request_needs_as_many_signatures_as_the_threshold():
 def test_a_group_without_operators_cannot_be_changed():
     config, statement = governed(operators=()).config, change_of(GENESIS).statement()
     assert "no operators" in str(authority_problem(config, statement, QuorumCertificate.of(statement, {}, 0)))
+
+
+def test_a_change_whose_transition_fits_into_no_message_is_refused():
+    revoked = tuple(Revocation(f"client-{number}", bytes(32), 1) for number in range(1_500))
+    assert change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, revoked=revoked[:900]))) is None
+    assert "may take 49,152" in str(change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, revoked=revoked))))

@@ -13,7 +13,7 @@ from bftkit.core.bounds import Number, bounds_problem
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Fallback, Genesis, Operators, fallback_config
-from bftkit.core.ids import canonical, digest_of
+from bftkit.core.ids import SIGNATURE_BYTES, canonical, digest_of
 from bftkit.core.limits import raise_problem
 from bftkit.core.membership import Member, name_problem, sorted_by_name
 from bftkit.core.public_key import public_key_problem
@@ -31,6 +31,12 @@ REQUEST_KIND = "requested"
 
 LEAST_PATIENCE_MS = 1_000
 """Shortest time after which an epoch may be abandoned: a slow network could silence an engine for less."""
+
+MAX_CHANGE_BYTES = 48 * 1024
+"""Longest change with its certificates, since the transition to its epoch must fit into one message."""
+
+_AROUND_CHANGE_BYTES = 1_024
+"""More than what surrounds a change in a batch or a transition, without the signatures."""
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -151,7 +157,15 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
     problem = problem or _faults_problem(old, new, change, len(membership))
     if problem is None and new.fallback is not None:
         problem = _fallback_problem(old, change, new.fallback, len(membership))
-    return problem or _state_problem(old, new)
+    return problem or _state_problem(old, new) or size_problem(old, change, len(old.operators.keys), MAX_CHANGE_BYTES)
+
+
+def size_problem(old: EpochConfig, change: Change, requesters: int, most: int) -> str | None:
+    """Return why a change that `requesters` keys may sign does not fit into `most` bytes, or None."""
+    # A transition has the request, and signatures of both epochs. Msgpack adds two bytes to each.
+    signatures = (requesters + len(old.members) + len(change.config.members)) * (SIGNATURE_BYTES + 2)
+    size = len(canonical(change)) + signatures + _AROUND_CHANGE_BYTES
+    return f"the change takes {size:,} bytes, and may take {most:,}" if size > most else None
 
 
 def retained_members(old: EpochConfig, new: EpochConfig) -> frozenset[str]:

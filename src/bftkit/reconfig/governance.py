@@ -15,20 +15,14 @@ from bftkit.core.bounds import Name, Number, Payload
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Governed
-from bftkit.core.ids import SIGNATURE_BYTES, canonical
+from bftkit.core.ids import canonical
 from bftkit.core.membership import Members, Names
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import Rejected
-from bftkit.reconfig.change import Change, change_problem
+from bftkit.reconfig.change import MAX_CHANGE_BYTES, Change, change_problem, size_problem
 
 MAX_REQUESTS = 16
 """Most requests that wait."""
-
-MAX_CHANGE_BYTES = 48 * 1024
-"""Longest change with its certificates, since the transition to its epoch must fit into one message."""
-
-_AROUND_CHANGE_BYTES = 1_024
-"""More than what stands around a change in a batch or a transition, without the signatures."""
 
 
 class EngineChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -164,8 +158,4 @@ def _bounds_problem(before: EpochConfig, change: Change) -> str | None:
     if Quorum.of(config.fault_model, len(config.members)).faults < least:
         faults = f"{least} {config.fault_model.value} faults"
         return f"{len(config.members)} members do not survive {faults}, as the genesis demands"
-    # A transition has the members' request and signatures of both epochs. Msgpack adds two bytes to each.
-    signatures = (2 * len(before.members) + len(config.members)) * (SIGNATURE_BYTES + 2)
-    size = len(canonical(change)) + signatures + _AROUND_CHANGE_BYTES
-    most = min(before.limits.max_batch_bytes, MAX_CHANGE_BYTES)
-    return f"the change takes {size:,} bytes, and may take {most:,}" if size > most else None
+    return size_problem(before, change, len(before.members), min(before.limits.max_batch_bytes, MAX_CHANGE_BYTES))
