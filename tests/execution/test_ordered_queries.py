@@ -197,3 +197,11 @@ def test_reads_have_names_of_their_own():
     assert len(keys) == 4
     assert request_key(named(1)) == request_key(decode_request(canonical(named(1))))
     assert named(1).public_key == CLIENT.public_key
+
+
+def test_an_answer_that_is_too_long_takes_the_room_of_its_batch():
+    queries = log_reads.OrderedQueries(Executor(Library(), GENESIS, verify).runner)
+    query = b"size %d" % (max(LIMITS.max_answer_bytes, log_reads.MAX_ANSWERS_BYTES) + 1)
+    reads = [ReadRequest(CLIENT.public_key, bytes([number]) * 16, query, b"") for number in range(3)]
+    for _ in range(2):  # a replica that remembers the first reply must agree with one that has restarted
+        assert [reply.problem == CROWDED for _, reply in queries.answer(reads, 0, 0, LIMITS)] == [False, True, True]

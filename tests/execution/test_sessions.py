@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bftkit.core.epoch import Limits
+from bftkit.execution import sessions as session_rules
 from bftkit.execution.requests import Deferred, Refusal, Reply
 from bftkit.execution.sessions import Session, SessionTable
 
@@ -403,3 +404,63 @@ def test_an_acknowledgement_costs_what_it_removes_and_not_what_is_kept():
         sys.setprofile(None)
     assert len(calls) < 200
     assert sorted(session.kept) == list(range(3, 2_002))
+
+
+def test_a_small_request_does_not_encode_earlier_results_again(monkeypatch):
+    sessions = SessionTable(Limits())
+    sessions.watch()
+    session = sessions.open(b"k", b"n", 1, 0)
+    run(sessions, session, 1, (bytes(1_000_000),))
+    before = sessions.take_changed(), sessions.root()
+    run(sessions, session, 2, (b"",))
+    encoded, encode = [], session_rules.canonical
+    monkeypatch.setattr(session_rules, "canonical", lambda value: encoded.append(encode(value)) or encoded[-1])
+    assert (sessions.take_changed(), sessions.root()) != before
+    assert sum(map(len, encoded)) < 200
+
+
+@given(st.lists(st.sampled_from(["small", "large", "large", "acknowledge", "close", "evict", "restart", "restore"])))
+def test_the_stored_rows_depend_on_the_sessions_alone(steps):
+    sessions, rows = SessionTable(Limits()), {}
+    sessions.watch()
+    snapshots = [sessions.dump()]
+    for height, step in enumerate(steps, 1):
+        session = sessions.open(b"k", b"n", height, 0)
+        first = session.low + session.executed.bit_length() + 1
+        result = b"%d" % height * (session_rules.INLINE_BYTES if step == "large" else 1)
+        run(sessions, session, first, (result,), session.low + (step == "acknowledge"), height)
+        if step == "close":
+            sessions.close(b"k", b"n")
+        elif step == "evict":
+            sessions.evict_all([b""], height)
+        elif step == "restore":
+            sessions.load(snapshots[len(snapshots) // 2])
+        rows = {key: row for key, row in (rows | sessions.take_changed()).items() if row is not None}
+        snapshots.append(sessions.dump())
+        loaded = SessionTable(Limits())
+        loaded.watch()
+        loaded.load_each(reversed(rows.values()))
+        assert (loaded.dump(), loaded.root(), loaded.take_changed()) == (snapshots[-1], sessions.root(), rows)
+        if step == "restart":
+            sessions = loaded
+            sessions.watch()
+
+
+def test_the_root_covers_results_that_are_stored_apart():
+    tables = [SessionTable(Limits()), SessionTable(Limits())]
+    for sessions, letter in zip(tables, (b"a", b"b"), strict=True):
+        run(sessions, sessions.open(b"k", b"n", 1, 0), 1, (letter * session_rules.INLINE_BYTES,))
+    assert tables[0].root() != tables[1].root()
+
+
+def test_results_that_are_acknowledged_ahead_count_for_their_block(monkeypatch):
+    monkeypatch.setattr(session_rules, "BLOCK_RESULT_BYTES", 100)
+    sessions, rooms = table(), []
+    session = sessions.open(b"k", b"n", 1, 0)
+    for height, firsts in ((2, [1, 2, 3, 4]), (3, [5])):
+        for first in firsts:
+            sessions.begin(session, first, first - 1, height)
+        for first in firsts:
+            rooms.append(sessions.room(session, first))
+            sessions.finish(session, first, 1, first - 1, height, (bytes(56),))
+    assert rooms == [64, 36, 1, 1, 64]

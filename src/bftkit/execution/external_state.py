@@ -148,8 +148,8 @@ class DurableState:
         """Let the application commit its changes with all notes; raise ApplicationError if that fails."""
         executor, notes = self._executor, self._notes
         # Only the changed sessions: a commit costs as much as its batches, and not as much as all open sessions.
-        for (height, index), data in executor.sessions.take_changed().items():
-            notes[f"{_SESSION}{height}/{index}"] = data
+        for key, data in executor.sessions.take_changed().items():
+            notes[_SESSION + "/".join(map(str, key))] = data
         # Place and sessions are committed in one transaction with the state. If they were of another moment, a command
         # could be executed twice after a crash (decision 0031).
         notes[_PLACE] = canonical(_Place(self._genesis, executor.height, executor.changes.state, executor.last_block))

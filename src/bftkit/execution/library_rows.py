@@ -14,7 +14,7 @@ from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import StateDamaged
 from bftkit.execution.blocks import LastBlock
-from bftkit.execution.requests import SessionId
+from bftkit.execution.sessions import RowKey
 from bftkit.reconfig.commands import ChangeState
 from bftkit.state import tree
 from bftkit.state.database import MemoryDatabase
@@ -26,7 +26,7 @@ _PLACE, _BLOCK = b"place", b"block"
 
 
 def library_changes(
-    height: int, changes: ChangeState, sessions: Mapping[SessionId, bytes | None], last_block: LastBlock | None
+    height: int, changes: ChangeState, sessions: Mapping[RowKey, bytes | None], last_block: LastBlock | None
 ) -> dict[bytes, bytes | None]:
     """Return the rows to write for a height, given the sessions that have changed, and the block if it has."""
     rows = {_PLACE: canonical((height, changes)), **{canonical(id): data for id, data in sessions.items()}}
@@ -39,7 +39,7 @@ class LibraryRows(NamedTuple):
     height: int
     changes: ChangeState
     sessions: dict[bytes, bytes]
-    """Encoded sessions, by the key of their row."""
+    """Encoded sessions and results, by the key of their row."""
     last_block: LastBlock
 
     @classmethod

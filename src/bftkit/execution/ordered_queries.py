@@ -38,8 +38,8 @@ class OrderedQueries:
 
     def __init__(self, runner: CommandRunner) -> None:
         self._runner = runner
-        self._recent: OrderedDict[tuple[bytes, bytes], ReadReply] = OrderedDict()
-        """The latest replies by key and nonce. They are no part of the replicated state."""
+        self._recent: OrderedDict[tuple[bytes, bytes], tuple[ReadReply, int]] = OrderedDict()
+        """The latest replies by key and nonce, with the room that they took. They are not replicated."""
         self._recent_bytes = 0
 
     def answer(
@@ -52,14 +52,16 @@ class OrderedQueries:
         room = MAX_ANSWERS_BYTES
         # A Byzantine member may repeat a read in its batch.
         for identity, read in {(read.public_key, read.nonce): read for read in reads}.items():
-            reply = self._recent.get(identity)
+            reply, size = self._recent.get(identity, (None, 0))
             # Every replica takes the reads in the order of the batch, so the room ends at the same one everywhere.
             if room <= 0:
                 reply = reply or ReadReply(read.nonce, height, b"", CROWDED)
             elif reply is None:
-                reply = ReadReply(read.nonce, height, *self._ask(read.request, height, changed_at, limits))
-                self._keep(identity, reply)
-            room -= len(reply.answer)
+                answer, problem = self._ask(read.request, height, changed_at, limits)
+                # An answer that is withheld takes room too: it was the most expensive one to compute.
+                reply, size = ReadReply(read.nonce, height, b"" if problem else answer, problem), len(answer)
+                self._keep(identity, reply, size)
+            room -= size
             yield read.public_key, reply
 
     def _ask(self, query: bytes | None, height: int, changed_at: int, limits: Limits) -> tuple[Result, Reason | None]:
@@ -68,11 +70,10 @@ class OrderedQueries:
         if len(query) > limits.max_command_bytes:
             return b"", Reason.too_long("a query", len(query), limits)
         answer = self._runner.query(query, height)
-        problem = answer_problem(answer, limits)
-        return b"" if problem else answer, problem
+        return answer, answer_problem(answer, limits)
 
-    def _keep(self, identity: tuple[bytes, bytes], reply: ReadReply) -> None:
-        self._recent[identity] = reply
+    def _keep(self, identity: tuple[bytes, bytes], reply: ReadReply, size: int) -> None:
+        self._recent[identity] = reply, size
         self._recent_bytes += len(reply.answer)
         while len(self._recent) > RECENT_READS or (self._recent_bytes > RECENT_BYTES and len(self._recent) > 1):
-            self._recent_bytes -= len(self._recent.popitem(last=False)[1].answer)
+            self._recent_bytes -= len(self._recent.popitem(last=False)[1][0].answer)

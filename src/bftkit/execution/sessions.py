@@ -17,7 +17,7 @@ sequences never ran, so that the client may send those commands in another sessi
 from bisect import insort
 from collections.abc import Container, Iterable, Iterator
 from hashlib import sha256
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -53,6 +53,17 @@ _MARK: SessionId = (0, 0)
 
 RESULT_OVERHEAD_BYTES = 8
 """What a result counts beyond its length. Otherwise any number of empty results would fit into the budget."""
+
+BLOCK_RESULT_BYTES = 16 * 1024 * 1024
+"""Length of a block's results from which on each further envelope runs one command only. The budgets of sessions do
+not limit a block: a client can open many, and acknowledge results before they exist."""
+
+INLINE_BYTES = 16 * 1024
+"""Most bytes of results that are encoded and hashed with their session. Beyond that, each envelope has a row and a
+digest of its own, so that a small request does not make replicas process all earlier results again."""
+
+RowKey = tuple[int, ...]
+"""The id of a session, followed by the first sequence if the row holds the results of one envelope."""
 
 
 # These Structs are encoded in snapshots and hashed for the sessions root. Another order of fields would give this
@@ -90,6 +101,13 @@ class Session(msgspec.Struct, array_like=True):
     """Whether this is a tombstone. No sequence above `low` was executed then, and `last_height` is the eviction's."""
     kept_order: list[int] = []
     """The keys of `kept`, ascending, so that an acknowledgement visits only what it removes. It is not stored."""
+    kept_digests: dict[int, bytes] = {}
+    """The digests of `separate` at the last root. They are not stored."""
+
+    @property
+    def separate(self) -> dict[int, _Kept]:
+        """Return the envelopes that are stored apart from the session: all or none, see `INLINE_BYTES`."""
+        return self.kept if self.kept_bytes > INLINE_BYTES else {}
 
 
 class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -110,7 +128,9 @@ class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True
 
 _MAX_ENTRIES = 2 * HIGHEST["max_sessions"] + 1  # sessions, tombstones and the mark
 _stored = msgspec.msgpack.Decoder(Annotated[list[_StoredSession], Meta(max_length=_MAX_ENTRIES)])
-_stored_one = msgspec.msgpack.Decoder(_StoredSession)
+_ResultsRow = Annotated[dict[Literal["results"], tuple[SessionId, Number, _Kept]], Meta(max_length=1)]
+"""The row of one envelope. It is a map, by which the decoder tells it from the row of a session."""
+_stored_row = msgspec.msgpack.Decoder(_StoredSession | _ResultsRow)
 
 
 class SessionTable:
@@ -125,6 +145,9 @@ class SessionTable:
         self._digests: dict[SessionId, bytes] = {}
         # None unless the application has a database: only that needs to know which sessions changed.
         self._changed: dict[SessionId, None] | None = None
+        self._written: dict[SessionId, dict[int, _Kept]] = {}
+        """The envelopes that have a row of their own in that database."""
+        self._block_room = BLOCK_RESULT_BYTES
         self._eviction = EvictionOrder[Session](limits.max_sessions)
         self._forgetting = EvictionOrder[Session](self._most_tombstones)
         self._mark: dict[SessionId, Session] = {}
@@ -250,11 +273,14 @@ class SessionTable:
         # A client cannot have the results of commands that it is only sending now.
         self._acknowledge(session, min(acknowledged, first - 1))
         self.last_height = session.last_height = height
+        self._block_room = BLOCK_RESULT_BYTES
         self._touch(session.id)
 
     def room(self, session: Session, first: int) -> int:
         """Return the bytes of results from which on no further command of an envelope may run; 0 if none may."""
         room, before = self._limits.session_reply_bytes - session.kept_bytes, first - session.low - 1
+        if room > self._block_room and room > 0:
+            room = max(1, self._block_room)
         if before <= 0:
             # The client cannot acknowledge later results before it has this one, so one command runs in any case.
             return room if room > 0 else 1
@@ -279,6 +305,7 @@ class SessionTable:
         before, marks = first - session.low - 1, (1 << done) - 1
         session.executed |= marks << before if before >= 0 else marks >> -before
         size, budget = _size(results), self._limits.session_reply_bytes
+        self._block_room -= size
         # `apply_batch` is not interrupted, so its results may fill several replies. Each is kept as that of the
         # envelope in which the client will send its commands again.
         parts = [results] if size <= budget else _cut(results, budget)
@@ -316,12 +343,24 @@ class SessionTable:
     def watch(self) -> None:
         """Start to record which sessions change, for `take_changed`."""
         self._changed = {}
+        self._written = {session.id: dict(session.separate) for session in self if session.separate}
 
-    def take_changed(self) -> dict[SessionId, bytes | None]:
-        """Return the sessions that changed since the last call, encoded for `load_each`; None for closed ones."""
+    def take_changed(self) -> dict[RowKey, bytes | None]:
+        """Return the rows that changed since the last call, encoded for `load_each`; None for deleted ones."""
         changed, self._changed = self._changed or {}, {}
-        entries = {id: self._sessions.get(id) or self._tombstones.get(id) or self._mark.get(id) for id in changed}
-        return {id: None if entry is None else canonical(_store(entry)) for id, entry in entries.items()}
+        rows: dict[RowKey, bytes | None] = {}
+        for id in changed:
+            entry = self._sessions.get(id) or self._tombstones.get(id) or self._mark.get(id)
+            separate, written = {} if entry is None else entry.separate, self._written.pop(id, {})
+            rows[id] = None if entry is None else canonical(_store(entry, with_results=not separate))
+            for first in sorted(written.keys() - separate.keys()):
+                rows[*id, first] = None
+            for first, kept in separate.items():
+                if written.get(first) is not kept:
+                    rows[*id, first] = canonical({"results": (id, first, kept)})
+            if separate:
+                self._written[id] = dict(separate)
+        return rows
 
     def _entries(self) -> dict[SessionId, Session]:
         return self._sessions | self._tombstones | self._mark
@@ -334,8 +373,7 @@ class SessionTable:
         for session_id in sorted(entries):
             digest = self._digests.get(session_id)
             if digest is None:
-                digest = sha256(canonical(_store(entries[session_id]))).digest()
-                self._digests[session_id] = digest
+                digest = self._digests[session_id] = _digest(entries[session_id])
             state.update(digest)
         return state.digest()
 
@@ -349,8 +387,15 @@ class SessionTable:
         self._load(_stored.decode(data))
 
     def load_each(self, data: Iterable[bytes]) -> None:
-        """Replace all sessions by sessions encoded one by one; raise `DECODE_ERRORS` if one is malformed."""
-        self._load(sorted((_stored_one.decode(session) for session in data), key=lambda session: session.id))
+        """Replace all sessions by the rows of `take_changed`; raise `DECODE_ERRORS` if one is malformed."""
+        rows = [_stored_row.decode(row) for row in data]
+        stored = [row for row in rows if isinstance(row, _StoredSession)]
+        by_id = {session.id: session for session in stored}
+        for id, first, kept in (item for row in rows if isinstance(row, dict) for item in row.values()):
+            if id not in by_id:
+                raise msgspec.ValidationError("stored results belong to no session")
+            by_id[id].kept.append((first, kept))
+        self._load(stored)
 
     def _load(self, stored: list[_StoredSession]) -> None:
         if not _are_distinct(stored):
@@ -412,7 +457,16 @@ def _cut(results: tuple[Result, ...], budget: int) -> list[tuple[Result, ...]]:
     return parts
 
 
-def _store(session: Session) -> _StoredSession:
+def _digest(session: Session) -> bytes:
+    separate, known = session.separate, session.kept_digests
+    session.kept_digests = {
+        first: known.get(first) or sha256(canonical((first, separate[first]))).digest() for first in sorted(separate)
+    }
+    own = canonical(_store(session, with_results=not separate))
+    return sha256(own + b"".join(session.kept_digests.values())).digest()
+
+
+def _store(session: Session, *, with_results: bool = True) -> _StoredSession:
     executed = session.executed
     return _StoredSession(
         session.id,
@@ -422,7 +476,7 @@ def _store(session: Session) -> _StoredSession:
         session.low,
         # As bytes, because msgpack has no integers beyond 64 bits and a window is longer.
         executed.to_bytes((executed.bit_length() + 7) // 8, "little"),
-        sorted(session.kept.items()),
+        sorted(session.kept.items()) if with_results else [],
         session.kept_bytes,
         session.deferred,
         session.holder,

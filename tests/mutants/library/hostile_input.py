@@ -12,6 +12,7 @@ from bftkit.core.skip import BATCH
 from bftkit.errors import ConfigurationError, MalformedMessage
 from bftkit.execution.requests import AnyRequest, ClientRequest, CloseSession, OpenSession, ReadRequest, SignedCommands
 from tests.core import test_bounds
+from tests.execution import test_ordered_queries, test_sessions
 from tests.hostile import simulated
 from tests.hostile.campaign import draw
 from tests.hostile.moves import moves
@@ -109,5 +110,19 @@ MUTANTS = [
         "bftkit.replica.replica:Replica.is_redundant",
         rewriting("not settings.has_vote or ", ""),
         (GroupTest(test_learner.test_a_learner_survives_messages_that_are_meant_for_members, ("pbft",)),),
+    ),
+    Mutant(
+        "hostile: the root leaves out results that are stored apart",
+        "A peer cannot change any result in a snapshot.",
+        "bftkit.execution.sessions:_digest",
+        rewriting("(first, separate[first])", "first"),
+        fails(test_sessions.test_the_root_covers_results_that_are_stored_apart),
+    ),
+    Mutant(
+        "hostile: a withheld answer takes no room",
+        "The answers that one batch of reads computes are bounded.",
+        "bftkit.execution.ordered_queries:OrderedQueries.answer",
+        rewriting("room -= size", "room -= len(reply.answer)"),
+        fails(test_ordered_queries.test_an_answer_that_is_too_long_takes_the_room_of_its_batch),
     ),
 ]

@@ -172,7 +172,7 @@ def _any_token(original: Any) -> Any:
 
 
 def _forgetful(original: Any) -> Any:
-    return lambda self, identity, reply: None
+    return lambda self, identity, reply, size: None
 
 
 MUTANTS = (

@@ -189,7 +189,7 @@ class LocalReads:
             is_open = reader in self._open
             outcomes.append(query_state(self._application.executor, reader.request) if is_open else _REFUSED)
             room -= len(outcomes[-1].body)
-            if room <= 0:
+            if room <= 0 or (is_open and outcomes[-1].refusal):  # the answer was too long to send
                 break
         self._running = None
         return outcomes
