@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 
 from bftkit.audit.entry import Actor, AuditAction
-from bftkit.audit.events import batch_invalid, evidence_problem, start_anchor
+from bftkit.audit.events import batch_invalid, evidence_problem, log_followed, start_anchor
 from bftkit.audit.verify import History
 from bftkit.core.batch import make_batch
+from bftkit.reconfig.commands import ChangeStateMachine, CommitChange, Followed, ProposeChange, ready_statement
 from tests.audit.audit_logs import entry
+from tests.replica.epochs.changes import change_of, governed, request_of, signed
 from tests.replica.parts import KEYS, genesis_of
 
 GENESIS = genesis_of()
@@ -63,3 +65,15 @@ def test_the_entry_of_an_invalid_batch_has_the_signature_of_its_origin():
 )
 def test_a_forged_entry_of_an_invalid_batch_is_rejected(actors, details, problem):
     assert problem in (problem_with(actors, {**invalid_batch().details, **details}) or "")
+
+
+def test_an_invented_commit_at_the_height_of_an_expiry_is_not_recorded():
+    genesis, machine = governed(), ChangeStateMachine()
+    real, invented = change_of(genesis), change_of(genesis, allow_missing=True)
+    machine.take(1, ProposeChange(0, request_of(genesis, real)))
+    before = machine.state
+    commit = CommitChange(0, invented, signed(genesis, invented.config, ready_statement(1, invented.digest())))
+    machine.take(real.expires, commit)
+    event = log_followed(genesis.config, Followed(real.expires, commit, before, machine.state))
+    assert event is not None
+    assert event.action is AuditAction.CHANGE_EXPIRED

@@ -78,8 +78,12 @@ def log_followed(config: EpochConfig, followed: Followed) -> Event | None:
         case ReportEvidence():
             return None  # a member records evidence when it finds it
         case CommitChange(_, change, ready):
-            if after == before:
-                return None  # another member's copy of this command was ordered before
+            # Another member's copy of the command may have come before. And any member can sign a commit for a change
+            # of its own invention, and order it at the height at which the real one expires.
+            if after == before or (after.open is None and after.epoch == before.epoch):
+                return log_followed(config, followed._replace(command=None))
+            if before.open is None or before.open.ends_at:
+                return None
             digest, ends_at = change.digest(), max(height, change.at)
             details = {"change": digest.hex(), "ends_at": ends_at}
             return Event(AuditAction.CHANGE_COMMITTED, _name(digest), members_of(change.config, ready), details=details)

@@ -84,6 +84,8 @@ async def test_a_change_is_accepted_or_refused_with_a_reason():
             genesis, config=msgspec.structs.replace(genesis.config, operators=type(forged)((other_key.public_key,)))
         )
         assert await ask(prepare(other, change, [other_key])) == (False, "a signature is not valid")
+        invalid = msgspec.structs.replace(change, config=msgspec.structs.replace(change.config, members=()))
+        assert await ask(prepare(other, invalid, [other_key])) == (False, "a signature is not valid")
         given_up = to(genesis, "hotstuff", at=400)
         assert await ask(cancel(genesis, given_up.digest(), [cluster.operator])) == (True, "")
         while not node.runtime.replica.changes.state.over:

@@ -30,7 +30,7 @@ from bftkit.member.member import MemberMachine
 from bftkit.node.components import NodeComponents
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
-from bftkit.reconfig.change import Change
+from bftkit.reconfig.change import Change, authority_problem, change_problem
 from bftkit.reconfig.commands import AnyControl, ProposeChange, control_claims, control_problem
 from bftkit.replica.batching.dissemination import NO_VOTE
 from bftkit.replica.epochs.readiness import check_engines_build
@@ -129,11 +129,18 @@ class Changes:
         genesis = replica.settings.genesis
         if command.epoch != genesis.config.epoch:
             return f"the command is for epoch {command.epoch}, and this is epoch {genesis.config.epoch}"
-        problem = control_problem(genesis, command)
+        # Any client can send a proposal, so its signatures are verified before its configuration is examined.
+        proposal = command.request if isinstance(command, ProposeChange) else None
+        if proposal is None:
+            problem = control_problem(genesis, command)
+        else:
+            problem = authority_problem(genesis.config, proposal.change.statement(), proposal.authority)
         if problem is not None:
             return problem
         if not all(self._verify(*claim) for claim in control_claims(genesis, command)):
             return "a signature is not valid"
+        if proposal is not None and (problem := change_problem(genesis, proposal.change)):
+            return problem
         if replica.epoch_end.position is not None:
             return f"epoch {genesis.config.epoch} has just ended"
         if not replica.settings.has_vote:
