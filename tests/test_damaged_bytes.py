@@ -60,8 +60,8 @@ class Plotter(Replicated):
         self.x = point.x
 
 
-@pytest.mark.parametrize(("nanoseconds", "is_call"), [(0, True), (999_999_999, False)])
-def test_a_time_that_rounds_to_the_year_10000_is_malformed_also_in_an_unknown_field(nanoseconds, is_call):
+@pytest.mark.parametrize("nanoseconds", [0, 999_999_999])
+def test_a_time_in_an_unknown_field_is_ignored_even_if_it_rounds_to_the_year_10000(nanoseconds):
     time = msgspec.msgpack.Ext(-1, struct.pack(">Iq", nanoseconds, 253_402_300_799))
     procedure, _ = Interface(Plotter).commands.decode(canonical(["move", {"x": 1, "unknown": time}]))
-    assert (procedure is not None) is is_call
+    assert procedure is not None

@@ -10,8 +10,10 @@ import pytest
 from bftkit import Cluster, CommandFailed, ConfigurationError, Rejected, Replicated, Table, command, now, query
 from bftkit.core.ids import canonical
 from bftkit.execution.requests import CommandFailure, Reason
+from bftkit.execution.user_code import failure_of
 from bftkit.member.requests import check_problem
 from bftkit.typed.keys import encode_key
+from bftkit.typed.values import MAX_DEPTH, _map_header, is_nested_too_deep
 from tests.typed.hosted import Hosted
 
 RAISED: list[BaseException] = []
@@ -154,3 +156,18 @@ def test_the_refusal_of_any_check_can_be_sent(error):
 
     reason = check_problem(check, [b""])
     assert msgspec.msgpack.decode(canonical(reason), type=Reason) == reason
+
+
+def test_no_method_of_a_reason_runs_outside_its_command():
+    class Translated(str):
+        def __getitem__(self, language):
+            raise KeyError(language)
+
+    assert failure_of(Rejected(Translated("no"))) == CommandFailure("", "no")
+
+
+@pytest.mark.parametrize("size", [1, 15, 16, pytest.param(70_000, marks=pytest.mark.full)])
+@pytest.mark.parametrize(("depth", "is_too_deep"), [(MAX_DEPTH, False), (MAX_DEPTH + 1, True)])
+def test_the_nesting_of_a_map_is_measured_without_hashing_its_keys(size, depth, is_too_deep):
+    empty_map, nested = b"\x80", b"\x91" * depth + b"\0"  # no dict could have a map as its key
+    assert is_nested_too_deep(_map_header(size) + empty_map * (2 * size - 1) + nested) == is_too_deep

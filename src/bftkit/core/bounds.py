@@ -82,7 +82,8 @@ _type_info = cache(inspect.type_info)
 
 def clipped(text: str, length: int = MAX_TEXT) -> str:
     """Return at most `length` characters of a string, with lone surrogates replaced: UTF-8 cannot encode them."""
-    return text[:length].encode("utf-8", "replace").decode()
+    exact = str.__str__(text)  # the methods of a subclass are code of the application
+    return exact[:length].encode("utf-8", "replace").decode()
 
 
 def unbounded_fields(annotation: Any) -> list[str]:
@@ -121,7 +122,8 @@ def _unbounded(kind: inspect.Type, field: str, enclosing: tuple[type, ...]) -> I
     elif not isinstance(kind, _Finite | inspect.UnionType | inspect.TupleType | inspect.Metadata):
         yield f"{field} has the type {type(kind).__name__.removesuffix('Type')}, which a message cannot hold"
     for inner in _inner_types(kind):
-        yield from _unbounded(inner, field, enclosing)
+        is_same_value = isinstance(kind, inspect.UnionType | inspect.Metadata)
+        yield from _unbounded(inner, field if is_same_value else f"{field}[...]", enclosing)
 
 
 def _inner_types(kind: inspect.Type) -> tuple[inspect.Type, ...]:

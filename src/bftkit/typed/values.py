@@ -38,7 +38,12 @@ _RECURSION = types.NoneType()
 _OBJECTS = types.StructType | types.DataclassType | types.TypedDictType
 _MUTABLE = _OBJECTS | types.DictType | types.ListType | types.ByteArrayType | types.AnyType
 
+_MAP_HEADER_BYTES = dict.fromkeys(range(0x80, 0x90), 1) | {0xDE: 3, 0xDF: 5}
+_CONTAINERS = bytes([*_MAP_HEADER_BYTES, *range(0x90, 0xA0), 0xDC, 0xDD])
+"""The first bytes of msgpack's maps and arrays."""
+
 _encode = msgspec.msgpack.Encoder().encode
+_decode_items = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class ValueCodec:
@@ -225,15 +230,30 @@ def _contents(value: Any) -> list[Any]:
 
 def is_nested_too_deep(data: bytes) -> bool:
     """Return whether an encoded value is nested more than `MAX_DEPTH` deep, also in parts that its type ignores."""
+    if len(data) - len(data.translate(None, _CONTAINERS)) <= MAX_DEPTH:
+        return False  # each level needs such a byte
+    level = [memoryview(data)]
     try:
-        level = [decode_plain(data)]
-    except (TypeError, *DECODE_ERRORS):
+        for _ in range(MAX_DEPTH + 2):
+            level = [memoryview(item) for value in level if value[0] in _CONTAINERS for item in _items(value)]
+            if not level:
+                return False
+    except DECODE_ERRORS:
         return True
-    for _ in range(MAX_DEPTH + 2):
-        level = [inner for item in level if isinstance(item, dict | list | tuple) for inner in _contents(item)]
-        if not level:
-            return False
     return True
+
+
+def _items(container: memoryview) -> list[msgspec.Raw]:
+    """Return the encoded items of an array, or the keys and values of a map.
+
+    A map is read as an array of twice its length: a dict of keys with equal hashes would take quadratic time.
+    """
+    code = container[0]
+    if code not in _MAP_HEADER_BYTES:
+        return _decode_items(container)
+    start = _MAP_HEADER_BYTES[code]
+    size = code & 0x0F if start == 1 else int.from_bytes(container[1:start])
+    return _decode_items(b"\xdd" + (2 * size).to_bytes(4) + container[start:])
 
 
 # -- defaults -------------------------------------------------------------------------------------
