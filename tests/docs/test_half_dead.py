@@ -87,7 +87,7 @@ def test_explain_names_a_command_that_never_returns_and_the_way_out_works(tmp_pa
         assert bftkit(tmp_path, "call", "--timeout", "5", "work", "true").returncode != 0
         done = explained(tmp_path, "no member gets past command")
         place = done.stdout.split()[5]
-        assert (done.returncode, f'skip = "{place}"' in done.stdout) == (3, True)
+        assert (done.returncode, f'add "{place}" to skip' in done.stdout) == (3, True)
         cluster.kill_all()
         for name in cluster.names:
             file = cluster.folder / name / "bftkit.toml"

@@ -138,7 +138,7 @@ def test_a_result_that_is_not_bytes_is_a_type_error(kind, wrong):
     ],
 )
 def test_an_exception_that_may_concern_one_machine_alone_stops_the_node(kind, error):
-    with pytest.raises(ApplicationError, match=rf'at command {HEIGHT}/1\. .* set skip = "{HEIGHT}/1"') as raised:
+    with pytest.raises(ApplicationError, match=rf'at command {HEIGHT}/1\. .* add "{HEIGHT}/1" to skip') as raised:
         run(kind(bad=raising(error)), b"a", b"bad")
     assert raised.value.__cause__ is error
 

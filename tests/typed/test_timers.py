@@ -66,7 +66,7 @@ def test_a_timer_that_stops_every_member_can_be_skipped():
     for chain in (stopped, skipping):
         chain.call(Agenda.remind, "tea", 10)
         chain.call(Agenda.remind, "memory", 10)
-    with pytest.raises(ApplicationError, match='skip = "4/-2"'):
+    with pytest.raises(ApplicationError, match='add "4/-2" to skip'):
         stopped.block(at=10)
     skipping.block(at=10)
     assert (skipping.call(Agenda.texts), skipping.executor.next_due_ms) == (["tea"], None)

@@ -24,6 +24,6 @@ def format_entry(height: int, index: int) -> str:
 def skip_advice(height: int, index: int) -> str:
     """Return the sentence that ends the error of a node which stops at this entry."""
     return (
-        f'If every member stops there, set skip = "{format_entry(height, index)}" in the section [node] of every '
+        f'If every member stops there, add "{format_entry(height, index)}" to skip in the section [node] of every '
         "member's file, and start them again"
     )

@@ -18,6 +18,7 @@ from bftkit.member.handover import Handover
 from bftkit.member.leadership import Leadership
 from bftkit.member.requests import Requests
 from bftkit.member.signing import SigningQueue
+from bftkit.member.skip_gate import SkipGate
 from bftkit.replica.replica import Replica
 from bftkit.replica.reports import Report
 
@@ -65,7 +66,7 @@ class Duration:
 class Health:
     """Judges one member at each of its driver's samples."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913, PLR0917  # one for each part that can keep a member from working
         self,
         context: MemberContext,
         replica: Replica,
@@ -75,6 +76,7 @@ class Health:
         requests: Requests,
         disk: Disk,
         signing: SigningQueue | None,
+        skip_gate: SkipGate,
     ) -> None:
         self._context = context
         self._replica = replica
@@ -84,6 +86,7 @@ class Health:
         self._requests = requests
         self._disk = disk
         self._signing = signing
+        self._skip_gate = skip_gate
         self._replays_from = replica.commits.executed
         self.replays_to: int = replica.commits.position
         """The last position that the member executes again after its start."""
@@ -214,6 +217,7 @@ class Health:
             (ActivityCode.STALLED, "" if self._signing is None else self._signing.vote_problem()),
             (ActivityCode.DISK_FULL, f"it waits for {DISK_IS_FULL}" if self._disk.is_full else ""),
             (ActivityCode.STATES_DIFFER, replica.checkpoints.divergence),
+            (ActivityCode.NO_QUORUM, self._skip_gate.reason()),
         ):
             if text:
                 return Activity(code, text)

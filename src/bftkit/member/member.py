@@ -107,15 +107,23 @@ class MemberMachine:
         )
         self.handover: Handover = Handover(context, replica, self.disk)
         self.leadership: Leadership = Leadership(context, replica, self.egress, self.requests, world.read_clock)
+        self.skip_gate: SkipGate = SkipGate(context, replica, executor.runner.skip, executor.height)
         self.health: Health = Health(
-            context, replica, self.egress, self.handover, self.leadership, self.requests, self.disk, self.signing
+            context,
+            replica,
+            self.egress,
+            self.handover,
+            self.leadership,
+            self.requests,
+            self.disk,
+            self.signing,
+            self.skip_gate,
         )
         self.pauses: Pauses = Pauses(context, replica, self.leadership)
         served = MemberLog(context, replica, self.egress)
         self.observers: GossipServer = GossipServer(context, served, MEMBER_PLACES, self.requests.on_passed)
         self._performers = self._output_handlers()
         self._results = self._result_handlers()
-        self.skip_gate: SkipGate = SkipGate(context, replica, executor.runner.skip, executor.height)
         if self.skip_gate.height is not None:
             self._performers |= dict.fromkeys(ApplyJob.__args__, self.skip_gate.put)
         if (signing := self.signing) is not None:

@@ -46,7 +46,7 @@ class SkipGate:
             self._context.effects += self.held
             self.height, self.held = None, []
 
-    def explain(self) -> list[str]:
-        """Return a sentence for operators if execution waits here."""
-        reason = f"It waits for a quorum of members with the same node.skip before it executes height {self.height}."
-        return [reason] if self.held else []
+    def reason(self) -> str:
+        """Return why execution waits here, for operators; an empty string if it does not."""
+        reason = f"it waits for a quorum of members with the same node.skip before it executes height {self.height}"
+        return reason if self.held else ""

@@ -20,6 +20,7 @@ from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminRequest,
 from bftkit.client.reconfigure import milliseconds
 from bftkit.clock import Clock
 from bftkit.core.ids import canonical
+from bftkit.core.skip import format_entry
 from bftkit.errors import Activity, ActivityCode, ApplicationError, NotReady
 from bftkit.execution.executor import Executor
 from bftkit.execution.first_state import begin
@@ -303,6 +304,8 @@ class NodeRuntime(NodeTasks):
         chunk_bytes, accepts = settings.tuning.snapshot_chunk_bytes, parts.accept_other_results
         if accepts:
             failures.note_unchecked_results()
+        if parts.skip:
+            failures.note_skip(", ".join(format_entry(*entry) for entry in sorted(parts.skip)))
         state = self._state = open_state(
             executor, parts.storage, parts.clock, chunk_bytes, parts.hit, accepts_other_results=accepts
         )

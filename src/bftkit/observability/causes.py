@@ -174,7 +174,7 @@ def _stalled(survey: Survey) -> Iterator[Cause]:
         is_vouched_for = len(names) > len(survey.names) - survey.quorum
         # Members that still execute earlier commands will stop there too, unless the command hangs on some only.
         if command and is_vouched_for and not is_passed and len(set(commands.values()) - {None}) == 1:
-            way_out = f'set skip = "{place}" in the section [node] of every member, then kill and start them all'
+            way_out = f'add "{place}" to skip in the section [node] of every member, then kill and start them all'
             detail = f"it has not returned on {listed(names)}; if it never does, {way_out}"
             yield Cause(f"no member gets past command {place} ({detail})", tuple(survey.names))
         else:

@@ -40,3 +40,12 @@ def test_each_place_is_logged_once_a_minute_with_its_traceback(caplog):
         "the command at 7/6 has raised ValueError; 4 more since the last message",
     ]
     assert all(record.exc_info for record in caplog.records)
+
+
+def test_an_exception_that_cannot_be_formatted_is_logged_without_its_traceback(caplog):
+    class Detailed(Exception):
+        def __getattribute__(self, name):
+            return {"__traceback__": None}[name]
+
+    FailureLog("n0", Hands()).note(FailedCall(7, 0, Detailed()))
+    assert "has raised Detailed; its traceback" in caplog.text

@@ -173,6 +173,8 @@ def settings(site: Site) -> Iterator[Observation]:
         if problem not in own and problem.severity == "error":
             is_kept = Path(problem.file).resolve() in genesis_files and problem.key not in _CORRECTABLE
             way_out = KEPT_SETTINGS if is_kept else f"Correct {problem.file}: such members refuse each other."
+            if problem.key == SKIP_SETTING:  # the minority may be right: operators change one file after another
+                way_out = "Give all members the same value: such members refuse each other."
             yield Observation("FAIL", problem.message, way_out)
     for part in site.groups() if site.cluster is not None else ():
         limits |= {name: machine.max_log_bytes for name, machine in part.answers.machines.items()}

@@ -124,7 +124,9 @@ class AdminHandler:
                 of_replica = node.replica.explain(_with_named_leader(node))
                 of_signer = [] if node.member.signing is None else node.member.signing.explain()
                 sentences = [*node.health.explain(), *of_signer, *of_replica, *full, *node.freezer.explain()]
-                return msgspec.json.encode([*node.member.skip_gate.explain(), *sentences])
+                if reason := node.member.skip_gate.reason():
+                    sentences.insert(0, f"{reason.capitalize()}.")
+                return msgspec.json.encode(sentences)
             case admin_messages.GetEpochs():
                 return admin_messages.EPOCH_HISTORIES.encode(epoch_history(node.changes, height, operation.after))
             case admin_messages.ProveBatch():

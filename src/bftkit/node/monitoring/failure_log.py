@@ -37,7 +37,16 @@ class FailureLog:
             which = f"the {'command' if failed.index >= 0 else 'hook or timer'} at {failed.height}/{failed.index}"
         text = f"{which} has raised {kind}{f'; {more} more since the last message' if more else ''}"
         about = {"height": failed.height, "index": failed.index, "kind": kind}
-        log_event(_logger, logging.WARNING, self._node, "command_failed", text, failed.error, **about)
+        error: BaseException | None = failed.error
+        try:
+            traceback.format_exception(failed.error)  # it calls methods of the exception, and `logging` would raise
+        except Exception:
+            error, text = None, f"{text}; its traceback, which ends at {place}, cannot be formatted"
+        log_event(_logger, logging.WARNING, self._node, "command_failed", text, error, **about)
+
+    def note_skip(self, entries: str) -> None:
+        """Log the value of `node.skip`: a mistake in it undoes commands."""
+        log_event(_logger, logging.WARNING, self._node, "skips_entries", f"does not execute {entries}: see node.skip")
 
     def note_large_field(self, field: str, size: int) -> None:
         """Log that a plain field of a typed class has become large."""
