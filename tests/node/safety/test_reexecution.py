@@ -142,3 +142,11 @@ def test_a_bundle_without_its_state_cannot_be_executed():
 
 def test_a_bundle_yields_its_commands():
     assert list(bundle_of(KeyValue()).commands()) == LOG
+
+
+def test_a_malformed_batch_in_a_bundle_has_no_commands(monkeypatch):
+    bundle = bundle_of(KeyValue())
+    blocks = list(bundle.blocks("batches"))
+    malformed = msgspec.structs.replace(msgspec.msgpack.decode(blocks[0], type=LoggedBatch), blob=b"\xc1")
+    monkeypatch.setattr(bundle, "blocks", lambda name: [canonical(malformed), *blocks])
+    assert list(bundle.commands()) == LOG

@@ -23,7 +23,7 @@ from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError, StorageError, StorageFull, UnsupportedFormat
-from bftkit.execution.requests import SignedCommands, decode_batch, decode_commands
+from bftkit.execution.requests import open_batch
 from bftkit.storage.atomic_write import join, make_durable_directory, remove_leftovers, replace_file
 from bftkit.storage.files import FileStorage
 from bftkit.storage.interface import Storage
@@ -209,9 +209,9 @@ class Bundle:
         """Yield the client commands of all batches, in order; the executor may have refused some of them."""
         for block in self.blocks("batches") if self.has("batches") else ():
             batch = msgspec.msgpack.decode(block, type=LoggedBatch)
-            for request in () if batch.ref.control else decode_batch(batch.blob):
-                if isinstance(request, SignedCommands):
-                    yield from decode_commands(request.commands)
+            # A Byzantine member may have ordered a malformed batch, which has no commands.
+            for _, commands in open_batch(batch.blob, batch.ref.count, reads=batch.ref.reads):
+                yield from commands
 
     def _verify(self, name: str, expected: str) -> None:
         digest = sha256()
