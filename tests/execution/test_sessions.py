@@ -464,3 +464,13 @@ def test_results_that_are_acknowledged_ahead_count_for_their_block(monkeypatch):
             rooms.append(sessions.room(session, first))
             sessions.finish(session, first, 1, first - 1, height, (bytes(56),))
     assert rooms == [64, 36, 1, 1, 64]
+
+
+def test_no_request_makes_many_small_results_change_their_rows():
+    sessions = SessionTable(Limits())
+    sessions.watch()
+    session = sessions.open(b"k", b"n", 1, 0)
+    for first in range(1, 200):
+        run(sessions, session, first, (bytes(100),))
+        assert len(sessions.take_changed()) <= session_rules.INLINE_ENVELOPES + 2
+    assert session.kept_bytes > session_rules.INLINE_BYTES

@@ -62,6 +62,9 @@ INLINE_BYTES = 16 * 1024
 """Most bytes of results that are encoded and hashed with their session. Beyond that, each envelope has a row and a
 digest of its own, so that a small request does not make replicas process all earlier results again."""
 
+INLINE_ENVELOPES = 64
+"""The same limit for the number of envelopes. It bounds the rows that change when a session crosses either limit."""
+
 RowKey = tuple[int, ...]
 """The id of a session, followed by the first sequence if the row holds the results of one envelope."""
 
@@ -107,7 +110,7 @@ class Session(msgspec.Struct, array_like=True):
     @property
     def separate(self) -> dict[int, _Kept]:
         """Return the envelopes that are stored apart from the session: all or none, see `INLINE_BYTES`."""
-        return self.kept if self.kept_bytes > INLINE_BYTES else {}
+        return self.kept if self.kept_bytes > INLINE_BYTES or len(self.kept) > INLINE_ENVELOPES else {}
 
 
 class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
