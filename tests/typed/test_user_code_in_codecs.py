@@ -171,3 +171,14 @@ def test_no_method_of_a_reason_runs_outside_its_command():
 def test_the_nesting_of_a_map_is_measured_without_hashing_its_keys(size, depth, is_too_deep):
     empty_map, nested = b"\x80", b"\x91" * depth + b"\0"  # no dict could have a map as its key
     assert is_nested_too_deep(_map_header(size) + empty_map * (2 * size - 1) + nested) == is_too_deep
+
+
+@pytest.mark.parametrize(("depth", "is_too_deep"), [(MAX_DEPTH, False), (MAX_DEPTH + 1, True)])
+def test_no_format_of_msgpack_hides_or_adds_nesting(depth, is_too_deep):
+    values = [None, True, False, 0.1, msgspec.Raw(b"\xca" + b"\x91" * 4)]
+    values += [sign * 2**bits for sign in (1, -1) for bits in range(64)]
+    for size in (0, 1, 2, 3, 4, 8, 15, 16, 31, 32, 256, 65_536):
+        values += ["a" * size, b"\x91" * size, msgspec.msgpack.Ext(1, b"\x91" * size), [0] * size]
+    nested = msgspec.Raw(b"\x91" * depth + b"\0")
+    for value in values:
+        assert is_nested_too_deep(msgspec.msgpack.encode([value, nested])) == is_too_deep

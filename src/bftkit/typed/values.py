@@ -38,12 +38,24 @@ _RECURSION = types.NoneType()
 _OBJECTS = types.StructType | types.DataclassType | types.TypedDictType
 _MUTABLE = _OBJECTS | types.DictType | types.ListType | types.ByteArrayType | types.AnyType
 
-_MAP_HEADER_BYTES = dict.fromkeys(range(0x80, 0x90), 1) | {0xDE: 3, 0xDF: 5}
-_CONTAINERS = bytes([*_MAP_HEADER_BYTES, *range(0x90, 0xA0), 0xDC, 0xDD])
-"""The first bytes of msgpack's maps and arrays."""
+_FORMATS = {
+    **dict.fromkeys([*range(0x80), 0xC0, 0xC2, 0xC3, *range(0xE0, 0x100)], (0, 0, 0)),  # small integers, nil, bool
+    **{0x80 + size: (0, size, 2) for size in range(16)},  # fixmap
+    **{0x90 + size: (0, size, 1) for size in range(16)},  # fixarray
+    **{0xA0 + size: (0, size, 0) for size in range(32)},  # fixstr
+    **{code + power: (1 << power, 0, 0) for code in (0xC4, 0xD9) for power in range(3)},  # bin, str
+    **{0xC7 + power: (1 << power, 1, 0) for power in range(3)},  # ext
+    **{0xCA + power: (0, 4 << power, 0) for power in range(2)},  # float
+    **{code + power: (0, 1 << power, 0) for code in (0xCC, 0xD0) for power in range(4)},  # uint, int
+    **{0xD4 + power: (0, 1 + (1 << power), 0) for power in range(5)},  # fixext
+    **{0xDC + power: (2 << power, 0, 1) for power in range(2)},  # array
+    **{0xDE + power: (2 << power, 0, 2) for power in range(2)},  # map
+}
+"""Msgpack's formats by their first byte: the width of the length field, a fixed length to add to it, and the number
+of values in each entry of a container. If that number is 0, the length counts bytes."""
+_CONTAINERS = bytes(code for code, (_, _, values) in _FORMATS.items() if values)
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_items = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class ValueCodec:
@@ -232,28 +244,25 @@ def is_nested_too_deep(data: bytes) -> bool:
     """Return whether an encoded value is nested more than `MAX_DEPTH` deep, also in parts that its type ignores."""
     if len(data) - len(data.translate(None, _CONTAINERS)) <= MAX_DEPTH:
         return False  # each level needs such a byte
-    level = [memoryview(data)]
-    try:
-        for _ in range(MAX_DEPTH + 2):
-            level = [memoryview(item) for value in level if value[0] in _CONTAINERS for item in _items(value)]
-            if not level:
+    # Nothing is decoded: a dict of keys with equal hashes would take quadratic time.
+    at, unread, enclosing = 0, 1, list[int]()
+    while at < len(data) and data[at] in _FORMATS:
+        width, length, values = _FORMATS[data[at]]
+        at, unread = at + 1 + width, unread - 1
+        if width:
+            length += int.from_bytes(data[at - width : at])
+        if not values:
+            at += length
+        elif length:
+            if len(enclosing) > MAX_DEPTH:
+                return True
+            enclosing.append(unread)
+            unread = length * values
+        while not unread:
+            if not enclosing:
                 return False
-    except DECODE_ERRORS:
-        return True
-    return True
-
-
-def _items(container: memoryview) -> list[msgspec.Raw]:
-    """Return the encoded items of an array, or the keys and values of a map.
-
-    A map is read as an array of twice its length: a dict of keys with equal hashes would take quadratic time.
-    """
-    code = container[0]
-    if code not in _MAP_HEADER_BYTES:
-        return _decode_items(container)
-    start = _MAP_HEADER_BYTES[code]
-    size = code & 0x0F if start == 1 else int.from_bytes(container[1:start])
-    return _decode_items(b"\xdd" + (2 * size).to_bytes(4) + container[start:])
+            unread = enclosing.pop()
+    return True  # malformed
 
 
 # -- defaults -------------------------------------------------------------------------------------
