@@ -53,7 +53,8 @@ class OrderedQueries:
         # A Byzantine member may repeat a read in its batch.
         for identity, read in {(read.public_key, read.nonce): read for read in reads}.items():
             reply, size = self._recent.get(identity, (None, 0))
-            # Every replica takes the reads in the order of the batch, so the room ends at the same one everywhere.
+            # Every replica takes the reads in the order of the batch, so the room ends at the same one, unless a read
+            # is ordered again that only some of them remember.
             if room <= 0:
                 reply = reply or ReadReply(read.nonce, height, b"", CROWDED)
             elif reply is None:
