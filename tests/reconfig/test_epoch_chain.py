@@ -15,6 +15,7 @@ from bftkit.reconfig.epoch_chain import (
     BrokenChain,
     EpochTransition,
     epoch_at,
+    fallback_request,
     thresholds,
     transition_statement,
     verify_epoch_chain,
@@ -189,7 +190,8 @@ def given_up(**fields: object) -> EpochTransition:
     dead = DEAD.genesis()
     link = EpochTransition(DEAD.request, dead.start, dead.digest(), DEAD.certificate, fell_back=True)
     link = replace(link, **fields)
-    return replace(link, certificate=signed(dead, dead.config, transition_statement(link.genesis().digest())))
+    votes = signed(dead, dead.config, transition_statement(link.genesis().digest()))
+    return replace(link, certificate=votes, request=fields.get("request", fallback_request(dead.config, votes)))
 
 
 def test_an_epoch_that_decided_nothing_is_followed_by_its_fallback():
@@ -203,6 +205,7 @@ def test_an_epoch_that_decided_nothing_is_followed_by_its_fallback():
 
 OTHER_CONFIG = replace(WITH_A_WAY_BACK, fallback=present_engine(FIRST.config, 6_000))
 NOT_GIVEN_UP = {
+    "fields that no signature covers": ({"request": DEAD.request}, "not the one that led"),
     "another start": ({"start": replace(DEAD.start, position=11)}, "starts elsewhere"),
     "another request": ({"request": request_of(FIRST, change_of(FIRST, OTHER_CONFIG))}, "not the one that led"),
 }
@@ -218,7 +221,9 @@ def test_fewer_than_a_quorum_cannot_abandon_an_epoch():
     link = given_up()
     few = signed(DEAD.genesis(), DEAD.config, link.certificate.statement, (0, 1))
     with pytest.raises(BrokenChain, match="2 signatures where 3"):
-        verify_epoch_chain(FIRST, [DEAD, replace(link, certificate=few)], verify)
+        verify_epoch_chain(
+            FIRST, [DEAD, replace(link, certificate=few, request=fallback_request(DEAD.config, few))], verify
+        )
 
 
 def test_an_epoch_without_a_fallback_cannot_be_abandoned():

@@ -13,7 +13,7 @@ from bftkit.core.statement import Statement, statement_bytes
 from bftkit.errors import EngineError
 from bftkit.reconfig.change import CANCEL_KIND, CHANGE_KIND, present_engine
 from bftkit.reconfig.commands import UNGUARDED_KINDS
-from bftkit.reconfig.epoch_chain import EpochTransition, fallen_back_genesis, transition_statement
+from bftkit.reconfig.epoch_chain import EpochTransition, fallback_request, fallen_back_genesis, transition_statement
 from bftkit.replica.records import SignedSlot, StepRecord
 from bftkit.signer.machine import SLOTS_PER_POSITION, SignerMachine, SignerRecord, first_record
 from bftkit.signer.messages import MOST_STATEMENTS, SignRequest
@@ -208,7 +208,9 @@ def test_it_signs_that_an_epoch_is_empty_only_without_a_deciding_vote_but_follow
     signer.restart()
     assert signer.signs("handoff", 0, 0, after.digest()) == (kind == "vote")
     certificate = signed(stuck, stuck.config, transition_statement(after.digest()))
-    back = EpochTransition(link.request, after.start, after.parent, certificate, fell_back=True)
+    back = EpochTransition(
+        fallback_request(link.config, certificate), after.start, after.parent, certificate, fell_back=True
+    )
     assert signer.ask(at=after, links=[back]).problem == ""
     assert signer.signs(kind, 0, 12, B)
 

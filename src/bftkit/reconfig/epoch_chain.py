@@ -23,6 +23,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.reconfig.change import (
+    Change,
     ChangeRequest,
     authority_keys,
     authority_problem,
@@ -48,7 +49,7 @@ class EpochTransition(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     request: ChangeRequest
     """The request of the operators or of the application, with the configuration of the next epoch.
 
-    After an abandoned epoch, it is the request that led there: it also names the engine to fall back to.
+    After an abandoned epoch, it is `fallback_request`: the configuration of that epoch names the next engine.
     """
     start: Checkpoint
     """The last position of the epoch that ended, and the roots there."""
@@ -132,6 +133,11 @@ def fallen_back_genesis(genesis: Genesis) -> Genesis:
     return Genesis(fallback_config(genesis.config), genesis.start, genesis.digest())
 
 
+def fallback_request(abandoned: EpochConfig, certificate: QuorumCertificate) -> ChangeRequest:
+    """Return the request in the transition out of an abandoned epoch. No field is free, as no signature covers it."""
+    return ChangeRequest(Change(abandoned.in_order(), expires=0), certificate)
+
+
 def same_members(old: EpochConfig, new: EpochConfig) -> bool:
     """Return whether two epochs have the same members with the same keys; weights may differ."""
     return keys_of(old.members) == keys_of(new.members)
@@ -181,7 +187,7 @@ def link_problem(genesis: Genesis, link: EpochTransition) -> str | None:
 
 def _abandonment_problem(genesis: Genesis, link: EpochTransition) -> str | None:
     """Check the end of an epoch that decided nothing: the next one starts where it did."""
-    if link.request.change.config != genesis.config:
+    if link.request != fallback_request(genesis.config, link.certificate):
         return "the request is not the one that led to this epoch"
     if link.start != genesis.start:
         return "an epoch that decided nothing is followed by one that starts elsewhere"
@@ -211,7 +217,7 @@ def link_claims(genesis: Genesis, link: EpochTransition) -> Iterator[KeySignatur
     domain = genesis.domain()
     # The bit map counts the members in the order of their names, and the configuration may list them in another one.
     members = genesis.config.membership().members
-    if not link.fell_back:  # else the request was verified with the previous link
+    if not link.fell_back:  # else the request holds nothing but the certificate and the verified configuration
         authority = link.request.authority
         yield from certificate_claims(domain, authority, authority_keys(genesis.config, authority))
     yield from certificate_claims(domain, link.certificate, [member.public_key for member in members])

@@ -22,7 +22,7 @@ from bftkit.core.epoch import Genesis
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.outputs import Broadcast
 from bftkit.core.votes import VoteTally
-from bftkit.reconfig.epoch_chain import EpochTransition, fallen_back_genesis, thresholds
+from bftkit.reconfig.epoch_chain import EpochTransition, fallback_request, fallen_back_genesis, thresholds
 from bftkit.replica.batching.tracks import Tracks
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
@@ -56,8 +56,7 @@ class EpochFallback:
     def genesis(self) -> Genesis | None:
         """Return the genesis of the fallback epoch; None without a fallback, and once this epoch has commits."""
         settings, transitions = self._context.settings, self._context.transitions
-        # The transition to the fallback epoch repeats the operators' request that began this epoch. The first epoch of
-        # a group has no such request, so it cannot fall back.
+        # Only a reconfiguration can name a fallback, so the first epoch of a group has none.
         if settings.genesis.config.fallback is None or self._commits.position > settings.start or not transitions:
             return None
         return fallen_back_genesis(settings.genesis)
@@ -68,7 +67,7 @@ class EpochFallback:
         certificate = votes.certificate(genesis.digest(), needed)
         if certificate is None:
             return None
-        request = self._context.transitions[-1].request
+        request = fallback_request(self._context.settings.genesis.config, certificate)
         return EpochTransition(request, genesis.start, genesis.parent, certificate, fell_back=True)
 
     def on_timer(self) -> None:
