@@ -44,12 +44,14 @@ async def test_a_transfer_is_paid_once_however_often_it_is_proved():
         await swap_engine(cluster.group(0).nodes[0], "pbft")
         await deliver(cluster, transfer)
         assert await cluster.query_all(Bank.unsettled) == [[], []]
-        assert not await cluster.call(Bank.receive, "eve", proof)
+        with pytest.raises(Rejected, match="not valid"):  # the group has stored that Raft's signers are outdated
+            await cluster.call(Bank.receive, "eve", proof)
+        _, proof = await sent_by(cluster, 5)
         with pytest.raises(Rejected, match="another receiver"):
             await cluster.call(Bank.receive, "bob", proof)
         with pytest.raises(Rejected, match="belongs to group 1"):
             await cluster.group(0).call(Bank.receive, "eve", proof)
-        assert [await cluster.call(Bank.balance, name) for name in ("ann", "eve", "bob")] == [70, 30, 0]
+        assert [await cluster.call(Bank.balance, name) for name in ("ann", "eve", "bob")] == [65, 30, 0]
 
 
 async def test_forged_proofs_move_no_money():

@@ -103,6 +103,7 @@ async def test_the_genesis_file_suffices_across_changes_of_engine_and_members(tm
         await deposit(client)
         await operator.swap(SwapRequest(engine="hotstuff"), timeout=PATIENCE_S)
         await check(1, client, net.nodes["n1"])
+        before_growth = RowProof.load(tmp_path / "proof", Bank.accounts)
         member = folder.new_member(operator.genesis.config, "n4")
         assert (await join(operator, folder, member, "", ChangeConditions(), PATIENCE_S)).live
         await (await net.start("n4")).ready()
@@ -112,6 +113,11 @@ async def test_the_genesis_file_suffices_across_changes_of_engine_and_members(tm
         await check(await deposit(client), client, net.nodes["n4"])
         async with net.client() as newcomer:
             await check(3, newcomer)
+    assert before_growth.verify(genesis) == Account("note", 1)
+    for anchor in (net.folder, net.folder / "client", net.folder / "client/chain.json"):
+        assert RowProof.load(tmp_path / "proof", Bank.accounts).verify(anchor) == Account("note", 3)
+        with pytest.raises(NotProved, match="request a new proof"):
+            before_growth.verify(anchor)
 
 
 @pytest.mark.network

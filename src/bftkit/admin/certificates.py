@@ -16,9 +16,9 @@ from bftkit.admin.retirement import removed_folders
 from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENT_NAME, CLIENTS_FOLDER, ISSUED_FOLDER, record_issued
 from bftkit.client.config import CLIENT_FILE, OPERATOR_TLS_FOLDER, read_client_file
 from bftkit.clock import SystemClock
-from bftkit.config.chain_file import CHAIN_FILE, read_proved_links
+from bftkit.config.chain_file import CHAIN_FILE, GENESIS_FILE, read_proved_links
 from bftkit.config.groups import group_folders
-from bftkit.config.loader import GENESIS_FILE, NODE_FILE, load_genesis
+from bftkit.config.loader import NODE_FILE, load_genesis
 from bftkit.config.observer_file import is_observer, load_observer_file
 from bftkit.core.epoch import EpochConfig
 from bftkit.errors import BftkitError, ConfigurationError

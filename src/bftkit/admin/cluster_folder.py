@@ -18,7 +18,7 @@ from bftkit.admin.retirement import removed_folders, retire
 from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, are_free, choose_ports
 from bftkit.client.config import find_client_file, read_client_file
 from bftkit.config.addresses import address_hints, next_port, own_addresses
-from bftkit.config.chain_file import CHAIN_FILE, read_chain, write_chain
+from bftkit.config.chain_file import CHAIN_FILE, ChainFile, advance_chain, write_chain
 from bftkit.config.groups import PORTS_OF_A_GROUP, group_address, group_folder, group_genesis
 from bftkit.config.hosts import address_key, host_key
 from bftkit.config.loader import NODE_FILE, RETIRED_FILE, GenesisConfig, load_genesis, load_node_config, split_address
@@ -223,15 +223,9 @@ class ClusterFolder:
     def _write_clients_chain(self, operator: Operator) -> None:
         genesis = group_genesis(self.genesis, operator.first.config.group)
         path = group_folder(self._client_folder, genesis) / CHAIN_FILE
-        try:
-            path.parent.mkdir(exist_ok=True)
-        except OSError as error:
-            raise ConfigurationError(f"{path.parent} cannot be made: {error.strerror}") from error
         shift = partial(group_address, group=genesis.cluster.group if self.genesis.groups else 0)
         planned = {name: (shift(peers), shift(clients)) for name, (peers, clients) in self.planned.items()}
-        # The members that have answered may be behind the file.
-        if not path.is_file() or len(read_chain(path).links) <= len(operator.links):
-            write_chain(path, operator.first, operator.links, operator.addresses() | planned)
+        advance_chain(path, ChainFile(operator.first, tuple(operator.links), addresses=operator.addresses() | planned))
 
     def _retire_removed(self, operator: Operator) -> None:
         for folder in removed_folders(self.where, operator.configs):

@@ -30,9 +30,9 @@ from bftkit.admin.testnet import (
 )
 from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, cluster_of
 from bftkit.config.addresses import own_addresses
-from bftkit.config.chain_file import CHAIN_FILE
+from bftkit.config.chain_file import CHAIN_FILE, GENESIS_FILE
 from bftkit.config.file_format import FORMAT_LINES
-from bftkit.config.loader import GENESIS_FILE, NODE_FILE, GenesisConfig, epoch_config, load_node_config
+from bftkit.config.loader import NODE_FILE, GenesisConfig, epoch_config, load_node_config
 from bftkit.config.observer_file import OBSERVER_FILE, is_observer, load_observer_file
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.quorum import FaultModel, Quorum

@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 
 from bftkit.admin.deploy import write_unit
+from bftkit.config.chain_file import GENESIS_FILE
 from bftkit.config.environment import apply_environment
 from bftkit.config.hosts import is_loopback
 from bftkit.config.loader import (
-    GENESIS_FILE,
     NODE_FILE,
     KeysSection,
     NodeFile,

@@ -1,11 +1,11 @@
-"""The proof of one command or one row as a file, which can be verified with the cluster's first genesis alone."""
+"""The proof of one command or one row as a file, which can be verified with a trust anchor alone."""
 
 from pathlib import Path
 from typing import Any, Final, Literal
 
 import msgspec
 
-from bftkit.config.chain_file import first_genesis_problem
+from bftkit.config.chain_file import read_anchor
 from bftkit.config.file_format import read_json_file
 from bftkit.errors import ConfigurationError
 from bftkit.execution.command_proof import CommandProof, NotProved, verify_command_proof
@@ -44,7 +44,9 @@ class ProofVerdict(msgspec.Struct, frozen=True):
     genesis: str
     """Digest of the first genesis."""
     anchored: bool
-    """Whether that digest was compared with a genesis file; if not, the reader has to compare it."""
+    """Whether that digest was compared with a trust anchor; if not, the reader has to compare it."""
+    anchor_epoch: int
+    """Epoch of the trust anchor. The keys of this epoch and of all later ones are trusted."""
     group: int | msgspec.UnsetType = msgspec.UNSET
     """The group of a sharded cluster whose log it is."""
 
@@ -65,7 +67,8 @@ class RowVerdict(msgspec.Struct, frozen=True):
     weakest_link: str
     genesis: str
     anchored: bool
-    """This and the two before it are as in `ProofVerdict`."""
+    anchor_epoch: int
+    """This and the three before it are as in `ProofVerdict`."""
 
 
 def write_proof(path: Path, proof: CommandProof) -> None:
@@ -83,13 +86,13 @@ def read_proof(path: Path) -> CommandProof:
         return msgspec.json.decode(read_json_file(path, PROOF_FORMAT), type=ProofFile).proof
 
 
-def judge_proof(proof: CommandProof, genesis_file: Path | None) -> ProofVerdict:
-    """Verify every part of a proof, and compare its first genesis with a file, if given."""
-    problem = first_genesis_problem(proof.genesis, genesis_file)
+def judge_proof(proof: CommandProof, anchor_path: Path | None) -> ProofVerdict:
+    """Verify every part of a proof, against the trust anchor in a file or directory, if given."""
+    anchor, problem = read_anchor(anchor_path, proof.genesis) if anchor_path else (None, None)
     place = None
     if problem is None:
         try:
-            place = verify_command_proof(proof, verify)
+            place = verify_command_proof(proof, verify, anchor)
         except NotProved as error:
             problem = str(error)
     return ProofVerdict(
@@ -104,18 +107,19 @@ def judge_proof(proof: CommandProof, genesis_file: Path | None) -> ProofVerdict:
         weakest_link=weakest_fault_model(proof.genesis, proof.links).value,
         genesis=proof.genesis.digest().hex(),
         group=proof.genesis.config.group if proof.genesis.groups else msgspec.UNSET,
-        anchored=genesis_file is not None,
+        anchor_epoch=anchor.epoch if anchor else 0,
+        anchored=anchor_path is not None,
     )
 
 
 def judge_row_proof(
-    evidence: RowEvidence, genesis_file: Path | None, table: StateField | None, group: int | None = None
+    evidence: RowEvidence, anchor_path: Path | None, table: StateField | None, group: int | None = None
 ) -> RowVerdict:
     """Verify the proof of a row like `judge_proof`; `table` gives the row its type, and `group` its place."""
     proof: RowProof[Any] = RowProof(evidence, table)
     problem, row, exists = None, None, None
     try:
-        row = proof.verify(genesis_file or evidence.genesis, group=group)
+        row = proof.verify(anchor_path or evidence.genesis, group=group)
         exists = row is not None or evidence.value() is not None
     except NotProved as error:
         problem = str(error)
@@ -130,5 +134,6 @@ def judge_row_proof(
         row=row,
         weakest_link=weakest_fault_model(evidence.genesis, evidence.links).value,
         genesis=evidence.genesis.digest().hex(),
-        anchored=genesis_file is not None,
+        anchor_epoch=read_anchor(anchor_path, evidence.genesis)[0].epoch if anchor_path else 0,
+        anchored=anchor_path is not None,
     )

@@ -27,11 +27,11 @@ from bftkit.admin.node_folder import listen_for, write_identity, write_node
 from bftkit.admin.placement import Seats, choose_leaders, place_groups
 from bftkit.client.config import OPERATOR_TLS_FOLDER
 from bftkit.config.addresses import next_port
+from bftkit.config.chain_file import GENESIS_FILE
 from bftkit.config.file_format import FORMAT_LINES
 from bftkit.config.genesis_schema import GroupSection
 from bftkit.config.groups import PORTS_OF_A_GROUP, group_genesis
 from bftkit.config.loader import (
-    GENESIS_FILE,
     ClusterSection,
     GenesisConfig,
     LimitsSection,

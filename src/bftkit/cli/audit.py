@@ -113,8 +113,7 @@ def _group_of(log: Path) -> int | None:
 
 
 def _chains(chain_path: Path | None, cluster: ClusterLocation | None) -> "list[ChainFile]":
-    from bftkit.config.chain_file import read_chain, verify_chain_file
-    from bftkit.config.loader import GENESIS_FILE
+    from bftkit.config.chain_file import GENESIS_FILE, read_chain, verify_chain_file
 
     chains = [] if cluster is None else anyio.run(cluster.chains)
     if chain_path is not None:

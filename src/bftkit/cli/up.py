@@ -92,7 +92,7 @@ def _require_client(directory: Path, folders: list[Path]) -> None:
 
 def _run(directory: Path, nodes: "list[NodeProcess]", page_port: int | None, *, detach: bool, as_json: bool) -> int:
     from bftkit.bench.load.cluster import stop_nodes
-    from bftkit.config.loader import GENESIS_FILE
+    from bftkit.config.chain_file import GENESIS_FILE
     from bftkit.node.reconfig.config_watch import RequestedEngines
 
     genesis_file = RequestedEngines(directory / GENESIS_FILE)
@@ -162,7 +162,7 @@ async def _swap(directory: Path, groups: range, requested: "EngineProposal") -> 
     """Swap to the engine that the user has written into the cluster's genesis file."""
     from bftkit.admin.operator import Operator
     from bftkit.client.reconfigure import SwapRequest
-    from bftkit.config.loader import GENESIS_FILE
+    from bftkit.config.chain_file import GENESIS_FILE
     from bftkit.errors import BftkitError
 
     print_progress(f"{GENESIS_FILE} now names the engine {requested.engine}: requesting a swap of the whole cluster")

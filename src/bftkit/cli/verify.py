@@ -23,8 +23,8 @@ genesis_option: Decorator = click.option(
 
 
 def _genesis_beside(file: Path) -> Path | None:
+    from bftkit.config.chain_file import GENESIS_FILE
     from bftkit.config.groups import group_of_folder
-    from bftkit.config.loader import GENESIS_FILE
 
     beside = file.parent / GENESIS_FILE
     if not beside.is_file() and group_of_folder(file.parent) is not None:
@@ -67,7 +67,14 @@ def verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
 
 @click.command("verify-proof")
 @click.argument("proof", type=EXISTING_FILE)
-@genesis_option
+@click.option(
+    "--anchor",
+    "--genesis",
+    "anchor",
+    type=click.Path(path_type=Path, exists=True),
+    help="What to trust: a chain.json, a client's directory or, weakest, a genesis.toml. By default the directory of "
+    "PROOF, if it has a genesis.toml.",
+)
 @click.option(
     "--application",
     default="",
@@ -76,7 +83,7 @@ def verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
 )
 @click.option("--group", type=Integer(0), show_default="that of its key", help="The group that a row must come from.")
 @json_option
-def verify_proof(proof: Path, genesis_file: Path | None, application: str, group: int | None, as_json: bool) -> int:
+def verify_proof(proof: Path, anchor: Path | None, application: str, group: int | None, as_json: bool) -> int:
     """Verify a PROOF that `prove` or `prove-row` wrote: every signature and hash, from the first genesis on.
 
     Neither the cluster nor its engines are needed.
@@ -87,11 +94,13 @@ def verify_proof(proof: Path, genesis_file: Path | None, application: str, group
     from bftkit.config.file_format import has_kind
     from bftkit.typed.row_proof import ROW_PROOF_FORMAT
 
+    if anchor is None and (beside := _genesis_beside(proof)):
+        anchor = beside.parent
     if has_kind(proof, ROW_PROOF_FORMAT):
-        return _verify_row(proof, genesis_file or _genesis_beside(proof), application, group, as_json)
+        return _verify_row(proof, anchor, application, group, as_json)
     if group is not None:
         raise click.UsageError("--group is for the proof of a row")
-    verdict = judge_proof(read_proof(proof), genesis_file or _genesis_beside(proof))
+    verdict = judge_proof(read_proof(proof), anchor)
     if verdict.problem is not None:
         text = f"not proved: {verdict.problem}"
     else:
@@ -102,7 +111,7 @@ def verify_proof(proof: Path, genesis_file: Path | None, application: str, group
     return FINE if verdict.ok else CHECK_FAILED
 
 
-def _verify_row(file: Path, genesis_file: Path | None, application: str, group: int | None, as_json: bool) -> int:
+def _verify_row(file: Path, anchor: Path | None, application: str, group: int | None, as_json: bool) -> int:
     from bftkit.admin.proof_file import judge_row_proof
     from bftkit.node.load_application import load_application
     from bftkit.typed.keys import decode_key
@@ -116,7 +125,7 @@ def _verify_row(file: Path, genesis_file: Path | None, application: str, group: 
         if not isinstance(machine, TypedMachine):
             raise ConfigurationError(f"{application} is no typed class, so it has no tables")
         table = machine.interface.table(decode_key(evidence.row)[0])
-    verdict = judge_row_proof(evidence, genesis_file, table, group)
+    verdict = judge_row_proof(evidence, anchor, table, group)
     if verdict.problem is not None:
         text = f"not proved: {verdict.problem}"
     else:
@@ -136,4 +145,6 @@ def _limits(verdict: "ChainVerdict | ProofVerdict | RowVerdict") -> list[str]:
         )
     if not verdict.anchored:
         lines.append(f"check yourself that the cluster's first genesis has the digest {verdict.genesis}")
+    elif verdict.ok and getattr(verdict, "anchor_epoch", None) == 0:
+        lines.append("the anchor is the genesis, so the keys of former members are trusted: prefer a recent chain.json")
     return lines

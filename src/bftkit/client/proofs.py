@@ -16,11 +16,13 @@ from bftkit.client.admin_messages import (
 from bftkit.client.admin_queries import AdminQueries, SendQuery
 from bftkit.client.epoch_tracker import EpochTracker
 from bftkit.client.receipt import Receipt
+from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.errors import MalformedMessage, NotReady, Rejected
 from bftkit.execution.command_proof import CommandProof, NotProved, commands_signed_by
 from bftkit.execution.requests import client_domain
+from bftkit.reconfig.epoch_chain import links_to
 from bftkit.reconfig.inclusion_proof import InclusionProof, genesis_for_checkpoint, inclusion_problem
 from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import verify
@@ -55,6 +57,7 @@ class ClientProofs:
             # `inclusion_problem` checks the proof against the height that the proof itself names.
             if batch.path.height != height:
                 raise NotProved("the proof is for another height")
+            self._require_newest_epoch(batch.checkpoint)
             epoch_genesis = genesis_for_checkpoint(genesis, self._epochs.links, batch.checkpoint)
             if (problem := inclusion_problem(epoch_genesis, batch, verify)) is not None:
                 raise NotProved(problem)
@@ -70,11 +73,17 @@ class ClientProofs:
             answer = ROW_ANSWERS.decode(data)
             if answer.checkpoint.checkpoint.height < height:
                 raise NotProved("the proof is of an older state")
+            self._require_newest_epoch(answer.checkpoint)
             evidence = RowEvidence(row, genesis, tuple(self._epochs.links), answer.checkpoint, answer.steps)
             evidence.value()
             return evidence
 
         return await self._first_valid(ProveRow(row, height), verified, timeout)
+
+    def _require_newest_epoch(self, checkpoint: CheckpointCertificate) -> None:
+        epoch, newest = len(links_to(self._epochs.links, checkpoint)), len(self._epochs.links)
+        if epoch < newest:
+            raise NotProved(f"the proof is signed in epoch {epoch}, but the group has reached epoch {newest}")
 
     def _genesis(self) -> Genesis:
         if self._epochs.genesis is None:

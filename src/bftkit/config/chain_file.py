@@ -11,8 +11,9 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import replace
 
-from bftkit.config.file_format import read_json_file, toml_format_problem
+from bftkit.config.file_format import has_kind, read_json_file, toml_format_problem
 from bftkit.config.genesis_schema import GenesisConfig
 from bftkit.config.groups import group_genesis
 from bftkit.core.bounds import Name, Text
@@ -27,8 +28,12 @@ from bftkit.reconfig.epoch_chain import (
     verify_epoch_chain,
     weakest_fault_model,
 )
-from bftkit.storage.plain_file import decoding_file, write_json
+from bftkit.reconfig.trust import TrustAnchor
+from bftkit.storage.plain_file import decoding_file, locked_directory, write_json
 from bftkit.wire.auth import verify
+
+GENESIS_FILE = "genesis.toml"
+"""The configuration of the group, the same for all members."""
 
 CHAIN_FILE = "chain.json"
 """Name of an exported chain in the folder of a node or client."""
@@ -81,6 +86,51 @@ def write_chain(
     write_json(path, ChainFile(genesis, tuple(links), addresses=dict(addresses or {})))
 
 
+def advance_chain(path: Path, chain: ChainFile) -> None:
+    """Write a verified chain unless the file already has a later epoch. Many processes may do so at the same time.
+
+    Raises:
+        ConfigurationError: The file cannot be read or written, or it holds a different chain.
+    """
+    with locked_directory(path.parent):
+        if path.is_file():
+            stored = read_chain(path)
+            common = min(len(stored.links), len(chain.links))
+            if len({TrustAnchor.of(each.genesis, each.links[:common]) for each in (stored, chain)}) > 1:
+                raise ConfigurationError(f"{path} has another epoch {common} than the cluster")
+            chain = replace(chain, addresses=stored.addresses | chain.addresses)
+            if len(stored.links) > common or (len(chain.links) == common and chain.addresses == stored.addresses):
+                return
+        write_json(path, chain)
+
+
+def read_anchor(path: Path, first: Genesis) -> tuple[TrustAnchor, str | None]:
+    """Read the trust anchor for a proof.
+
+    Args:
+        path: A chain file, a genesis file, or the directory of a client or a cluster. The chain in a directory takes
+            precedence over its genesis.
+        first: The first genesis that the proof claims.
+
+    Returns:
+        The anchor, and why `first` does not belong to the anchor's group, or None.
+
+    Raises:
+        ConfigurationError: The anchor cannot be read, or is not valid.
+    """
+    if path.is_dir():
+        name = f"group-{first.config.group}/{CHAIN_FILE}" if first.groups else CHAIN_FILE
+        files = [each for each in (path / name, path / "client" / name) if each.is_file()]
+        genesis_file = path / GENESIS_FILE if (path / GENESIS_FILE).is_file() or not files else None
+    else:
+        files, genesis_file = ([path], None) if has_kind(path, CHAIN_FORMAT) else ([], path)
+    if not files:
+        return TrustAnchor.of(first), first_genesis_problem(first, genesis_file)
+    chain = max((read_proved_chain(each, genesis_file) for each in files), key=lambda each: len(each.links))
+    problem = None if chain.genesis.digest() == first.digest() else "the proof is of another cluster or group"
+    return TrustAnchor.of(chain.genesis, chain.links), problem
+
+
 def read_chain(path: Path) -> ChainFile:
     """Read a chain without verifying it; ConfigurationError if the file does not hold one."""
     with decoding_file(path, "chain of epochs"):
@@ -92,7 +142,7 @@ def read_proved_links(path: Path, genesis_file: Path, group: int | None = None) 
     return read_proved_chain(path, genesis_file, group).links if path.is_file() else ()
 
 
-def read_proved_chain(path: Path, genesis_file: Path, group: int | None = None) -> ChainFile:
+def read_proved_chain(path: Path, genesis_file: Path | None, group: int | None = None) -> ChainFile:
     """Read a chain and verify it against a genesis file; ConfigurationError if it is not valid, or not of `group`."""
     chain = read_chain(path)
     verdict = verify_chain_file(chain, genesis_file, group)

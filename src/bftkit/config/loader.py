@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from bftkit.config.addresses import OwnAddresses, check_addresses
-from bftkit.config.chain_file import CHAIN_FILE
+from bftkit.config.chain_file import CHAIN_FILE, GENESIS_FILE
 from bftkit.config.comparison import differing_settings
 from bftkit.config.engines import (
     DEFAULT_ENGINE,
@@ -99,8 +99,6 @@ NODE_FILE = "bftkit.toml"
 """The configuration of one node, in its folder."""
 RETIRED_FILE = f"{NODE_FILE}.removed"
 """The name of that file once the node has left its cluster."""
-GENESIS_FILE = "genesis.toml"
-"""The configuration of the group, the same for all members."""
 
 
 class NodeConfig(NodeFile, frozen=True, kw_only=True):

@@ -6,8 +6,9 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from bftkit.config.chain_file import GENESIS_FILE
 from bftkit.config.errors import Problem, render
-from bftkit.config.loader import GENESIS_FILE, NODE_FILE, RETIRED_FILE
+from bftkit.config.loader import NODE_FILE, RETIRED_FILE
 from bftkit.config.node_schema import MAX_CLIENTS, HistorySection, MetricsSection, file_rule, skip_rule
 from bftkit.config.schema import RELOAD, RESTART, address_rule, key, optional_address_rule, reachable_address_rule
 from bftkit.config.toml_file import ConfigFile

@@ -20,6 +20,7 @@ from bftkit.core.statement import VerifySignature
 from bftkit.execution.requests import SessionId, SignedCommands, client_domain, open_batch, request_statement
 from bftkit.reconfig.epoch_chain import BrokenChain, WholeChain, verify_epoch_chain
 from bftkit.reconfig.inclusion_proof import InclusionProof, genesis_for_checkpoint, inclusion_problem
+from bftkit.reconfig.trust import TrustAnchor
 
 
 class ClientCommand(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -47,11 +48,11 @@ class NotProved(ValueError):
     """The proof is not valid. The message names the first part that is wrong."""
 
 
-def verify_command_proof(proof: CommandProof, verify: VerifySignature) -> int:
+def verify_command_proof(proof: CommandProof, verify: VerifySignature, anchor: TrustAnchor | None = None) -> int:
     """Verify a proof; return the index of the command among those of its batch, from 0. The batch proves the height.
 
     Raise NotProved if any part of the proof is not valid. The caller must still compare the digest of `proof.genesis`
-    with the genesis that it trusts.
+    with the genesis that it trusts. `anchor` is the newest epoch that the caller knows, by default that genesis.
     """
     problem = proof.genesis.first_epoch_problem()
     if problem is not None:
@@ -61,7 +62,9 @@ def verify_command_proof(proof: CommandProof, verify: VerifySignature) -> int:
     except BrokenChain as broken:
         raise NotProved(str(broken)) from broken
     genesis = genesis_for_checkpoint(proof.genesis, proof.links, proof.batch.checkpoint)
+    anchor = anchor or TrustAnchor.of(proof.genesis)
     problem = inclusion_problem(genesis, proof.batch, verify)
+    problem = problem or anchor.proof_problem(proof.genesis, proof.links, proof.batch.checkpoint)
     if problem is not None:
         raise NotProved(problem)
     return place_in_batch(proof.batch, proof.command, client_domain(proof.genesis), verify)

@@ -12,12 +12,11 @@ import msgspec
 
 from bftkit.clock import Clock, SystemClock
 from bftkit.config.addresses import address_hints, own_addresses
-from bftkit.config.chain_file import ChainFile, read_proved_chain
+from bftkit.config.chain_file import GENESIS_FILE, ChainFile, read_proved_chain
 from bftkit.config.comparison import KEPT_SETTINGS
 from bftkit.config.groups import GroupGenesis, group_folder, group_genesis
 from bftkit.config.hosts import host_key
 from bftkit.config.loader import (
-    GENESIS_FILE,
     NODE_FILE,
     GenesisConfig,
     NodeConfig,

@@ -5,6 +5,7 @@ for the old content or the new one. The log and snapshots go through `Storage`: 
 """
 
 import errno
+import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -85,6 +86,20 @@ def writing_private_file(path: Path) -> Iterator[BinaryIO]:
 def write_json(path: Path, value: Any) -> None:
     """Write a value as indented JSON, in place of the file that is there; raises as `replace_file`."""
     replace_file(path, msgspec.json.format(msgspec.json.encode(value), indent=1) + b"\n")
+
+
+@contextmanager
+def locked_directory(path: Path) -> Iterator[None]:
+    """Create a directory if it is missing, and exclude other callers; raise ConfigurationError for each `OSError`."""
+    with _configuration_errors(path):
+        path.mkdir(exist_ok=True)
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield
+        finally:
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child may have a copy of the descriptor
+            os.close(descriptor)
 
 
 def read_private_file(path: Path) -> bytes:

@@ -1,4 +1,4 @@
-"""Proof of one row of a table, or of its absence, verifiable with nothing but the genesis file of the cluster.
+"""Proof of one row of a table, or of its absence, verifiable with nothing but a trust anchor of the cluster.
 
 Verification takes three steps: follow the signed epoch transitions from the first genesis to the members of an epoch,
 verify their signatures under a checkpoint, and follow the hashes from its state root to the row.
@@ -9,9 +9,8 @@ from typing import Any, Final, Generic, Literal, TypeVar, cast
 
 import msgspec
 
-from bftkit.config.chain_file import first_genesis_problem
+from bftkit.config.chain_file import read_anchor
 from bftkit.config.file_format import read_json_file
-from bftkit.config.loader import GENESIS_FILE
 from bftkit.core.bounds import Payload
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
@@ -21,16 +20,21 @@ from bftkit.execution.command_proof import NotProved
 from bftkit.execution.shard import Shard
 from bftkit.reconfig.epoch_chain import BrokenChain, WholeChain, verify_epoch_chain
 from bftkit.reconfig.inclusion_proof import certification_problem, genesis_for_checkpoint
+from bftkit.reconfig.trust import TrustAnchor
 from bftkit.state.proof import ProofSteps, proved_value
-from bftkit.typed.keys import decode_key, encode_key
+from bftkit.typed.keys import KeyCodec, decode_key, encode_key
 from bftkit.typed.replicated import StateField
 from bftkit.typed.table import Table
-from bftkit.typed.values import decode_plain
+from bftkit.typed.timers import LIBRARY_FIELDS, executing_state
+from bftkit.typed.values import ValueCodec, decode_plain
 from bftkit.wire.auth import verify
 
 V = TypeVar("V")
 
 ROW_PROOF_FORMAT: Final = "bftkit row proof 1"
+_FIELD = LIBRARY_FIELDS + "anchors"
+_ANCHORS = _FIELD, KeyCodec(_FIELD, int, _FIELD), ValueCodec(TrustAnchor, _FIELD)
+
 _MALFORMED = ValueError, IndexError, TypeError, RecursionError, OverflowError
 
 
@@ -48,14 +52,17 @@ class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """See `bftkit.state.proof`."""
     format: Literal["bftkit row proof 1"] = ROW_PROOF_FORMAT
 
-    def value(self) -> bytes | None:
-        """Return the encoded row, or None; raise NotProved unless everything follows from `genesis`."""
+    def value(self, anchor: TrustAnchor | None = None) -> bytes | None:
+        """Return the encoded row, or None; raise NotProved unless it follows from `anchor`, by default `genesis`."""
         try:
             problem = self.genesis.first_epoch_problem()
             if problem is None:
                 verify_epoch_chain(self.genesis, self.links, verify)
                 signers = genesis_for_checkpoint(self.genesis, self.links, self.checkpoint)
                 problem = certification_problem(signers, self.checkpoint, verify)
+            if problem is None:
+                anchor = anchor or TrustAnchor.of(self.genesis)
+                problem = anchor.proof_problem(self.genesis, self.links, self.checkpoint)
             if problem is None:
                 return proved_value(self.checkpoint.checkpoint, self.row, self.steps)
         except (BrokenChain, StateDamaged) as error:
@@ -87,35 +94,45 @@ class RowProof(Generic[V]):
         self.group: int = evidence.genesis.config.group if evidence.genesis.groups else 0
         """The group whose state that is; 0 without sharding."""
 
-    def verify(self, genesis: str | Path | Genesis | Shard, *, group: int | None = None) -> V | None:
-        """Return the row, or None if the key has none. It needs neither the cluster nor its engines.
+    def verify(self, anchor: str | Path | Genesis | Shard, *, group: int | None = None) -> V | None:
+        """Verify the proof without the cluster or its engines.
 
-        `genesis` is the cluster's `genesis.toml`, a folder with that file, or the `genesis` of a `Cluster`. In a
-        sharded cluster, a command passes `shard()` to verify a row of another group.
+        The signers must have the keys and the fault model of the newest epoch that the anchor or the proof contains.
+        A genesis is the weakest anchor: an attacker with a quorum of the keys of any past epoch can prove anything.
 
-        The proof must come from the group of its key. For a table whose rows lie elsewhere, name their `group`.
+        Args:
+            anchor: What the verifier trusts: a `chain.json`, a client's directory (its `chain.json` if it has one), a
+                `genesis.toml`, or the `genesis` of a `Cluster`. A command passes `shard()` to verify a row of another
+                group. Its group then stores the newest epoch of that group, as the anchor for later commands.
+            group: The group that the proof must come from; by default the group of its key.
+
+        Returns:
+            The row, or None if the key has no row.
 
         Raises:
-            NotProved: the proof is of another cluster or group, or any part of it is not valid.
-            ConfigurationError: the genesis file cannot be read.
+            NotProved: The proof is of another cluster or group, its signers are no longer trusted, or it is not valid.
+            ConfigurationError: The anchor cannot be read.
         """
-        evidence = self._evidence
-        if isinstance(genesis, Genesis) and genesis.groups:
-            genesis = Shard.of(genesis)
-        if isinstance(genesis, Shard):
-            problem = None if genesis.has_group(evidence.genesis) else "the proof is of another cluster"
-        elif isinstance(genesis, Genesis):
-            problem = None if genesis.digest() == evidence.genesis.digest() else "the proof is of another cluster"
+        evidence, trusted = self._evidence, None
+        stored = _stored_anchors() if isinstance(anchor, Shard) else {}
+        if isinstance(anchor, Genesis) and anchor.groups:
+            anchor = Shard.of(anchor)
+        if isinstance(anchor, Shard):
+            problem = None if anchor.has_group(evidence.genesis) else "the proof is of another cluster"
+            trusted = stored.get(self.group)
+        elif isinstance(anchor, Genesis):
+            problem = None if anchor.digest() == evidence.genesis.digest() else "the proof is of another cluster"
         else:
-            path = Path(genesis)
-            problem = first_genesis_problem(evidence.genesis, path / GENESIS_FILE if path.is_dir() else path)
+            trusted, problem = read_anchor(Path(anchor), evidence.genesis)
         if problem is not None:
             raise NotProved(problem)
         # Every other group can prove that it lacks the row.
         expected = Shard.of(evidence.genesis).group_of(self.key) if group is None else group
         if self.group != expected:
             raise NotProved(f"the proof is of group {self.group}, and the row belongs to group {expected}")
-        data = evidence.value()
+        data = evidence.value(trusted)
+        if len(evidence.links) > (trusted.epoch if trusted else 0):
+            stored[self.group] = TrustAnchor.of(evidence.genesis, evidence.links)
         try:
             # A key of another type has no row, but may look like one that has.
             if self._field is not None:
@@ -164,6 +181,12 @@ class RowProof(Generic[V]):
 
     def __repr__(self) -> str:
         return f"<RowProof of {self.table}[{self.key!r}] at height {self.height}>"
+
+
+def _stored_anchors() -> Table[int, TrustAnchor] | dict[int, TrustAnchor]:
+    """Return the anchor of each other group in the replicated state; no anchors outside a typed command or hook."""
+    state = executing_state()
+    return {} if state is None else Table(state, *_ANCHORS)
 
 
 def read_row_evidence(path: Path) -> RowEvidence:

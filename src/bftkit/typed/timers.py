@@ -44,7 +44,7 @@ class Timers:
 
     def __init__(self, state: ObjectState, find: Callable[[bytes], tuple[Procedure | None, Any]]) -> None:
         """`find` returns the application's command for an encoded call, and its arguments."""
-        self._state = state
+        self.state = state
         self._find = find
         self._by_number: Table[int, Timer] = Table(state, *_BY_NUMBER)
         self._by_time: Table[tuple[int, int], int] = Table(state, *_BY_TIME)
@@ -54,9 +54,9 @@ class Timers:
 
     def next_due_ms(self) -> int | None:
         """Return the time of the first timer, or None. Call it between transactions."""
-        generation = self._state.rows.generation
+        generation = self.state.rows.generation
         if self._looked_at != generation:
-            first = self._state.run(self._first, may_write=False)
+            first = self.state.run(self._first, may_write=False)
             self._next_due_ms, self._looked_at = None if first is None else first[0], generation
         return self._next_due_ms
 
@@ -69,7 +69,7 @@ class Timers:
             due_ms = self.next_due_ms()
             if due_ms is None or due_ms > time_ms:
                 return
-            yield self._state.run(self._take_first, may_write=True)
+            yield self.state.run(self._take_first, may_write=True)
 
     def _take_first(self) -> Timer:
         _, number = next(self._by_time.keys(limit=1))
@@ -84,12 +84,12 @@ class Timers:
             raise TypeError(f"{procedure.name} is no command of the application in the version that is in force")
         known.require_own(arguments)
         require_time(context.limits)
-        number: int = self._state.load(field_key(_COUNT), _NUMBER, _ZERO) + 1
+        number: int = self.state.load(field_key(_COUNT), _NUMBER, _ZERO) + 1
         self._looked_at = None
         # The largest row first: a command may catch the error of a limit, and must not keep half a timer then.
         self._by_number[number] = Timer(due_ms, context.client, call)
         self._by_time[due_ms, number] = 0
-        self._state.store(field_key(_COUNT), _NUMBER, number, _ZERO)
+        self.state.store(field_key(_COUNT), _NUMBER, number, _ZERO)
         return number
 
     def remove(self, number: int) -> bool:
@@ -120,6 +120,12 @@ def schedule(when: datetime, method: Callable[Concatenate[Any, P], Any], /, *arg
 def unschedule(number: int) -> bool:
     """Cancel a scheduled command; return False if it has run or was cancelled. Raises RuntimeError as `schedule`."""
     return _current_timers().remove(number)
+
+
+def executing_state() -> ObjectState | None:
+    """Return the rows of the typed command or hook that is running; None in any other code."""
+    current = current_block.get()
+    return current[1].state if current is not None and isinstance(current[1], Timers) else None
 
 
 def _current_timers() -> Timers:

@@ -1,8 +1,6 @@
 """The tokens of a gateway's users. Each has rights, and a key of its own that signs its commands."""
 
-import fcntl
 import logging
-import os
 import re
 import secrets
 from collections.abc import Iterable, Iterator
@@ -17,7 +15,7 @@ import msgspec
 from bftkit.client.config import find_client_file
 from bftkit.config.file_format import read_json_file
 from bftkit.errors import ConfigurationError
-from bftkit.storage.plain_file import private_file_problem, reading_files, writing_private_file
+from bftkit.storage.plain_file import locked_directory, private_file_problem, reading_files, writing_private_file
 from bftkit.wire.auth import SEED_BYTES, SigningKey
 
 TOKENS_FILE = "tokens.json"
@@ -143,18 +141,13 @@ class Tokens:
         if self.path is None:
             yield self._by_digest
             return
-        with reading_files():
-            folder = os.open(self.path.parent, os.O_RDONLY)
-        try:
-            fcntl.flock(folder, fcntl.LOCK_EX)
+        with locked_directory(self.path.parent):
             self._stamp = None
             self._load()
             yield (tokens := dict(self._by_digest))
             with writing_private_file(self.path) as file:
                 file.write(msgspec.json.format(msgspec.json.encode(_File("bftkit tokens 1", [*tokens.values()]))))
             self._load()
-        finally:
-            os.close(folder)
 
     @reading_files()
     def _load(self) -> None:

@@ -9,9 +9,10 @@ import msgspec
 from bftkit.admin.backup.backup_set import BackupSet
 from bftkit.admin.backup.writing import scratch_folder
 from bftkit.admin.testnet import CLIENTS_FOLDER
+from bftkit.config.chain_file import GENESIS_FILE
 from bftkit.config.genesis_schema import GenesisConfig, StartSection
 from bftkit.config.groups import group_folder, group_folders, group_genesis
-from bftkit.config.loader import GENESIS_FILE, NODE_FILE, load_genesis, load_node_config
+from bftkit.config.loader import NODE_FILE, load_genesis, load_node_config
 from bftkit.config.render import render_genesis, render_start
 from bftkit.errors import ConfigurationError
 from bftkit.execution.state_machine import supported_version

@@ -17,7 +17,7 @@ from bftkit.audit.file import AuditFile
 from bftkit.audit.reader import account, digests_of, owner_of
 from bftkit.audit.throttle import Throttle
 from bftkit.audit.writer import AuditWriter
-from bftkit.config.loader import GENESIS_FILE
+from bftkit.config.chain_file import GENESIS_FILE
 from bftkit.core.batch import decode_header
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.epoch import EpochConfig
