@@ -69,6 +69,20 @@ BROKEN = {
     "GIVEN_UP_AFTER_A_VOTE": (),
 }
 """Switches that each break one rule, and what must be set besides: with them it must show an error."""
+TRUST_MODEL = MODEL.with_name("trust.pml")
+"""The end of the trust in an epoch."""
+TRUST_SOUND = {"the same members": (), "a removed member": ("REMOVAL",)}
+TRUST_BROKEN = {
+    "NO_LEASE": (),
+    "MINORITY_CONFIRMS": (),
+    "NONCE_REUSED": (),
+    "LEASE_FROM_ARRIVAL": (),
+    "TOLERATED_AT_ONCE": (),
+    "REMOVED_KEYS_IGNORED": ("REMOVAL",),
+    "EPOCH_FORGOTTEN": (),
+    "LOG_UNVERIFIED": (),
+    "OLD_SIGNERS_ACCEPTED": (),
+}
 MODEL_MB = 2_000
 """Memory that one search may take."""
 
@@ -309,15 +323,19 @@ def campaign(session: nox.Session) -> None:
             session.run("python", "-m", "tests.batteries.schedules", engine, f"{first}:{min(end, first + 2_000)}")
         except CommandFailed:
             red.append(f"batteries with {engine}")
+    try:
+        session.run("python", "-m", "tests.trust", f"{first}:{min(end, first + 500)}")
+    except CommandFailed:
+        red.append("what clients accept")
     session.log(f"the results are in {folder}")
     if red:
         session.error(f"failed: {', '.join(red)}")
 
 
-def search(session: nox.Session, switches: list[str]) -> bool:
+def search(session: nox.Session, model: Path, switches: list[str]) -> bool:
     """Look at every state of the model, the nearest first; say whether no rule was broken, and show how one was."""
     defined = [f"-D{switch}" for switch in switches]
-    session.run("spin", "-a", *defined, MODEL.name, external=True, log=False)
+    session.run("spin", "-a", *defined, model.name, external=True, log=False)
     options = ("-O2", "-w", "-DSAFETY", "-DBFS", f"-DMEMLIM={MODEL_MB}")
     session.run("gcc", *options, "-o", "pan", "pan.c", external=True, log=False)
     report = str(session.run("./pan", external=True, silent=True, log=False))
@@ -327,7 +345,7 @@ def search(session: nox.Session, switches: list[str]) -> bool:
     session.log(f"{' '.join(switches) or 'as it is'}: {found[2]} states, {found[1]} errors")
     if found[1] == "0":
         return True
-    replay = str(session.run("spin", "-T", "-t", *defined, MODEL.name, external=True, silent=True, log=False))
+    replay = str(session.run("spin", "-T", "-t", *defined, model.name, external=True, silent=True, log=False))
     trace = replay[: replay.index("spin: ")]
     session.log(f"how it comes to that:\n{trace}")
     if trace not in TRACES.read_text(encoding="utf-8"):
@@ -341,10 +359,11 @@ def model(session: nox.Session) -> None:
     if shutil.which("spin") is None:
         session.run("apt-get", "update", "--quiet", external=True)
         session.run("apt-get", "install", "--quiet", "--yes", "spin", external=True)
-    folder = session.create_tmp()
-    shutil.copy(MODEL, folder)
-    with session.chdir(folder):
-        red = [name for name, switches in SOUND.items() if not search(session, [*switches])]
-        red += [name for name, besides in BROKEN.items() if search(session, [name, *besides])]
+    folder, red = session.create_tmp(), list[str]()
+    for path, sound, broken in ((MODEL, SOUND, BROKEN), (TRUST_MODEL, TRUST_SOUND, TRUST_BROKEN)):
+        shutil.copy(path, folder)
+        with session.chdir(folder):
+            red += [name for name, switches in sound.items() if not search(session, path, [*switches])]
+            red += [name for name, besides in broken.items() if search(session, path, [name, *besides])]
     if red:
         session.error(f"failed: {', '.join(red)}")

@@ -170,7 +170,8 @@ def request_bodies(state: State, slot: Slot) -> FetchBatches:
     # Only a quorum's certificate lifts the limits. That the position is committed says nothing about this proposal.
     is_new = slot.pre_prepare is not None and slot.decision is None
     # The primary comes first: it has what it proposes.
-    return FetchBatches(tuple(slot.missing.values()), (state.primary, *state.others), state.primary if is_new else None)
+    refs, sources = tuple(slot.missing.values()), (state.primary, *state.others)
+    return FetchBatches(refs, sources, state.primary) if is_new else FetchBatches(refs, sources, None, slot.position)
 
 
 # --- PREPARE and COMMIT -----------------------------------------------------------------------------------------------

@@ -21,6 +21,9 @@ from bftkit_raft.state import Role, State
 
 # --- AppendEntries ----------------------------------------------------------------------------------------------------
 
+MAX_DEFERRED = 1_024
+"""Entries that may wait for an earlier body. After a hot swap, the sender may be Byzantine."""
+
 
 def accept_leader(state: State, sender: ReplicaIndex, term: int, out: list[EngineOutput]) -> bool:
     """Process the term and the sender of a leader's message; return whether it is from the current leader."""
@@ -142,11 +145,14 @@ def drop_deferred_through(state: State, position: int) -> None:
 
 
 def defer_entries(state: State, reached: int, entries: tuple[LogEntry, ...]) -> None:
-    """Add new entries after a position to the deferred ones, up to the end of the window."""
+    """Add new entries after a position to the deferred ones, up to the end of the window.
+
+    Empty entries may exceed the window, but at most `MAX_DEFERRED` wait. The leader sends the others again.
+    """
     end = state.matched + len(state.deferred)
     for entry in entries[max(0, end - reached) :] if reached <= end else ():
         end += 1
-        if end > state.window_end and entry.refs:
+        if end > state.window_end and (entry.refs or len(state.deferred) >= MAX_DEFERRED):
             break
         state.deferred.append(entry)
 

@@ -19,9 +19,11 @@ def test_the_outcome_is_one_line():
 
 def test_a_dry_run_lists_which_replicas_are_ready():
     document = {"possible": True, "predicted_pause_ms": 30, "replicas": [READY, {"id": "n1", "problem": "not there"}]}
+    document["tolerance"] = {"epoch": 1, "target": 1, "now": 1}
     assert dry_run_text(document).splitlines() == [
         "n0: hotstuff 1 is ready, with 12,345 bytes of state",
         "n1: not there",
+        "afterwards: safe against 1 Byzantine member",
         "possible, with a pause of about 30 ms",
     ]
     assert dry_run_text({**document, "possible": False}).endswith("not possible now")

@@ -67,20 +67,20 @@ async def test_clients_continue_through_changes_of_the_fault_model(tmp_path, eng
                     await swap(net, engine)
                     await ledger.progress()
                 ledger.over = True
-            assert client._runtime._epochs.quorum.weak == 2, "an earlier epoch was Byzantine"
+            assert client._runtime._epochs.quorum.weak == (1 if engines[-1] == "raft" else 2)
             async with Client.open(net.folder) as second:
                 for lane, written in enumerate(ledger.written):
                     assert int(result(await second.query(get(b"lane%d" % lane))).value) == written
-                assert second._runtime._epochs.quorum.weak == 2
+                assert second._runtime._epochs.quorum == client._runtime._epochs.quorum
 
 
-async def test_a_single_reply_suffices_only_after_members_confirmed_the_epoch(tmp_path):
+async def test_a_single_reply_suffices_only_in_a_crash_tolerant_epoch(tmp_path):
     async with loopback_net(tmp_path, "raft") as net, Client.open(net.folder) as client:
         epochs = client._runtime._epochs
         for engine, is_one_enough in (("", True), ("hotstuff", False), ("raft", True)):
             if engine:
                 await swap(net, engine)
             with anyio.fail_after(60):
-                while epochs.single_answer_suffices() != is_one_enough:
+                while (epochs.quorum.weak == 1) != is_one_enough:
                     await anyio.sleep(0.01)
             await client.read(get(b"k"), timeout=60)

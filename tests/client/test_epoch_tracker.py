@@ -11,14 +11,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bftkit.client import epoch_tracker
 from bftkit.client.admin_messages import (
     EPOCH_HISTORIES,
     NOTIFICATION,
     AdminResponse,
     EpochHistory,
 )
-from bftkit.client.epoch_tracker import EpochTracker, changed_indices, stable_indices
+from bftkit.client.epochs import tracker as epoch_tracker
+from bftkit.client.epochs.tracker import EpochTracker, changed_indices, stable_indices
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import MalformedMessage
@@ -32,8 +32,10 @@ CRASH, BYZANTINE = (Quorum.of(model, 4) for model in (FaultModel.CRASH, FaultMod
 CONFIG = make_genesis(4).config
 
 
-def history(epoch, links=()):
-    return AdminResponse(NOTIFICATION, EPOCH_HISTORIES.encode(EpochHistory(epoch, 10, None, b"", 0, tuple(links))))
+def history(epoch, links=(), nonce=b""):
+    return AdminResponse(
+        NOTIFICATION, EPOCH_HISTORIES.encode(EpochHistory(epoch, 10, None, b"", 0, tuple(links), nonce=nonce))
+    )
 
 
 def tracker_of(*engines, quorum=CRASH):
@@ -49,50 +51,11 @@ def connected(*engines, members=4):
     return tracker, links, quorums
 
 
-def test_without_a_genesis_or_in_a_byzantine_group_the_quorum_stays():
+def test_the_thresholds_are_those_of_the_newest_epoch():
     assert EpochTracker(CRASH, None, [].append).quorum == CRASH
     tracker, links, quorums = tracker_of("pbft", "raft", quorum=BYZANTINE)
     tracker.on_history(0, history(1, links))
-    assert (tracker.quorum, quorums) == (BYZANTINE, [])
-
-
-def test_a_single_reply_suffices_once_a_byzantine_quorum_confirmed_the_epoch():
-    tracker, _, quorums = connected("raft")
-    assert tracker.quorum == msgspec.structs.replace(CRASH, weak=2)
-    for member in range(2):
-        tracker.on_history(member, history(0))
-        assert tracker.quorum.weak == 2
-    tracker.on_history(2, history(0))
     assert (tracker.quorum, quorums) == (CRASH, [CRASH])
-
-
-def test_one_member_can_prove_a_byzantine_epoch_which_requires_f_plus_one_replies_for_good():
-    tracker, links, _ = connected("raft", "pbft", "raft")
-    for member in range(3):
-        tracker.on_history(member, history(0))
-    assert tracker.quorum == CRASH
-    tracker.on_history(3, history(1, links[:1]))
-    assert tracker.quorum == BYZANTINE
-    for member in range(4):
-        tracker.on_history(member, history(2, links[1:]))
-    assert tracker.quorum == BYZANTINE, "too many replies are safe"
-
-
-def test_a_reconnected_member_has_to_confirm_the_epoch_again():
-    tracker, _, _ = connected("raft")
-    for member in range(3):
-        tracker.on_history(member, history(0))
-    tracker.on_down(0)
-    assert tracker.quorum.weak == 2
-    tracker.on_history(3, history(0))
-    assert tracker.quorum == CRASH
-
-
-def test_a_member_in_a_later_epoch_does_not_confirm_the_present_one():
-    tracker, _, _ = connected("raft")
-    for member in range(4):
-        tracker.on_history(member, history(1))
-    assert tracker.quorum.weak == 2
 
 
 def test_an_invalid_transition_ends_the_connection():
@@ -103,7 +66,7 @@ def test_an_invalid_transition_ends_the_connection():
     with pytest.raises(MalformedMessage):
         tracker.on_history(0, AdminResponse(NOTIFICATION, b"what?"))
     tracker.on_history(0, AdminResponse(NOTIFICATION, refusal=Reason.unavailable("the node is not running")))
-    assert tracker.quorum.weak == 2
+    assert tracker.epoch == 0
 
 
 def test_valid_transitions_before_an_invalid_one_are_discarded():
@@ -117,19 +80,15 @@ def test_valid_transitions_before_an_invalid_one_are_discarded():
 
 
 @pytest.mark.anyio
-async def test_only_the_first_read_waits_for_unresponsive_members(monkeypatch):
+async def test_only_the_first_tool_waits_for_unresponsive_members(monkeypatch):
     monkeypatch.setattr(epoch_tracker, "SETTLE_S", 0.01)
     tracker = EpochTracker(CRASH, FIRST, [].append)
     for member in range(3):
         tracker.on_up(member)
     tracker.on_history(0, history(0))
-    await tracker.settle()
+    await tracker.wait_until_known()
     monkeypatch.setattr(epoch_tracker, "SETTLE_S", math.inf)
-    await tracker.settle()
-    assert not tracker.single_answer_suffices()
-    for member in (1, 2):
-        tracker.on_history(member, history(0))
-    assert tracker.single_answer_suffices()
+    await tracker.wait_until_known()
 
 
 def config_with(*numbers: int):

@@ -18,7 +18,7 @@ from bftkit.client.admin_messages import (
     AdminRequest,
     ProveBatch,
 )
-from bftkit.client.epoch_tracker import EpochTracker
+from bftkit.client.epochs.tracker import EpochTracker
 from bftkit.client.reconfigure import SwapRequest
 from bftkit.config.loader import LimitsSection
 from bftkit.core.epoch import Limits

@@ -210,7 +210,7 @@ async def test_a_client_without_sessions_waits_for_the_members_that_it_learns_of
             else:
                 sink.on_down(0, Reason.unavailable("connection refused"))
 
-    monkeypatch.setattr("bftkit.client.epoch_tracker.SETTLE_S", 0)
+    monkeypatch.setattr("bftkit.client.epochs.tracker.SETTLE_S", 0)
     settings = ClientSettings(genesis=make_genesis(1, FaultModel.CRASH), sessions=0, open_timeout_s=200)
     client = ClientRuntime(CLIENT, DOMAIN, Quorum.of(FaultModel.CRASH, 1), Replaced(), settings)
     async with anyio.create_task_group() as tasks:
@@ -229,7 +229,7 @@ async def test_a_client_without_sessions_does_not_wait_for_members_that_were_rem
             sink._use_members(genesis.config.members[:1], [1, 2])
             task_status.started()
 
-    monkeypatch.setattr("bftkit.client.epoch_tracker.SETTLE_S", 0)
+    monkeypatch.setattr("bftkit.client.epochs.tracker.SETTLE_S", 0)
     genesis = make_genesis(3, FaultModel.CRASH)
     settings = ClientSettings(genesis=genesis, sessions=0, open_timeout_s=200)
     client = ClientRuntime(CLIENT, DOMAIN, Quorum.of(FaultModel.CRASH, 3), Shrunk(), settings)

@@ -8,7 +8,7 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bftkit.core.merkle import MerkleTree
+from bftkit.core.merkle import MerkleTree, merkle_root_of
 
 CHUNK = 4
 
@@ -56,3 +56,10 @@ def test_nothing_has_a_root_and_no_chunks():
     tree, _ = tree_of(b"")
     assert tree.head.chunks == 0
     assert not tree.head.verify_chunk(0, b"", ())
+
+
+@given(st.lists(st.binary(max_size=30)), st.integers(1, 12))
+def test_the_root_of_a_stream_does_not_depend_on_its_parts(parts, chunk_bytes):
+    data = b"".join(parts)
+    digests = [sha256(data[at : at + chunk_bytes]).digest() for at in range(0, len(data), chunk_bytes)]
+    assert merkle_root_of(parts, chunk_bytes) == MerkleTree(len(data), chunk_bytes, digests).head

@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from bftkit.errors import Activity, ActivityCode
 from bftkit.observability.causes import FINDERS, Survey, diagnose
 from bftkit.observability.node_status import Freeze, Silence, SilentNode
 from bftkit.observability.stall_reasons import command_stall, disk_stall, loop_stall
@@ -30,6 +31,7 @@ CLUSTERS = [
     four(n1=SilentNode("n1", command_stall(4, 0, 9), Silence.STALLED, (4, 0))),
     [SilentNode(name, command_stall(6, 2, 9), Silence.STALLED, (6, 2)) for name in NAMES],
     four(n2=FROZEN),
+    four(n3=replica("n3", activity=Activity(ActivityCode.FETCHING_SNAPSHOT, "it fetches a snapshot"))),
     four(n2=replica("n2", frozen=Freeze(forgot=True))),
     with_states("a", "b", "c", "d"),
     [replica(name, waiting_for="prepares") for name in NAMES],

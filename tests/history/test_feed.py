@@ -33,8 +33,8 @@ class Group(Subscriptions):
         self.gaps = [range(0)] * quorum.members
         for member in range(self.liars, self.liars + quorum.members - quorum.quorum):
             self.gaps[member] = range(first := random.randint(1, BLOCKS), first + random.randint(1, 20))
-        self.chain, self.outdated = TRUE, set[int]()
-        self.queries = AdminQueries(quorum, [f"n{member}" for member in range(quorum.members)], None, self.outdated)
+        self.chain = TRUE
+        self.queries = AdminQueries(quorum, [f"n{member}" for member in range(quorum.members)])
         self.feed = Feed(self.queries, self.send, lambda: None)
 
     def _feed(self) -> Feed:
@@ -150,17 +150,6 @@ async def test_a_quick_liar_neither_slows_a_reader_down_nor_forges_bodies(lie):
     async with anyio.create_task_group() as tasks:
         group = Group(FOUR, Random(0), tasks)
         group.lie, group.heights, group.gaps = lie, [BLOCKS] * 4, [range(0)] * 4
-        blocks = await group.feed.blocks_after(0)
-        tasks.cancel_scope.cancel()
-    assert blocks == TRUE
-
-
-@in_virtual_time
-async def test_members_that_have_missed_the_end_of_trust_do_not_count():
-    async with anyio.create_task_group() as tasks:
-        group = Group(FOUR, Random(0), tasks)
-        group.liars, group.heights, group.gaps = 2, [BLOCKS] * 4, [range(0)] * 4
-        group.outdated.add(1)  # it repeats what the liar has told it
         blocks = await group.feed.blocks_after(0)
         tasks.cancel_scope.cancel()
     assert blocks == TRUE

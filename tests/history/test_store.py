@@ -1,11 +1,20 @@
 """The history of one node: how much it keeps, and what a crash or a bad disk leaves of it."""
 
 from random import Random
+from types import SimpleNamespace
 
+import anyio
 import pytest
+from msgspec.structs import replace
 
+from bftkit.client.admin_messages import GetBodies
+from bftkit.core.checkpoint import EMPTY_CHECKPOINT
+from bftkit.errors import NotReady
+from bftkit.node.history.block_server import BlockServer
 from bftkit.node.history.store import BlockStore
+from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.testing.faults.disk import SimulatedDisk
+from bftkit.testing.faults.disk_files import CrashMode
 from tests.history.diary import chain_of
 
 SEGMENT = 8_000
@@ -109,3 +118,22 @@ def test_a_lower_limit_makes_room_before_the_next_block():
     disk.fill()
     assert kept(BlockStore(disk, 30_000, SEGMENT))[-1] == 100
     assert disk.used_bytes() <= 30_000 + SEGMENT
+
+
+@pytest.mark.parametrize("height", [0, 1, 6, 50, 99, 100, 200])
+def test_discarded_blocks_are_gone_also_after_a_loss_of_power(height):
+    history = filled(disk := SimulatedDisk(Random(0)), None)
+    history.sync()
+    kept(history)
+    history.discard_after(height)
+    assert kept(history) == list(range(1, min(height, 100) + 1))
+    disk.crash(CrashMode.NOTHING)
+    assert kept(BlockStore(disk, None, SEGMENT)) == list(range(1, min(height, 100) + 1))
+
+
+def test_no_block_is_served_while_a_certified_state_is_missing():
+    commits, executor = CommitLog(EMPTY_CHECKPOINT, 4), SimpleNamespace(height=100, is_unverified=False)
+    commits.skip_to_checkpoint(replace(EMPTY_CHECKPOINT, position=9))
+    server = BlockServer(filled(SimulatedDisk(Random(0)), None), executor, commits)
+    with pytest.raises(NotReady, match="certified state"):
+        anyio.run(server.bodies, GetBodies(99, 0, 1))

@@ -170,7 +170,7 @@ async def shop(folder: Path, engine: str) -> AsyncIterator[tuple[LoopbackNet, Cl
 
 async def observe(net: LoopbackNet, client: Client, engine: str) -> None:
     node: Node = net.nodes["n2"]
-    await until(lambda: client._runtime._epochs.single_answer_suffices() == (engine == "raft"))
+    await until(lambda: (client._runtime._epochs.quorum.weak == 1) == (engine == "raft"))
     for who, caller in (("client", client), ("node", node)):
         name = f"{engine} {who}"
         await results_and_errors(caller.within(PATIENT_S), name)

@@ -108,6 +108,7 @@ class Driven:
         self.engine: Any = self.replica.engine
         jitter = Random(settings.own).randint
         world = Environment(
+            secret=b"secret of " + self.settings.name.encode(),
             verifier=self.verifier,
             signer_in=lambda settings: KEYS[int(settings.name[1:])].sign,
             draw_delay=lambda delay_ms, jitter_ms: delay_ms + jitter(0, jitter_ms),

@@ -61,7 +61,7 @@ def test_a_leader_without_followers_reports_it_unless_its_epoch_is_over(epoch_is
     leader = Group("raft", 3).leader
     leader.turn(Sampled())
     if epoch_is_over:
-        leader.replica.epoch_end.refuse_commits()
+        leader.replica.epoch_end.position = leader.replica.commits.position
     reports = only(QuorumLostReport, checks(leader, 30))
     assert leader.replica.engine.status().leader is None
     assert any("no longer leads" in report.detail for report in reports) != epoch_is_over

@@ -206,9 +206,19 @@ def test_most_are_looked_for_in_simulated_groups():
     """What only a direct check finds, no simulated run shows. The simulator runs no node, network or gateway.
 
     A schedule does not judge fairness, which is what tracks, accounts and the watch of the leader are for.
-    Most rules of tables and proofs concern one call, and break alike on all members of a group.
+    Most rules of tables and proofs concern one call, and break alike on all members of a group. The attacker in a
+    schedule alters no nonce, stops no clock and forks no chain, which the rules of leases and anchors are for.
     """
-    elsewhere = ("bftkit.node.", "bftkit.network.", "bftkit.state.", "bftkit.typed.", "bftkit.web.")
+    elsewhere = (
+        "bftkit.reconfig.lease",
+        "bftkit.reconfig.trust",
+        "bftkit.reconfig.tolerance",
+        "bftkit.node.",
+        "bftkit.network.",
+        "bftkit.state.",
+        "bftkit.typed.",
+        "bftkit.web.",
+    )
     fairness = ("tracks:", "accounts:", "watch:")
     simulated = [
         one for one in KNOWN.values() if not (one.target.startswith(elsewhere) or one.name.startswith(fairness))

@@ -335,43 +335,6 @@ def test_the_state_of_an_installed_position_is_not_kept_again():
     assert rig.stage.kept == ()
 
 
-class Text:
-    """A state machine without a `state_root` of its own, which lists all that it has restored."""
-
-    def __init__(self, text: bytes) -> None:
-        self.texts = [text]
-
-    def apply(self, command: bytes) -> bytes:
-        return b""
-
-    def snapshot(self) -> bytes:
-        return self.texts[-1]
-
-    def restore(self, data: bytes) -> None:
-        self.texts.append(data)
-
-
-class TextInParts(Text):
-    def snapshot_parts(self):
-        return self.snapshot().partition(b" ")
-
-    def restore_parts(self, parts) -> None:
-        self.restore(b"".join(parts))
-
-
-def test_a_forged_snapshot_does_not_reach_restore():
-    for kind in (Text, TextInParts):
-        source, rig = Rig(machine=kind(b"the honest state")), Rig(machine=kind(b"old"))
-        source.stage.work([source.job(1)])
-        certificate, data = transferred(source)
-        for forged in (data.replace(b"honest", b"forged"), data[:-1], b"\xff" * (2 * CHUNK_BYTES)):
-            (event,) = rig.stage.work([arrived(rig, certificate, forged)]).events
-            assert event.problem
-            assert set(rig.machine.texts) == {b"old"}
-        (event,) = rig.stage.work([arrived(rig, certificate, data)]).events
-        assert (event.problem, rig.machine.texts[-1]) == ("", b"the honest state")
-
-
 @pytest.mark.parametrize("spoil", ["bytes", "roots", "height", "chunk after chunk"])
 def test_a_snapshot_that_does_not_match_its_certificate_is_rolled_back(spoil):
     source, rig = filled(4), filled(2)

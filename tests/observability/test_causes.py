@@ -3,10 +3,12 @@
 import pytest
 
 from bftkit.core.quorum import FaultModel
-from bftkit.observability.causes import diagnose, not_joined, refused_connections
+from bftkit.errors import Activity, ActivityCode
+from bftkit.observability.causes import diagnose, not_joined, refused_connections, tolerance_in
 from bftkit.observability.node_status import Freeze, MissingLink, Silence, SilentNode
 from bftkit.observability.stall_reasons import command_stall, disk_stall
 from bftkit.plugins import load_engine
+from bftkit.reconfig.tolerance import Tolerance
 from bftkit.testing.engines.group import EngineGroup
 from tests.cli.node_statuses import replica, silent
 
@@ -165,3 +167,18 @@ def test_members_that_only_the_client_cannot_dial_still_count():
     assert not_joined(four(**hidden)) == {}
     unheard = {name: replica(name, silent_peers=("n2", "n3")) for name in ("n0", "n1")}
     assert diagnose(four(**hidden, **unheard)).summary.startswith("no quorum is reachable")
+
+
+def test_a_member_that_catches_up_is_not_healthy():
+    behind = replica("n3", activity=Activity(ActivityCode.FETCHING_SNAPSHOT, "it fetches a snapshot"))
+    diagnosis = diagnose([*(replica(f"n{each}") for each in range(3)), behind])
+    assert (diagnosis.can_decide, diagnosis.tolerates) == (True, 0)
+    assert diagnosis.summary.startswith("n3 is still catching up")
+
+
+@pytest.mark.parametrize(
+    "lie", [Tolerance(1, 1, 1, anchor_epoch=1), Tolerance(9, 5, 5), Tolerance(1, 1, 0, ("n1",), 9)]
+)
+def test_one_member_cannot_improve_the_reported_tolerance(lie):
+    true = Tolerance(1, 1, 0, ("n3",), 30_000, 1)
+    assert tolerance_in([replica(f"n{each}", tolerance=true if each else lie) for each in range(4)]) == true

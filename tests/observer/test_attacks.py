@@ -10,6 +10,7 @@ from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.member.gossip.messages import CommitRun, Have, PassOn, PlaceState, Reached, Supply
 from bftkit.member.gossip.server import ITEM_BYTES
 from bftkit.observer.relay import SHARE_BYTES
+from bftkit.replica.epochs.commit_gate import NO_LEASE
 from bftkit.replica.sync.serving import MAX_COMMITS_BYTES
 from tests.member.parts import Line
 from tests.observer.parts import expect_every_block, run, started
@@ -40,7 +41,7 @@ def test_it_takes_more_than_f_boasting_members_to_make_an_observer_unready():
         assert observer.machine.problem == problem
 
 
-@pytest.mark.parametrize(("seed", "problem"), [("n00", ""), ("nowhere", "it catches up")])
+@pytest.mark.parametrize(("seed", "problem"), [("n00", ""), ("nowhere", NO_LEASE)])
 def test_a_boasting_source_is_believed_only_if_no_other_is_in_step(seed, problem):
     overlay = started("raft", think_ms=700)
     observer = overlay.add(seed, discovers=False)
@@ -55,9 +56,9 @@ def test_an_empty_observer_that_is_cut_off_makes_no_other_one_ready():
     overlay = started("raft", clients=0)
     first, second = (overlay.add(seed, discovers=False) for seed in ("nowhere", "o00"))
     run(overlay, 2_000)
-    assert (second.machine.sources.names, second.machine.problem) == (["o00"], "it catches up")
+    assert (second.machine.sources.names, second.machine.problem) == (["o00"], NO_LEASE)
     overlay.dial(first, "n00")
-    run(overlay, 1_000)
+    run(overlay, 5_000)
     assert second.machine.problem == ""
 
 

@@ -1,12 +1,14 @@
 """What an observer takes from a source, and what it refuses."""
 
+from functools import reduce
+
 import pytest
 from msgspec.structs import replace
 
 from bftkit.core.batch import make_batch
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import ZERO_DIGEST
-from bftkit.core.log import CommitEntry, CommitProof, extend_log_root
+from bftkit.core.log import CommitEntry, CommitProof, extend_commit_hash, extend_log_root
 from bftkit.core.statement import Statement
 from bftkit.errors import CorruptLog
 from bftkit.member.gossip.messages import CommitRun, Supply
@@ -41,7 +43,7 @@ def supply_of(*positions, first=1, key=KEYS[0], certificate=None) -> Supply:
     return Supply(runs=(run,), bodies=tuple((body.header, body.blob) for bodies in positions for body in bodies))
 
 
-def ending(genesis):
+def ending(genesis, cut_off=()):
     """Return the two batches that end an epoch at position 2, behind `TRUE`, and the transition."""
     change, root = change_of(genesis), ZERO_DIGEST
     ready = signed(genesis, change.config, ready_statement(2, change.digest()))
@@ -49,7 +51,10 @@ def ending(genesis):
     bodies = [make_batch(0, 0, [encode_control(one)], 1, control=True, number=at) for at, one in enumerate(commands, 1)]
     for height, body in enumerate((TRUE, *bodies), 1):
         root = extend_log_root(root, height, body.ref.digest)
-    return bodies, link_from(genesis, change, Checkpoint(2, 3, root, *ROOTS))
+    last = (body.ref for body in (*bodies, *cut_off))
+    entries = CommitEntry(1, (TRUE.ref,), CommitProof()), CommitEntry(2, tuple(last), CommitProof())
+    end = Checkpoint(2, 3, root, *ROOTS, commit_hash=reduce(extend_commit_hash, entries, ZERO_DIGEST))
+    return bodies, link_from(genesis, change, end)
 
 
 def executed(chain) -> list:
@@ -66,7 +71,7 @@ def test_a_record_that_cannot_be_read_is_named(kind):
 def test_a_crash_tolerant_run_needs_the_signature_of_a_member():
     chain, (run,) = chain_of(CRASH), supply_of([TRUE]).runs
     assert chain.take(supply_of([TRUE], key=OPERATOR)) == FORGED
-    for false in ({"signature": b""}, {"signer": 4}, {"signed_in": 1}, {"entries": supply_of([FALSE]).runs[0].entries}):
+    for false in ({"signature": b""}, {"signer": 4}, {"entries": supply_of([FALSE]).runs[0].entries}):
         assert chain.take(Supply(runs=(replace(run, **false),)))
     assert (chain.take(supply_of([TRUE])), executed(chain)) == (None, [TRUE.ref])
 
@@ -98,39 +103,41 @@ def test_commits_behind_the_end_of_an_epoch_have_no_effect():
 
 def test_a_transition_and_a_checkpoint_need_a_quorum():
     chain, checkpoint = chain_of(BYZANTINE), Checkpoint(8, 8, ZERO_DIGEST, *ROOTS)
-    assert chain.take(Supply(links=(link_from(BYZANTINE, signers=(0, 1)),)))
+    assert chain.take_links((link_from(BYZANTINE, signers=(0, 1)),))
     for certificate in (None, signed(BYZANTINE, BYZANTINE.config, checkpoint.statement(), (0, 1))):
         assert chain.take(Supply(stable=CheckpointCertificate(checkpoint, certificate)))
 
 
 def test_after_the_end_of_trust_only_the_certified_log_counts():
     chain, (bodies, link) = chain_of(CRASH), ending(CRASH)
-    chain.take(Supply(links=(link,)))
+    chain.take_links((link,))
     disguised = replace(FALSE, ref=replace(FALSE.ref, digest=TRUE.ref.digest))
     for false in ([[FALSE]], [[FALSE], bodies], [[disguised], bodies], [[TRUE, *bodies], []]):
         chain.take(supply_of(*false))
-        assert (chain.commits.position, bool(chain.doubt())) == (0, True)
+        assert (chain.commits.position, chain.request().through) == (0, 2)
     chain.take(supply_of([TRUE], bodies, key=OPERATOR))
-    assert (len(executed(chain)), chain.settings.epoch, chain.doubt()) == (3, 1, "")
+    assert (len(executed(chain)), chain.settings.epoch, chain.why_unavailable()) == (3, 1, "")
 
 
 @pytest.mark.parametrize("has_bodies", [True, False])
 def test_a_false_log_of_an_ended_epoch_needs_a_certified_state(has_bodies):
     chain, false = chain_of(CRASH), supply_of([FALSE], [], [])
     chain.take(false if has_bodies else replace(false, bodies=()))
-    chain.take(Supply(links=(ending(CRASH)[1],)))
-    assert chain.doubt()
+    chain.take_links((ending(CRASH)[1],))
+    assert chain.why_unavailable()
     assert chain.request().needs_state
 
 
 def test_another_state_than_the_certified_one_stops_the_observer():
     chain, (bodies, link) = chain_of(BYZANTINE), ending(BYZANTINE)
-    chain.take(replace(supply_of([TRUE], bodies), links=(link,)))
+    chain.take_links((link,))
+    chain.take(supply_of([TRUE], bodies))
     chain.on_executed(Executed(0, 2, ZERO_DIGEST, ROOTS[1]))
     assert "differs" in chain.halted
 
 
 def test_an_engine_that_is_not_installed_stops_the_observer():
     chain, (bodies, link) = chain_of(BYZANTINE, SPECS | {"other": SPECS["trusting"]}), ending(BYZANTINE)
-    chain.take(replace(supply_of([TRUE], bodies), links=(link,)))
+    chain.take_links((link,))
+    chain.take(supply_of([TRUE], bodies))
     assert chain.halted.startswith("it cannot follow epoch 1")

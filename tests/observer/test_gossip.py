@@ -178,7 +178,7 @@ def test_an_observer_that_a_former_raft_member_has_deceived_takes_the_certified_
     signature = overlay.world.signatures.sign(first.membership.public_key(0), false.statement(first.domain))
     observer.machine.chain.take(Supply((), (replace(false, signature=signature),), ((body.header, body.blob),)))
     run(overlay, 8_000)
-    assert observer.blocks.pop(1) != overlay.blocks[1]
+    assert 1 not in observer.blocks
     observer.crash()
     observer.start()
     overlay.settle([observer], 1_000)

@@ -1,14 +1,11 @@
 """What observers can cost a member."""
 
 from bftkit.core.ids import canonical
-from bftkit.member.effects import Applied
 from bftkit.member.gossip import server
 from bftkit.member.gossip.effects import CloseGossip, SendGossip
 from bftkit.member.gossip.messages import ClaimPlace, FetchSupply, PassOn, Reached, Supply
 from bftkit.member.requests import MAX_PASSED, PER_TURN
-from bftkit.replica.inputs import Executed
 from tests.member.parts import Driven, Line, opening
-from tests.member.test_missed_end import connected_to, greet, lead
 
 FETCH = FetchSupply(Reached())
 
@@ -52,16 +49,3 @@ def test_floods_and_malformed_messages_end_the_connection():
     assert driven.member.requests.depth == MAX_PASSED
     driven.turn()
     assert [effect.connection for effect in driven.of(CloseGossip)] == lines
-
-
-def test_a_member_in_doubt_signs_no_run():
-    driven = connected_to(1)
-    lead(driven)
-    driven.turn(Applied([], [Executed(driven.now, 1)]))
-    line = visitor(driven, "o", ClaimPlace(), FETCH)
-    driven.turn()
-    assert not supplies(driven)[-1].message.runs
-    greet(driven, 2)
-    driven.member.observers.receive(line, [canonical(FETCH)])
-    driven.wait(2 * server.ROUND_MS)
-    assert supplies(driven)[-1].message.runs[0].signature

@@ -236,9 +236,6 @@ class Journal:
         self.commands.append(command)
         return b"%d:%s" % (len(self.commands), command)
 
-    def state_root(self) -> bytes:
-        return sha256(canonical(self.commands)).digest()
-
     def snapshot(self) -> bytes:
         return canonical(self.commands)
 
@@ -305,7 +302,9 @@ class Host:
 
     def start(self, run: bytes = b"") -> list[Any]:
         self.replica.alarm.recovered(self.executor.time_ms, self.executor.next_due_ms)
-        outputs = self.replica.start(self.now, lambda settings, statement: SIGNATURE, run, lambda: self.wall_ms)
+        outputs = self.replica.start(
+            self.now, lambda settings, statement: SIGNATURE, run, lambda: self.wall_ms, b"%d" % self.own
+        )
         return self._perform(self.gate.submit(outputs))
 
     def step(self, event: Any) -> list[Any]:
@@ -411,9 +410,12 @@ class Host:
                     self.answers += self.executor.execute(ref, blob, job.first_height + offset)
                 if job.snapshot:
                     self.kept[job.position] = b"".join(self.executor.snapshot())
-                state_root, own_root = self.executor.roots() if job.roots else (None, None)
+                chunk_bytes = self.settings.tuning.snapshot_chunk_bytes
+                state_root, own_root, head = (
+                    self.executor.roots_with_snapshot(chunk_bytes) if job.roots else (None, None, b"")
+                )
                 needs = self.executor.time_ms, self.executor.next_due_ms, self.executor.agenda
-                return [Executed(self.now, job.position, state_root, own_root, None, *needs)]
+                return [Executed(self.now, job.position, state_root, own_root, None, *needs, head)]
             case SaveSnapshot(certificate):
                 self.saved = (certificate, self.kept.pop(certificate.position))
                 self.durable_when_saved = self.durable

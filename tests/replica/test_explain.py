@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 
 from bftkit.core.engine import EngineStatus
-from bftkit.core.merkle import MerkleRoot
 from bftkit.core.outputs import FetchBatches
 from bftkit.replica.inputs import LinkUp, Submission
-from bftkit.replica.messages import CheckpointVote, PeerStatus, SnapshotAvailable, StableCheckpoint
+from bftkit.replica.messages import CheckpointVote, PeerStatus, StableCheckpoint
 from bftkit.replica.settings import ReplicaTuning
 from tests.replica.parts import SIGNATURE, Host, body_of, certified, checkpoint_at, settings_of
+from tests.replica.sync.fetching import offered
 
 
 def fresh(connected: tuple[int, ...] = (1, 2, 3), **tuning) -> Host:
@@ -97,7 +97,7 @@ def test_members_that_have_come_to_another_state():
 
 def test_a_state_on_its_way():
     host = fresh()
-    host.hear(2, SnapshotAvailable(certified(checkpoint_at(8, 3)), MerkleRoot(100, 262_144, bytes(32))))
+    host.hear(2, offered(host))
     assert "It is fetching a snapshot from n2: 0 of 1 chunks." in host.replica.explain()
     transfer = host.replica.state_transfer
     transfer.installing, transfer.download = transfer.download, None

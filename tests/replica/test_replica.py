@@ -414,7 +414,7 @@ def test_a_certificate_for_what_is_not_executed_yet_waits():
     roots = host.executor.roots()
     own = host.replica.commits.roots_at(4)
     assert own is not None
-    good = certified(Checkpoint(4, 0, own[1], *roots, own[2]))
+    good = certified(Checkpoint(4, 0, own[1], *roots, own[2], host.replica.commits.hashes[4]))
     host.hear(1, StableCheckpoint(good))
     assert host.replica.checkpoints.stable.position == 0
     host.step(Executed(0, 4, *roots))

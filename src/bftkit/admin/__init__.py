@@ -72,6 +72,8 @@ if TYPE_CHECKING:
     from bftkit.reconfig.epoch_chain import EpochTransition
     from bftkit.reconfig.inclusion_proof import InclusionPath, InclusionProof, inclusion_problem
     from bftkit.reconfig.policy import EngineProposal, LogFigures, PolicySpec
+    from bftkit.reconfig.tolerance import Tolerance
+    from bftkit.reconfig.trust import TrustAnchor
     from bftkit.wire.auth import SignatureVerifier
 else:
     __getattr__, __dir__ = lazy_exports()
@@ -137,6 +139,8 @@ __all__ = [
     "StatesDiffer",
     "SwapRequest",
     "TokenKey",
+    "Tolerance",
+    "TrustAnchor",
     "Versions",
     "inclusion_problem",
     "issue",

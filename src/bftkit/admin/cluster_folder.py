@@ -16,7 +16,7 @@ from bftkit.admin.node_folder import (
 from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_folders, retire
 from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, are_free, choose_ports
-from bftkit.client.config import find_client_file, read_client_file
+from bftkit.client.config import cluster_of, find_client_file, read_client_file
 from bftkit.config.addresses import address_hints, next_port, own_addresses
 from bftkit.config.chain_file import CHAIN_FILE, ChainFile, advance_chain, write_chain
 from bftkit.config.groups import PORTS_OF_A_GROUP, group_address, group_folder, group_genesis
@@ -268,3 +268,11 @@ def _free_addresses(taken: Sequence[str], count: int = 2) -> tuple[str, str]:
     is_usable = behind + count <= FIRST_EPHEMERAL_PORT and are_free(*range(behind, behind + count))
     ports = (behind, behind + 1) if is_usable else choose_ports(0, count)
     return f"{HOST}:{ports[0]}", f"{HOST}:{ports[1]}"
+
+
+def write_trust_anchor(where: Path, operator: Operator) -> Path:
+    """Write all epochs into the client's directory, and return the path of the file; raises ConfigurationError."""
+    genesis = group_genesis(cluster_of(where), operator.first.config.group)
+    path = group_folder(find_client_file(where).parent, genesis) / CHAIN_FILE
+    advance_chain(path, ChainFile(operator.first, tuple(operator.links), addresses=operator.addresses()))
+    return path

@@ -9,7 +9,8 @@ from bftkit.admin.deploy import write_unit
 from bftkit.admin.node_folder import listen_for
 from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, ISSUED_FOLDER, choose_ports, record_issued
 from bftkit.client.config import cluster_of, find_client_file, read_client_file
-from bftkit.config.groups import group_genesis
+from bftkit.config.chain_file import CHAIN_FILE
+from bftkit.config.groups import group_folder, group_genesis
 from bftkit.config.node_schema import MetricsSection
 from bftkit.config.observer_file import OBSERVER_FILE, ObserverFile, ObserverSection, dialled_address_rule
 from bftkit.config.render import render_node
@@ -40,7 +41,7 @@ def new_observer(
     """
     name, authority, model = folder.absolute().name, authority or cluster / AUTHORITY_FOLDER, find_client_file(cluster)
     _check_addresses(seeds, address, metrics)
-    group_genesis(cluster_of(cluster), group)  # only for its exception
+    anchor = group_folder(model.parent, group_genesis(cluster_of(cluster), group)) / CHAIN_FILE
     if folder.exists():
         raise ConfigurationError(f"{folder} exists: move it away, or name another folder")
     _check_name(name, cluster, authority)
@@ -59,6 +60,8 @@ def new_observer(
         write_signing_key(folder / own.signing_key, SigningKey.generate())
         write_credentials(credentials, folder / own.certificates)
         shutil.copyfile(model.parent / client.genesis, folder / own.genesis)
+        if anchor.is_file():
+            shutil.copyfile(anchor, folder / CHAIN_FILE)
         (folder / own.data).parent.mkdir(mode=0o700)
         write_unit(folder)
         file = ObserverFile(observer=own, metrics=MetricsSection(address=metrics))

@@ -61,12 +61,15 @@ from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, MalformedMessage, NotReady, Rejected
 from bftkit.network.addresses.book import AddressBook
 from bftkit.node.reconfig.dry_run import DryRun, engine_problem
+from bftkit.observability.causes import Survey, tolerance_in
 from bftkit.observability.machine_report import MachineReport
 from bftkit.observability.node_status import NodeStatus, SilentNode
 from bftkit.plugins import load_engine
 from bftkit.reconfig.change import Change, change_problem
 from bftkit.reconfig.commands import CancelChange, ProposeChange, unready_problem
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
+from bftkit.reconfig.lease import LEASE_MS
+from bftkit.reconfig.tolerance import Tolerance, tolerance_of
 from bftkit.wire.auth import verify
 
 POLL_S = 0.02
@@ -114,6 +117,8 @@ class Operator:
         self.book: AddressBook = book or AddressBook(genesis.cluster_digest())
         """What is known about the addresses of members."""
         self._keys = tuple(keys)
+        self.requested: EpochConfig | None = None
+        """The configuration that this operator has requested last. It may wait for a learner, a height or a time."""
         self._pauses: dict[int, dict[str, tuple[int, int]]] = {}
         """Measured pauses by epoch and replica."""
 
@@ -215,6 +220,35 @@ class Operator:
     async def status(self) -> list[NodeStatus | SilentNode]:
         """Return the status of every replica; see `ClientAdmin.status`."""
         return await self._replicas.status()
+
+    def tolerance_after(
+        self, steps: Sequence[EpochConfig], present: Collection[str], before: Tolerance | None = None
+    ) -> Tolerance:
+        """Predict the tolerance at the start of the last of some epochs that only the members in `present` enter.
+
+        `before` is the tolerance in the epoch before them. Without that, no earlier epoch counts as closed.
+        """
+        config = steps[-1]
+        sightings = {name: [(config.epoch, 0)] if name in present else [] for name in config.names()}
+        for name, seen in sightings.items():
+            if before is not None and name not in before.waiting_for:
+                seen.append((before.epoch, before.remaining_ms - LEASE_MS))
+        return tolerance_of([*self.configs[: steps[0].epoch], *steps], sightings, 0)
+
+    async def tolerance(self) -> Tolerance:
+        """Return the tolerance in the newest known epoch; members that are just entering it get a moment to do so."""
+        config, deadline = self.genesis.config, anyio.current_time() + ANSWER_S
+        while True:
+            statuses = await self.status()
+            found, up = tolerance_in(statuses), Survey(statuses).running
+            if found is None or found.epoch < config.epoch:
+                found = self.tolerance_after([config], [name for name in up if up[name].epoch >= config.epoch])
+                is_final = False
+            else:
+                is_final = up.keys().isdisjoint(found.waiting_for)
+            if is_final or anyio.current_time() >= deadline:
+                return found
+            await anyio.sleep(POLL_S)
 
     async def machines(self) -> dict[str, MachineReport]:
         """Return what the members that answer report about their machines, by name."""
@@ -464,6 +498,7 @@ class Operator:
         Raises Rejected if no replica has accepted it, and ChangePending if one still may have: it has not answered in
         time, or all that answered may be Byzantine.
         """
+        self.requested = command.request.change.config if isinstance(command, ProposeChange) else None
         # Before the request is sent: a replica may accept it and then disconnect.
         reached = self._replicas.connected_names()
         answers = await self._replicas.ask(SubmitChange(command), timeout=ANSWER_S, by_all=False)

@@ -17,6 +17,7 @@ from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import SECONDS, Decorator, add_options, emit, json_option, new_file, print_progress
 from bftkit.cli.signals import CHANGE_MAY_COME, explain_interruption
 from bftkit.errors import ConfigurationError
+from bftkit.wire.sanitize import printable
 
 if TYPE_CHECKING:
     from bftkit.admin.cluster_folder import ClusterFolder
@@ -56,6 +57,8 @@ class EpochChange:
     """If set, the change is only for those groups of a sharded cluster that have this member."""
     persists = False
     """Whether the other groups make the change although one has failed."""
+    second_step: "NextConfig | None" = None
+    """Set by `plan` if the verb requests a further epoch after the planned one."""
 
     def __init__(self, what: str, next_config: "NextConfig", **conditions: Any) -> None:
         """`what` is the name of the change in the output."""
@@ -84,7 +87,8 @@ class EpochChange:
 
     async def _in_group(self, options: ChangeOptions, operator: "Operator") -> Printed:
         if options.dry_run:
-            tried = await try_change(operator, await self.plan(operator, options.conditions))
+            change = await self.plan(operator, options.conditions)
+            tried = await try_change(operator, change, self.second_step)
             return tried, dry_run_text(tried)
         if options.out is not None:
             file = file_of_group(options.out, options.cluster, operator)
@@ -92,7 +96,7 @@ class EpochChange:
                 raise ConfigurationError(f"{file} exists: name another file")
             return saved_draft(file, await self.draft(operator, options.conditions))
         report = await self.make(operator, options.conditions, options.timeout)
-        return report, self.words(report)
+        return await with_tolerance(operator, self.where, report, self.words(report))
 
     async def plan(self, operator: "Operator", conditions: "ChangeConditions") -> "Change":
         """Return the change for a dry run; raises Rejected with the reason if the cluster cannot have it."""
@@ -220,21 +224,51 @@ async def reported(operator: "Operator", record: "EpochRecord") -> dict[str, Any
     return {**report, "replicas": whole_replicas(await operator.status())}
 
 
+async def with_tolerance(operator: "Operator", where: Path, report: dict[str, Any], text: str) -> Printed:
+    """Add to the outcome of a change which faults the group tolerates now. Write the trust anchor if one is needed."""
+    import msgspec
+
+    from bftkit.admin.cluster_folder import write_trust_anchor
+
+    tolerance, pending = await operator.tolerance(), operator.requested
+    lines = tolerance.sentences()
+    if pending is not None and pending.epoch > operator.genesis.config.epoch:
+        tolerance = operator.tolerance_after([pending], pending.names(), tolerance)
+        lines = [f"afterwards: {line}" for line in tolerance.sentences()]
+    report = report | {"tolerance": msgspec.to_builtins(tolerance)}
+    if tolerance.anchor_epoch:
+        try:
+            path = report["trust_anchor"] = str(write_trust_anchor(where, operator))
+            is_current = tolerance.anchor_epoch <= len(operator.links)
+            first = "" if is_current else "then update it with `bftkit cluster status`, and "
+            lines.append(f"the trust anchor is {path}: {first}distribute it; each party reads it at its start")
+        except ConfigurationError as error:
+            lines.append(f"the trust anchor is not written: {error}; use `bftkit engine history --export FILE`")
+    is_news = "from" in report or tolerance.remaining_ms or tolerance.anchor_epoch  # a hot swap always says it
+    return report, "\n".join([text, *map(printable, lines)]) if is_news else text
+
+
 def tell_problems(folder: "ClusterFolder") -> None:
     """Print on standard error what could not be written to the cluster's folder after a change."""
     for problem in folder.problems:
         print_progress(problem)
 
 
-async def try_change(operator: "Operator", change: "Change") -> dict[str, Any]:
+async def try_change(operator: "Operator", change: "Change", second_step: "NextConfig | None") -> dict[str, Any]:
     """Let every replica try a change without making it; return the results as a JSON document."""
+    import msgspec
+
     from bftkit.reconfig.change import retained_members
     from bftkit.reconfig.commands import ready_needed
 
     answers = await operator.dry_run(change)
     retained = retained_members(operator.genesis.config, change.config)
     ready = [answer for name, answer in answers.items() if name in retained and not answer["problem"]]
+    present = [name for name, answer in answers.items() if not answer["problem"]]
+    steps = [change.config, *([second_step(change.config)] if second_step else [])]
+    tolerance = operator.tolerance_after(steps, present, await operator.tolerance())
     return {
+        "tolerance": msgspec.to_builtins(tolerance),
         "dry_run": True,
         "engine": change.config.engine,
         "epoch": change.config.epoch,
@@ -246,8 +280,13 @@ async def try_change(operator: "Operator", change: "Change") -> dict[str, Any]:
 
 def dry_run_text(document: dict[str, Any]) -> str:
     """Return the results of a dry run as text."""
+    import msgspec
+
+    from bftkit.reconfig.tolerance import Tolerance
+
     lines = [f"{answer['id']}: {answer['problem'] or _readiness(answer)}" for answer in document["replicas"]]
     if document["possible"]:
+        lines += [f"afterwards: {line}" for line in msgspec.convert(document["tolerance"], Tolerance).sentences()]
         return "\n".join([*lines, f"possible, with a pause of about {document['predicted_pause_ms']} ms"])
     return "\n".join([*lines, "not possible now"])
 

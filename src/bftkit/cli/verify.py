@@ -145,6 +145,6 @@ def _limits(verdict: "ChainVerdict | ProofVerdict | RowVerdict") -> list[str]:
         )
     if not verdict.anchored:
         lines.append(f"check yourself that the cluster's first genesis has the digest {verdict.genesis}")
-    elif verdict.ok and getattr(verdict, "anchor_epoch", None) == 0:
+    if verdict.ok and getattr(verdict, "anchor_epoch", None) == 0:
         lines.append("the anchor is the genesis, so the keys of former members are trusted: prefer a recent chain.json")
     return lines

@@ -16,7 +16,7 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.client.admin_queries import LAST_REPLIES_S, RETRY_S, AdminQueries, SendQuery
 from bftkit.client.connector import NO_ANSWER, Reachability
-from bftkit.client.epoch_tracker import EpochTracker
+from bftkit.client.epochs.tracker import EpochTracker
 from bftkit.client.ordered_reads import QueryResult
 from bftkit.client.proofs import ClientProofs
 from bftkit.client.receipt import Receipt

@@ -29,6 +29,7 @@ from bftkit.reconfig.change import Change
 from bftkit.reconfig.commands import CancelChange, ProposeChange
 from bftkit.reconfig.epoch_chain import MAX_EPOCHS, Links
 from bftkit.reconfig.inclusion_proof import InclusionProof
+from bftkit.replica.messages import EpochConfirmation
 from bftkit.state.proof import ProofSteps
 from bftkit.wire.codec import Codec
 
@@ -43,6 +44,9 @@ LEADERSHIP = -2
 """Id of the responses in which a node of a crash-tolerant epoch says whether it leads, or not (`refusal`). It sends one
 whenever that changes, and the last one on each new connection."""
 
+
+CONFIRMATION = -3
+"""Id of the responses to `GetConfirmations`."""
 
 OperatorsCommand = ProposeChange | CancelChange
 """What operators may have ordered."""
@@ -75,6 +79,14 @@ class GetEpochs(_Operation, frozen=True, tag=3):
     """Return the `EpochHistory` after an epoch."""
 
     after: Number
+    nonce: OptionalDigest = b""
+    """A member repeats it to confirm its epoch. The connection is authenticated, so no signature is needed."""
+
+
+class GetConfirmations(_Operation, frozen=True, tag=17):
+    """Relay an `EpochConfirmation` from each member, for a client that does not reach a quorum itself."""
+
+    nonce: Digest
 
 
 class StaleQuery(_Operation, frozen=True, tag=4):
@@ -209,8 +221,14 @@ NodeOperation = (
 AnyQuery = StaleQuery | LinearizableQuery
 """The operations that do. Responses with the code `STILL_READING` may come before the answer."""
 
-AdminOperation = NodeOperation | AnyQuery | Subscription | Listen
+AdminOperation = NodeOperation | AnyQuery | Subscription | Listen | GetConfirmations
 """Everything that a node does for one client, outside its sessions."""
+
+
+WITHOUT_LEASE = frozenset(
+    (GetStatus, GetMachine, GetExplanation, GetEpochs, StaleQuery, SubmitChange, TryChange, OfferEpochs, GetSnapshot)
+)
+"""The operations whose responses a client takes without an epoch lease: they must work while a quorum is down."""
 
 
 class AdminRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -283,6 +301,8 @@ class EpochHistory(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     pauses_ms: Annotated[tuple[tuple[Number, Integer, Integer], ...], Meta(max_length=MAX_EPOCHS)] = ()
     """(epoch, pause, part of it): how long callers had to wait at this node for the epoch's first replies, and how
     much of that time had passed when the epoch began."""
+    nonce: OptionalDigest = b""
+    """The nonce of the request, if the node confirms that it is a member of `epoch`."""
 
 
 class RowAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -303,6 +323,7 @@ class BlockList(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 BLOCK_LISTS: Codec[BlockList] = Codec(BlockList)
 ADMIN_REQUESTS: Codec[AdminRequest] = Codec(AdminRequest)
+CONFIRMATIONS: Codec[EpochConfirmation] = Codec(EpochConfirmation)
 ROW_ANSWERS: Codec[RowAnswer] = Codec(RowAnswer)
 EPOCH_HISTORIES: Codec[EpochHistory] = Codec(EpochHistory)
 PROOFS: Codec[InclusionProof] = Codec(InclusionProof)

@@ -2,12 +2,13 @@
 
 import math
 import secrets
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import anyio
 
 from bftkit.client.admin_messages import (
+    WITHOUT_LEASE,
     AdminOperation,
     AdminRequest,
     AdminResponse,
@@ -39,7 +40,8 @@ SendQuery = Callable[[int, AdminRequest], bool]
 class _PendingQuery:
     """One request that waits for responses."""
 
-    def __init__(self) -> None:
+    def __init__(self, operation: AdminOperation) -> None:
+        self.needs_lease = type(operation) not in WITHOUT_LEASE
         self.missing: set[int] = set()
         """Replicas that have the request and have not responded."""
         self.responses: dict[int, AdminResponse] = {}
@@ -67,12 +69,10 @@ class AdminQueries:
         quorum: Quorum,
         names: Sequence[str],
         unavailable: set[int] | None = None,
-        outdated: Container[int] = (),
         connected: set[int] | None = None,
     ) -> None:
-        """No query starts at an `unavailable` replica, and `outdated` ones do not count; the client updates them."""
+        """No query starts at an `unavailable` replica; the client updates both sets."""
         self._unavailable = set() if unavailable is None else unavailable
-        self._outdated = outdated
         self.quorum = quorum
         """The thresholds for replies; the client replaces them when the group changes."""
         self.names = names
@@ -89,6 +89,10 @@ class AdminQueries:
         )
         self._replicas.reachable = set() if connected is None else connected
         self._trials = ContactTrials(self._replicas)
+
+    def needs_lease(self, answer: AdminResponse) -> bool:
+        """Return whether a response must pass the client's `EpochGate`. A temporary refusal only causes a retry."""
+        return answer.id in self._pending and self._pending[answer.id].needs_lease and answer.is_final
 
     def on_answer(self, replica: int, answer: AdminResponse) -> None:
         """Store the first response of a replica to a request; ignore further ones."""
@@ -129,13 +133,13 @@ class AdminQueries:
             query.missing.clear()
             query.notify()
 
-    def _open(self) -> tuple[int, _PendingQuery]:
+    def _open(self, operation: AdminOperation) -> tuple[int, _PendingQuery]:
         self._last_number += 1
-        query = self._pending[self._last_number] = _PendingQuery()
+        query = self._pending[self._last_number] = _PendingQuery(operation)
         return self._last_number, query
 
     def _send_to_all(self, operation: AdminOperation, send: SendQuery) -> tuple[int, _PendingQuery]:
-        number, query = self._open()
+        number, query = self._open(operation)
         for replica in range(self.quorum.members):
             if send(replica, AdminRequest(number, operation)):
                 query.missing.add(replica)
@@ -175,16 +179,14 @@ class AdminQueries:
 
         `patience_s` says how long those so far let it wait for further ones. `require_open` raises to end the wait.
         """
-        number, query = self._open()
+        number, query = self._open(operation)
         began, end_at, send_at = anyio.current_time(), math.inf, dict[int, float]()
         try:
             while True:
                 require_open()
                 now, members = anyio.current_time(), range(self.quorum.members)
                 query.responses = {
-                    replica: each
-                    for replica, each in query.responses.items()
-                    if each.is_final and replica in members and replica not in self._outdated
+                    replica: each for replica, each in query.responses.items() if each.is_final and replica in members
                 }
                 if now >= (end_at := min(end_at, now + patience_s(query.responses))):
                     return query.responses
@@ -208,14 +210,15 @@ class AdminQueries:
 
         A stale read needs f + 1 answers, and is repeated instead while too few replicas respond to order anything.
         Overloaded replicas are asked again too. `on_refusal` gets the reasons of replicas that cannot answer now.
+        The result is None too once the thresholds have changed.
         """
-        is_stale, weak = isinstance(operation, StaleQuery), self.quorum.weak
+        is_stale, quorum, weak = isinstance(operation, StaleQuery), self.quorum, self.quorum.weak
         begin = partial(EqualAnswers, weak if is_stale else self.quorum.quorum, weak)
         answers, (number, query) = begin(self._clock.now_ms()), self._send_to_all(operation, send)
         query.on_refusal = on_refusal
         try:
-            while not self._closed:
-                counted = {replica: each for replica, each in query.responses.items() if replica not in self._outdated}
+            while not self._closed and self.quorum is quorum:
+                counted = query.responses
                 answers.update(counted, len(query.missing), now := self._clock.now_ms())
                 if answers.accepted is not None:
                     return answers.accepted
@@ -253,7 +256,7 @@ class AdminQueries:
 
         Only for groups in which a single reply suffices: return None once `is_valid` says that this has ended.
         """
-        number, query = self._open()
+        number, query = self._open(operation)
         turns, began, query.on_refusal = 0, self._clock.now_ms(), on_refusal
         in_turn = ((self._replicas.preferred + step) % self.quorum.members for step in range(self.quorum.members))
         replica = min(in_turn, key=lambda replica: replica in self._unavailable)
@@ -267,7 +270,7 @@ class AdminQueries:
                         while replica in query.missing and not query.responses:
                             await query.changed.wait()
                 for other, response in query.responses.items():
-                    if response.is_final and other not in self._outdated and is_valid():
+                    if response.is_final and is_valid():
                         if turns:
                             self._trials.prefer(other)
                         else:

@@ -263,7 +263,8 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
 
         Where members only crash, one of them answers. In a Byzantine fault-tolerant group all answer, and a quorum
         must agree; only otherwise the read is ordered in the log. With `stale_ok` members answer from their present
-        state at once, which may be arbitrarily old, and f + 1 must agree.
+        state at once, which may be arbitrarily old, and f + 1 must agree. Such a read needs no confirmation of the
+        epoch, so the members of an epoch that has ended without this client's knowledge can forge its answer.
 
         Raises:
             Rejected: the state machine or the replicas refuse the request.

@@ -3,7 +3,7 @@
 ::
 
     client/client.toml               the client's name, the paths of the other files, and `[peers]`
-    client/chain.json                the epochs known when it was written, if any: see `engine history`
+    client/chain.json                the trust anchor: the epochs so far; the client adds those that it verifies
     client/genesis.toml              the cluster: members, addresses, engine
     client/keys/signing.key          the key that signs commands: the client's identity
     client/keys/certificate.pem, certificate.key, authority.pem      for TLS
@@ -83,6 +83,8 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Genesis of the first epoch; without it, the client does not follow later epochs and their members."""
     links: tuple[EpochTransition, ...] = ()
     """The epoch transitions that are known when the client opens; it fetches later ones itself."""
+    chain_file: Path | None = None
+    """Where the client stores the epochs that it verifies; None for nowhere."""
     group: int | None = None
     """Its group in a sharded cluster."""
     open_timeout_s: float = 15.0
@@ -238,12 +240,11 @@ def client_parts(
     )
     hints = (chain.addresses if chain else {}, address_hints(genesis))
     book = AddressBook(first.cluster_digest(), peers=peers, hints=hints, for_clients=True)
-    introduction = None
+    dial, introduction = _Dialer(book, identity, credentials), None
     if address:
         ports = _ports_of(address, hints, is_sharded=bool(first.groups))
         endpoint = Authenticator(lambda: identity, {}, credentials=credentials, checks_members=False)
         introduction = partial(introduce, endpoint, ports, book, config.epoch)
-    dial = _Dialer(book, identity, credentials)
     return {
         "key": key,
         "domain": client_domain(first),
@@ -255,6 +256,7 @@ def client_parts(
             limits=first.config.limits,
             genesis=first,
             links=links,
+            chain_file=chain_file.absolute(),
             group=first.config.group if first.groups else None,
         ),
     }

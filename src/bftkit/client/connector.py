@@ -3,6 +3,8 @@
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import groupby
+from operator import attrgetter
 from typing import Protocol
 
 import anyio
@@ -28,6 +30,8 @@ from bftkit.wire.pieces import PieceJoiner
 from bftkit.wire.trace_note import note_frame
 
 _responses: Codec[AdminResponse] = Codec(AdminResponse)
+
+_type_of = attrgetter("type")
 
 FIRST_RECORDS_S = 1.0
 """How long a member that is not at its known addresses stays unreported, while another may still send its new one."""
@@ -285,15 +289,16 @@ class RemoteConnector:
                 sink.on_piece(link.replica)
                 break
         # The client gets all replies of one read in one call, and then sends the requests that they allow in one write.
-        replies = [frame.payload for frame in frames if frame.type is FrameType.REPLY]
+        # Notifications keep their place among them: they say from which epoch the following replies come.
         try:
-            # Cancellation takes effect later. Until then, frames of a member that has lost its index must not be
-            # credited to its successor.
-            if replies and self._links.get(link.replica) is link:
-                sink.on_replies(link.replica, replies)
-            for frame in frames:
-                if frame.type is FrameType.ADMIN_REPLY and self._links.get(link.replica) is link:
-                    sink.on_answer(link.replica, _responses.decode(frame.payload))
+            for kind, run in groupby(frames, _type_of):
+                # Cancellation takes effect later. Until then, frames of a member that has lost its index must not be
+                # credited to its successor.
+                if kind is FrameType.REPLY and self._links.get(link.replica) is link:
+                    sink.on_replies(link.replica, [frame.payload for frame in run])
+                for frame in run if kind is FrameType.ADMIN_REPLY else ():
+                    if self._links.get(link.replica) is link:
+                        sink.on_answer(link.replica, _responses.decode(frame.payload))
         except BftkitError as error:
             raise WireError(str(error)) from error
 

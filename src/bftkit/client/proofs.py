@@ -14,7 +14,7 @@ from bftkit.client.admin_messages import (
     ProveRow,
 )
 from bftkit.client.admin_queries import AdminQueries, SendQuery
-from bftkit.client.epoch_tracker import EpochTracker
+from bftkit.client.epochs.tracker import EpochTracker
 from bftkit.client.receipt import Receipt
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis

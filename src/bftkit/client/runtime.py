@@ -13,8 +13,10 @@ from bftkit.client.admin import ClientAdmin
 from bftkit.client.admin_messages import (
     ADMIN_REQUESTS,
     AVAILABILITY,
+    CONFIRMATION,
     LEADERSHIP,
     NOTIFICATION,
+    WITHOUT_LEASE,
     AdminRequest,
     AdminResponse,
     AnyQuery,
@@ -26,8 +28,10 @@ from bftkit.client.admin_messages import (
 from bftkit.client.admin_queries import RETRY_S, AdminQueries
 from bftkit.client.commands import TICK_S, ClientCommands
 from bftkit.client.config import ClientSettings, check_query
-from bftkit.client.connector import Connector, ObserverConnector, Reachability
-from bftkit.client.epoch_tracker import EpochTracker
+from bftkit.client.connector import Connector, ObserverConnector, Reachability, RemoteConnector
+from bftkit.client.epochs.gate import UNCONFIRMED, Held
+from bftkit.client.epochs.store import EpochStore
+from bftkit.client.epochs.tracker import EpochTracker
 from bftkit.client.following.feed import Feed
 from bftkit.client.memory import ITEM_BYTES, ClientMemory
 from bftkit.client.ordered_reads import ClientReads, OrderedReads, QueryResult
@@ -70,7 +74,10 @@ class ClientRuntime:
         self._epochs = EpochTracker(
             quorum, settings.genesis, self._use_quorum, self._use_members, settings.links, self._observer
         )
-        quorum = self._epochs.quorum
+        quorum, self._gate = self._epochs.quorum, self._epochs.gate
+        self._has_dropped = False
+        """Whether the gate has dropped a reply, whose request must be repeated."""
+        self._store: EpochStore | None = None
         self._replicas = Reachability(settings.names or [f"replica {index}" for index in range(quorum.members)])
         self._sessions = SessionPool(key, domain, quorum, settings, self._replicas)
         self.limits: Limits = settings.limits
@@ -88,7 +95,6 @@ class ClientRuntime:
             quorum,
             self._replicas.names,
             self._sessions.avoided.unavailable,
-            self._epochs.outdated,
             self._replicas.connected,
         )
         self._proofs = proofs = ClientProofs(key.public_key, self._epochs, self._queries, self._send_query)
@@ -130,6 +136,7 @@ class ClientRuntime:
         try:
             async with anyio.create_task_group() as tasks:
                 self._scope = tasks.cancel_scope
+                self._start_store(tasks)
                 if in_background:
                     self.opening = anyio.Event()
                     tasks.start_soon(self._open_in_background, tasks)
@@ -149,6 +156,13 @@ class ClientRuntime:
         if not was_open:
             target = "cluster" if self._observer is None else "observer"
             raise NotReady(f"the {target} was not reached{problem}" if problem else self._refusal)
+
+    def _start_store(self, tasks: TaskGroup) -> None:
+        path, first = self._settings.chain_file, self._settings.genesis
+        if path is not None and first is not None:
+            book = self._connector.book if isinstance(self._connector, RemoteConnector) else None
+            self._store = EpochStore(path, first, self._epochs.links, book)
+            tasks.start_soon(self._store.run)
 
     async def _open(self, tasks: TaskGroup) -> str:
         """Start the tasks, and wait until the client is open; return why it is not, or nothing."""
@@ -202,11 +216,14 @@ class ClientRuntime:
         if self._opened.is_set() if self._sessions else self._replicas.connected:
             return ""
         within = "" if self._opened.is_set() else f" within {waited_s:g} s"
-        reasons = [*dict.fromkeys(self._sessions.refusals()), *self._replicas.problems()]
+        reasons = [*dict.fromkeys(self._sessions.refusals()), *self._problems()]
         for replica in sorted(self._replicas.connected):
             if (trouble := self._troubles.get(replica)) is not None:
                 reasons.append(f"{self._replicas.names[replica]}: {trouble.text}")
         return f"{within}: {'; '.join(reasons) or 'no replica answers'}"
+
+    def _problems(self) -> list[str]:
+        return [UNCONFIRMED.text] * bool(self._gate.held) + self._replicas.problems()
 
     def _flush_submitted(self) -> None:
         """Sign and send the commands that callers have submitted in one turn of the event loop."""
@@ -286,7 +303,7 @@ class ClientRuntime:
         with anyio.move_on_after(timeout) as scope:
             answer = await self._ask_directly(request, stale_ok, refusals.append)
         if scope.cancelled_caught:
-            why = [refusal.text for refusal in refusals] or self._replicas.problems() or ["too few replicas answer"]
+            why = [refusal.text for refusal in refusals] or self._problems() or ["too few replicas answer"]
             raise NotReady(f"no answer in time: {'; '.join(why)}")
         if answer is not None and answer.refusal is None:
             return QueryResult(answer_in(answer.body), None if stale_ok and not self._observer else answer.height)
@@ -302,7 +319,6 @@ class ClientRuntime:
         if self._observer is not None:
             return await self._ask_observer(StaleQuery(request), on_refusal)
         while True:
-            await epochs.settle()
             epoch = epochs.epoch
             if stale_ok:
                 query: AnyQuery = StaleQuery(request)
@@ -310,11 +326,10 @@ class ClientRuntime:
                 return None
             else:
                 query = LinearizableQuery(request, epoch)
-            if not epochs.single_answer_suffices():
-                # Replicas of a crash-tolerant epoch that the client cannot confirm may be fewer than a quorum.
-                is_useful = stale_ok or not epochs.is_crash_tolerant()
-                return await queries.equal_reply(query, send, on_refusal) if is_useful else None
-            answer = await queries.first_reply(query, send, on_refusal, partial(epochs.is_in, epoch))
+            if epochs.quorum.weak == 1 and (epoch is None or epochs.is_crash_tolerant()):
+                answer = await queries.first_reply(query, send, on_refusal, partial(epochs.is_in, epoch))
+            else:
+                answer = await queries.equal_reply(query, send, on_refusal)
             if answer is not None or epochs.is_in(epoch):
                 return answer
 
@@ -358,8 +373,9 @@ class ClientRuntime:
     def on_down(self, replica: int, reason: Reason) -> None:
         """Handle that a replica became unreachable."""
         self._disconnect(replica, reason)
-        # Of so many replicas one is correct.
-        if len(revocations := self._replicas.revocations()) >= self._epochs.quorum.weak:
+        # A revoked client gets no new lease, so it may need the word of a quorum.
+        quorum, has_lease = self._epochs.quorum, self._gate.admits(replica, self._clock.now_ms())
+        if len(revocations := self._replicas.revocations()) >= (quorum.weak if has_lease else quorum.quorum):
             self.close(revocations[0])
             if self._scope is not None:
                 self._scope.cancel()
@@ -370,6 +386,7 @@ class ClientRuntime:
         self._replicas.on_down(replica, reason)
         # When it returns it must catch up first, and may be too busy even to say so.
         self._sessions.avoided.unavailable.add(replica)
+        self._gate.take(replica)
         self._queries.on_down(replica)
         self._epochs.on_down(replica)
         self._on_leadership(replica, leads=False)
@@ -380,9 +397,12 @@ class ClientRuntime:
 
     def on_replies(self, replica: int, payloads: Sequence[bytes | memoryview]) -> None:
         """Pass encoded replies of one replica to their sessions and reads; raises `MalformedMessage`."""
-        if replica in self._epochs.outdated:
-            return
         now = self._clock.now_ms()
+        if self._gate.is_needed and not self._gate.admits(replica, now):
+            for payload in payloads:
+                decode_reply(payload)  # now, so that a malformed reply closes the connection of its sender
+                self._hold(replica, bytes(payload))
+            return
         for payload in payloads:
             reply = decode_reply(payload)
             if self._observer is not None and isinstance(reply, ReplyHead):
@@ -411,17 +431,51 @@ class ClientRuntime:
 
     def on_answer(self, replica: int, answer: AdminResponse) -> None:
         """Handle a response or a notification; raises `MalformedMessage` if it cannot be used."""
-        if answer.id == NOTIFICATION:
-            self._epochs.on_history(replica, answer)
-            self._follow_limits()
-            self._prefer_leader()
+        if answer.id in (NOTIFICATION, CONFIRMATION):
+            self._on_epoch_answer(replica, answer)
         elif answer.id == LEADERSHIP:
             self._on_leadership(replica, leads=answer.refusal is None)
         elif answer.id == AVAILABILITY:
             self._troubles[replica] = answer.refusal
             self._on_availability(replica, is_available=answer.refusal is None)
-        else:
+        elif self._gate.admits(replica, self._clock.now_ms()) or not self._queries.needs_lease(answer):
             self._queries.on_answer(replica, answer)
+        else:
+            self._hold(replica, answer)
+
+    def _on_epoch_answer(self, replica: int, answer: AdminResponse) -> None:
+        """Apply an epoch history or a confirmation. A lease releases the held messages, and a transition drops them."""
+        epochs, gate, now = self._epochs, self._gate, self._clock.now_ms()
+        before, had_lease = epochs.epoch, gate.lease.is_valid(now)
+        (epochs.on_history if answer.id == NOTIFICATION else epochs.on_confirmation)(replica, answer)
+        self._follow_limits()
+        self._prefer_leader()
+        if epochs.epoch != before and self._store is not None:
+            self._store.on_epoch()
+        for member in list(gate.held):
+            is_dropped = epochs.epoch != before or member in gate.lagging
+            for message in gate.take(member) if is_dropped or gate.admits(member, now) else ():
+                if is_dropped:
+                    self._drop(member, message)
+                elif isinstance(message, bytes):
+                    self.on_replies(member, (message,))
+                else:
+                    self._queries.on_answer(member, message)
+        if self._has_dropped and gate.admits(replica, now):
+            self._has_dropped = False
+            if not had_lease or epochs.quorum.weak == 1:  # else enough other members have replied
+                self._send_open(self._sessions.send_again(now))
+
+    def _hold(self, replica: int, message: Held) -> None:
+        self._epochs.renew()
+        if not self._gate.hold(replica, message):
+            self._drop(replica, message)
+
+    def _drop(self, replica: int, message: Held) -> None:
+        if isinstance(message, bytes):
+            self._has_dropped = True
+        else:
+            self._queries.on_answer(replica, AdminResponse(message.id, refusal=UNCONFIRMED))
 
     @property
     def has_ready_observer(self) -> bool:
@@ -502,6 +556,9 @@ class ClientRuntime:
     # -- sending ----------------------------------------------------------------------------------
 
     def _send_query(self, replica: int, request: AdminRequest) -> bool:
+        is_due = self._clock.now_ms() >= self._gate.lease.renew_at
+        if is_due and request.id > 0 and type(request.operation) not in WITHOUT_LEASE:
+            self._epochs.renew()
         return self._connector.ask(replica, ADMIN_REQUESTS.encode(request))
 
     def _enqueue(self, sends: Sequence[Transmit]) -> None:
@@ -524,6 +581,8 @@ class ClientRuntime:
 
     def _send_open(self, sends: Sequence[Transmit]) -> None:
         """Send requests, and check from now on whether they are overdue."""
+        if sends and self._clock.now_ms() >= self._gate.lease.renew_at:
+            self._epochs.renew()
         self._enqueue(sends)
         self._send_outgoing()
         self._tick.schedule()

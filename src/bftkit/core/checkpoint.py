@@ -2,7 +2,7 @@
 
 import msgspec
 
-from bftkit.core.bounds import Digest, Number, Payload
+from bftkit.core.bounds import Digest, Number, OptionalDigest, Payload
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ZERO_DIGEST, digest_of
 from bftkit.core.statement import Statement
@@ -27,12 +27,16 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """Digest of the client sessions and of pending reconfigurations, which are part of the replicated state too."""
     tracks: Payload = b""
     """The numbers of each origin's batches that are used in this epoch, see `bftkit.replica.batching.used_numbers`."""
+    commit_hash: Digest = ZERO_DIGEST
+    """Hash chain over all positions, see `bftkit.core.log.extend_commit_hash`."""
+    snapshot_root: OptionalDigest = b""
+    """Merkle root of the snapshot's chunks, if the application encodes its whole state at every checkpoint."""
 
     @property
     def content(self) -> bytes:
         """Return the digest that stands in the statement of a checkpoint vote."""
         # The position is missing here because the statement itself contains it.
-        return digest_of("checkpoint", (self.height, self.log_root, self.state_root, self.sessions_root, self.tracks))
+        return digest_of("checkpoint", msgspec.structs.astuple(self)[1:])
 
     def statement(self) -> Statement:
         """Return the statement that a replica signs once it has executed everything up to this position."""

@@ -11,7 +11,7 @@ from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint
 from bftkit.core.ids import MAX_GROUPS, MAX_MEMBERS, STATEMENT_VERSION, ZERO_DIGEST, canonical, digest_of
 from bftkit.core.leader_schedule import LeaderSchedule, schedule_of, weighted_order
 from bftkit.core.membership import Members, Membership, sorted_by_name
-from bftkit.core.quorum import FaultModel
+from bftkit.core.quorum import FaultModel, Quorum
 
 MAX_SESSION_WINDOW = 1 << 24
 """Highest value of `Limits.session_window`."""
@@ -129,6 +129,16 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def is_governed(self) -> bool:
         """Return whether the application may change the group."""
         return isinstance(self.governed, Governed)
+
+    @property
+    def can_change(self) -> bool:
+        """Return whether another epoch can follow this one."""
+        return bool(self.operators.keys) or self.is_governed or self.fallback is not None
+
+    @property
+    def quorum(self) -> Quorum:
+        """Return the thresholds of the epoch."""
+        return Quorum.of(self.fault_model, len(self.members))
 
     def newly_revoked(self) -> list[bytes]:
         """Return the holders whose sessions end when this epoch begins."""

@@ -7,6 +7,7 @@ import msgspec
 from bftkit.core.batch import Refs
 from bftkit.core.bounds import Payload, Positive
 from bftkit.core.certificate import QuorumCertificate
+from bftkit.core.ids import digest_of
 
 LEAST_LOG_BYTES = 16 << 20
 """Lowest limit of a log's size that operators may set, and that a scarce disk leads to."""
@@ -37,3 +38,12 @@ def extend_log_root(root: bytes, height: int, digest: bytes) -> bytes:
     """Return the log root after one more batch: SHA-256(root, height as 8 bytes, digest of the batch)."""
     # Root and height have fixed lengths, so no separators are needed between the parts.
     return sha256(root + height.to_bytes(8, "big") + digest).digest()
+
+
+def extend_commit_hash(parent: bytes, entry: CommitEntry) -> bytes:
+    """Return the commit hash after one more position.
+
+    Unlike the log root, the commit hash covers empty positions, void references, reads, and the division of batches
+    into positions. It omits the proof, which differs between members.
+    """
+    return digest_of("commit", (parent, entry.position, entry.refs))

@@ -5,7 +5,7 @@ unchanged. With the root and a few sibling digests a replica verifies a single c
 another peer.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from hashlib import sha256
 from typing import Annotated
 
@@ -22,8 +22,6 @@ ChunkPath = Annotated[tuple[Payload, ...], Meta(max_length=MAX_PATH)]
 """What proves a chunk: the digests between it and the root or, for a typed state, the nodes before and after it."""
 
 
-# No quorum signs this root, because members with equal states may encode them differently. If f + 1 members offer it, a
-# correct one does. In any case the restored state is compared with its checkpoint (decision 0032).
 class MerkleRoot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """Identity of some data: its size and the digest over all of its chunks."""
 
@@ -86,6 +84,20 @@ class MerkleTree:
                 siblings.append(level[number ^ 1])
             number >>= 1
         return tuple(siblings)
+
+
+def merkle_root_of(parts: Iterable[bytes], chunk_bytes: int) -> MerkleRoot:
+    """Return the identity of the data that consists of these parts."""
+    digests, chunk, size = list[bytes](), sha256(), 0
+    for part in (memoryview(part) for part in parts):
+        offset = 0
+        while piece := part[offset : offset + chunk_bytes - size % chunk_bytes]:
+            chunk.update(piece)
+            offset, size = offset + len(piece), size + len(piece)
+            if not size % chunk_bytes:
+                digests.append(chunk.digest())
+                chunk = sha256()
+    return MerkleTree(size, chunk_bytes, [*digests, chunk.digest()] if size % chunk_bytes else digests).head
 
 
 def parent_node(left: bytes, right: bytes) -> bytes:

@@ -98,6 +98,9 @@ class FetchBatches(msgspec.Struct, frozen=True, gc=False):
     proposer: ReplicaIndex | None = None
     """The member whose new proposal names them. A Byzantine fault-tolerant engine must give it: the replica then
     answers only once the batches have their turn, and takes one batch for each number from each proposer."""
+    position: int = 0
+    """Without `proposer`, the position for which a quorum has certified them. An earlier position may make them void,
+    so the replica fetches a second version of a batch number only once all earlier positions are committed."""
 
 
 # PBFT §4.1: a replica that is not the primary relays requests to it. If the primary does not order them, the replica

@@ -85,6 +85,9 @@ class BlockKeeper(Protocol):
     def append(self, summary: BlockSummary, body: bytes) -> None:
         """Keep a block with its encoded body; is called on the thread that executes commands."""
 
+    def discard_after(self, height: int) -> None:
+        """Durably remove the blocks above a height; is called on the thread that executes commands."""
+
     def sync(self) -> None:
         """Make the blocks so far durable, if they are kept on a disk; any thread may call this."""
 

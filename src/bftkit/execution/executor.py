@@ -15,6 +15,7 @@ import msgspec
 from bftkit.core.batch import BatchRef, CommittedBatch
 from bftkit.core.epoch import EpochConfig, Genesis, Limits, fallback_config
 from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES, canonical
+from bftkit.core.merkle import merkle_root_of
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.skip import BATCH, READS
 from bftkit.core.statement import SignedBytes, VerifySignature
@@ -163,6 +164,8 @@ class Executor:
         """The rows of a typed application, which the executor's own data joins."""
         if self.rows is not None:
             self.sessions.watch()
+        self.certifies_snapshots: bool = self.durable is None and getattr(application, "state_root", None) is None
+        """Whether checkpoints have a `snapshot_root`: the application encodes its whole state for each one anyway."""
 
     @property
     def application_version(self) -> int:
@@ -416,12 +419,27 @@ class Executor:
         if self._history is not None:
             self._history.sync()
 
+    def discard_blocks(self, after: int) -> None:
+        """Durably remove the blocks above a height from the history; raise StorageError if that fails."""
+        if self._history is not None:
+            self._history.discard_after(after)
+
     def roots(self) -> tuple[bytes, bytes]:
         """Return the state root at the current height, and the root of the library's own state."""
         if self.rows is not None:
             return self.flush().roots
         own = sessions_root_of(self.sessions, self.changes.state, self.last_block)
         return state_root_of(self.application, self.height), own
+
+    def roots_with_snapshot(self, chunk_bytes: int) -> tuple[bytes, bytes, bytes]:
+        """Return the `roots` and the Merkle root of the snapshot's chunks, which is empty unless it is certified."""
+        if not self.certifies_snapshots:
+            return *self.roots(), b""
+        parts, own = _parts_of(self.application, self.height), (self.changes.state, self.last_block)
+        head = merkle_root_of(
+            SnapshotStream(SnapshotHeader(self.height, self.sessions.dump(), *own), parts), chunk_bytes
+        )
+        return _digest_of(self.application, checked_parts(parts)), sessions_root_of(self.sessions, *own), head.root
 
     def _typed_rows(self) -> Rows:
         if self.rows is None:
@@ -518,14 +536,6 @@ def state_root_of(application: StateMachine, height: int) -> bytes:
     if not isinstance(root, bytes) or len(root) != DIGEST_BYTES:
         raise ApplicationError("state_root() must return 32 bytes")
     return root
-
-
-def state_root_in(application: StateMachine, stream: Iterable[bytes]) -> bytes | None:
-    """Return the state root of a snapshot without restoring it; None if only the application's `state_root()` can.
-
-    Raise StorageError if the stream is malformed.
-    """
-    return _digest_of(application, open_image(stream)[1]) if getattr(application, "state_root", None) is None else None
 
 
 def _digest_of(application: StateMachine, parts: Iterable[bytes]) -> bytes:

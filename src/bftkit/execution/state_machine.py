@@ -26,6 +26,7 @@ class StateMachine(Protocol):
       called again with the rest.
     - `state_root() -> bytes` returns a digest of the state, 32 bytes. The node calls it after `apply`, at each
       checkpoint. Without it, the node hashes a whole snapshot at each checkpoint, which is slow for a large state.
+      With it, a lagging replica needs a snapshot that f + 1 members have taken alike.
     - `query(request: bytes) -> bytes` answers a read. It must not change the state, and its answer must depend on the
       state and the request alone: clients compare the answers of several replicas.
     - `check(command: bytes) -> None` raises `bftkit.Rejected` to refuse a command before it is ordered. The replica
@@ -86,10 +87,8 @@ class StateMachine(Protocol):
 
         The node calls this at start, if there is a snapshot on its disk, and whenever it fetched one from a peer.
 
-        A Byzantine peer may send any bytes, and so may an observer's neighbour with any engine: the node verifies
-        them first, unless the class has its own `state_root`, which needs the restored state. So decode `data` without
-        executing anything from it (no `pickle`), and raise an exception if it is malformed. The node then calls
-        `restore` again with the state from before.
+        The node passes only bytes that a correct member has produced: a checkpoint certifies them, or f + 1 members
+        offer them. If this method raises for a fetched snapshot, the node calls it again with the state from before.
         """
         ...
 

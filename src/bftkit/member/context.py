@@ -39,6 +39,8 @@ class Environment(msgspec.Struct, frozen=True, kw_only=True):
     would time out together again and again."""
     first_read_token: int
     """`bftkit.replica.sync.read_index.TOKEN_BITS` random bits."""
+    secret: bytes
+    """Random bytes for the nonces of the epoch lease."""
     read_clock: Callable[[], int]
     """Returns what the wall clock shows, in Unix milliseconds."""
     codec_in: Callable[[ReplicaSettings], MessageCodec] = PeerCodec

@@ -21,6 +21,7 @@ from bftkit.member.signing import SigningQueue
 from bftkit.member.skip_gate import SkipGate
 from bftkit.replica.replica import Replica
 from bftkit.replica.reports import Report
+from bftkit.replica.sync.commit_log import NO_STATE
 
 CHECK_MS = 100
 """Pause between two checks."""
@@ -101,6 +102,7 @@ class Health:
         self._claims: dict[str, object] = {}
         self._without_quorum = Duration()
         self._without_leader = Duration()
+        self._held, self._held_ms = Duration(), 0
         self._had_quorum = False
         self._led_in: tuple[int, int] | None = None
         """Epoch and view in which this member led at the last check."""
@@ -124,7 +126,8 @@ class Health:
         if (target := self._group_position()) is not None:
             self._catching_up.check(target, self._replica.commits.complete_through, self._replica.commits.executed)
         is_behind = self._catching_up.is_behind or not self._catching_up.is_known
-        in_group = HEARS_TOO_FEW if not has_quorum else CATCHING_UP if is_behind else self._replica.doubt()
+        self._held_ms = self._held.sample(self._replica.gate.problem or None, self._context.now)
+        in_group = HEARS_TOO_FEW if not has_quorum else CATCHING_UP if is_behind else self._unusable_state()
         problem = stall or unsigned or in_group
         if problem != self.problem and not (stall and self._stall):  # the text of a stall counts its seconds
             effects.append(Announce(problem))
@@ -134,6 +137,12 @@ class Health:
         is_needed = self._catching_up.is_known and len(heard) < settings.membership.quorum.quorum
         self._egress.delay_votes(is_wanted=is_behind and settings.spec.view_for_each_position and not is_needed)
         self._handover.check(disk_hangs=sample.disk_hangs)
+
+    def _unusable_state(self) -> str:
+        """Return why the state is missing or cannot advance. The usual wait for a lease, a round trip, is normal."""
+        if self._replica.commits.lacks_state:
+            return NO_STATE
+        return self._replica.gate.problem if self._held_ms >= LONGEST_STEP_MS else ""
 
     def _check_peers(self, *, expects_answers: bool) -> None:
         """Find the members that answer no ping, or send no status although theirs differs and `Peers` asks for it."""
@@ -250,7 +259,7 @@ class Health:
                 ActivityCode.CATCHING_UP, f"{CATCHING_UP}: position {executed} of {target}", executed, target
             )
         for code, text in (
-            (ActivityCode.IN_DOUBT, replica.doubt()),
+            (ActivityCode.IN_DOUBT, self._unusable_state()),
             (ActivityCode.LEARNING, "" if settings.has_vote else "it is a learner, and has no vote yet"),
             (ActivityCode.IN_DOUBT, _AWAITS_MARKS if replica.incarnations.awaits_marks else ""),
             (ActivityCode.CHANGING_EPOCH, "" if replica.epoch_end.takes_commits else "it waits for the next epoch"),

@@ -30,6 +30,7 @@ from bftkit.member.disk import FULL_DISK_RETRY_MS, MOST_CHUNKS, Disk
 from bftkit.member.egress import Egress
 from bftkit.member.gossip.effects import GossipChunkRead
 from bftkit.member.gossip.member_log import MemberLog
+from bftkit.member.gossip.messages import FetchConfirmations
 from bftkit.member.gossip.server import MEMBER_PLACES, GossipServer
 from bftkit.member.handover import Handover
 from bftkit.member.health import Health
@@ -43,7 +44,7 @@ from bftkit.member.signing import SigningQueue
 from bftkit.member.skip_gate import ApplyJob, SkipGate
 from bftkit.replica import outputs, reports
 from bftkit.replica.engine_io import ENGINE_TIMER
-from bftkit.replica.inputs import LinkDown, LinkUp, ReplicaInput, SnapshotInstalled
+from bftkit.replica.inputs import ConfirmationsWanted, LinkDown, LinkUp, ReplicaInput
 from bftkit.replica.messages import Ping
 from bftkit.replica.replica import Replica
 from bftkit.signer.messages import SignAnswer
@@ -121,7 +122,9 @@ class MemberMachine:
         )
         self.pauses: Pauses = Pauses(context, replica, self.leadership)
         served = MemberLog(context, replica, self.egress)
-        self.observers: GossipServer = GossipServer(context, served, MEMBER_PLACES, self.requests.on_passed)
+        self.observers: GossipServer = GossipServer(
+            context, served, MEMBER_PLACES, self.requests.on_passed, self._on_nonce
+        )
         self._performers = self._output_handlers()
         self._results = self._result_handlers()
         if self.skip_gate.height is not None:
@@ -138,6 +141,7 @@ class MemberMachine:
             outputs.SendBody: self.egress.send_body,
             SetTimer: self._set_timer,
             CancelTimer: self._cancel_timer,
+            outputs.SendConfirmation: self._send_confirmation,
             outputs.Trim: self.disk.trim,
             outputs.Refuse: self.requests.on_refuse,
             ReadIndexReady: self.reads.on_ready,
@@ -168,7 +172,9 @@ class MemberMachine:
         """Let the next turn start the replica; see `Replica.start`."""
 
         def start() -> None:
-            produced = self.replica.start(self.context.now, self.egress.sign_batch, run, self._world.read_clock)
+            produced = self.replica.start(
+                self.context.now, self.egress.sign_batch, run, self._world.read_clock, self._world.secret
+            )
             self.health.replays_to = self.replica.commits.executing
             if self._observer is not None:
                 produced = self._observer.stepped(None, produced)
@@ -243,8 +249,6 @@ class MemberMachine:
             self.lanes.end_turn()
         if self.reads.has_readers:
             self.reads.end_turn()
-        if self.requests.held_bytes and not self.replica.doubt():
-            self.requests.release_held()
         if self.requests.replies:
             self.requests.end_turn()
         if self.leadership.is_due:
@@ -324,8 +328,6 @@ class MemberMachine:
         self.requests.answer(result.batches)
         if self.pauses.is_measuring:
             self.pauses.on_applied(result)
-        if self.requests.held_bytes and SnapshotInstalled in map(type, result.events):
-            self.requests.drop_held()  # what confirms the new state says nothing about the one that it has replaced
         self.context.inputs.extend(result.events)
 
     def _on_verified(self, result: effects.Verified) -> None:
@@ -361,6 +363,16 @@ class MemberMachine:
         self.disk.chunks -= 1
         if result.lost is not None:
             self.context.inputs.append(result.lost)
+
+    def _on_nonce(self, observer: bytes, message: FetchConfirmations) -> None:
+        # An observer's own nonces have a share of their own, which the nonces that it relays cannot use up.
+        self._done.append(ConfirmationsWanted(0, message.nonce, observer, (observer, message.hops > 0), True))
+
+    def _send_confirmation(self, output: outputs.SendConfirmation) -> None:
+        if isinstance(output.requester, bytes):
+            self.observers.send_confirmation(output.requester, output.confirmation)
+        else:
+            self.context.effects.append(output)
 
     def _enter_epoch(self, output: outputs.EnterEpoch) -> None:
         context, before = self.context, self.context.settings.membership

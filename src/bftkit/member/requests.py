@@ -61,11 +61,8 @@ from bftkit.wire.priority_channel import CLIENTS
 MAX_TOKENS = 65_536
 """Newest submissions whose client is kept, to send it a refusal by the replica."""
 
-MAX_HELD_BYTES = 1 << 20
-"""Bytes of held replies from which on further ones are dropped: their clients retransmit."""
-
 TURN_REPLY_BYTES = 32 << 20
-"""The same for the replies to one connection in one turn: short requests can repeat a long result."""
+"""Bytes of replies to one connection in one turn from which on further replies are dropped; clients retransmit."""
 
 LAGGING_RETRY_MS = 100
 """Delay before a client repeats a request with an unknown session: this member may lag behind the one that opened
@@ -328,8 +325,8 @@ class ClientRequests(ABC):
         """Return after which delay a client may repeat a request, or 0 if it is accepted now."""
 
     @abstractmethod
-    def _doubt(self) -> str:
-        """Return why the state may be a false one; empty if it is not."""
+    def _lacks_state(self) -> bool:
+        """Return whether a snapshot is about to replace the state, which may be false."""
 
     def _problem(self, client: ConnectedClient, request: AnyRequest) -> Reason | None:
         # Readers and operators have no further rights here, so a member does not tell them from clients.
@@ -374,7 +371,7 @@ class ClientRequests(ABC):
         # Read the height before the owner: the executor's thread may open the session in between.
         executed = self._executor.height
         owner = self._executor.sessions.owner_of(envelope.session)
-        if self._executor.is_unverified or (owner not in (None, signer) and self._doubt()):
+        if self._executor.is_unverified or (owner not in (None, signer) and self._lacks_state()):
             return SESSION_NOT_OPEN_YET
         if owner is None:
             return missing_session_problem(envelope.session, executed)
@@ -430,9 +427,6 @@ class Requests(ClientRequests):
         self._lanes = lanes
         self._observers: dict[bytes, ConnectedClient] = {}
         """The observers whose requests wait, by name. Each counts as one client."""
-        self._held: list[tuple[ConnectedClient, bytes]] = []
-        self.held_bytes: int = 0
-        """Size of the replies that wait while the replica's state is in doubt."""
 
     def on_passed(self, connection: Connection, message: PassOn) -> None:
         """Queue the requests that an observer passes on; drop them if too many wait, for their clients repeat them."""
@@ -462,8 +456,8 @@ class Requests(ClientRequests):
                 client.ticket = client.ticket or lanes.submit(self._items(client))
         self._take_turns(self._replica.settings.limits)
 
-    def _doubt(self) -> str:
-        return self._replica.doubt()
+    def _lacks_state(self) -> bool:
+        return self._replica.commits.lacks_state
 
     def _overload_ms(self, client: ConnectedClient, key: bytes, size: int) -> int:
         """Return after which delay a client may repeat a request, or 0 if the replica accepts it now."""
@@ -484,11 +478,9 @@ class Requests(ClientRequests):
                         yield claim[2][:4], CLIENTS, claim
 
     def answer(self, batches: Sequence[BatchAnswers]) -> None:
-        """Send each reply of executed batches to the connections that wait for it; hold it while in doubt."""
-        replica, listeners, doubt = self._replica, self._listeners, self._replica.doubt()
-        for batch in batches:
-            if doubt and self.held_bytes >= MAX_HELD_BYTES:
-                return
+        """Send each reply of executed batches to the connections that wait for it."""
+        replica, listeners = self._replica, self._listeners
+        for batch in () if replica.commits.lacks_state else batches:
             # A client that needs one reply gets it from the member that has taken its request. While a change is open
             # it may learn of an epoch in which it needs more.
             origin = batch.trusted_origin if batch.epoch == replica.settings.epoch else None
@@ -498,22 +490,8 @@ class Requests(ClientRequests):
                 for client in (*by_tag.get(answer.tag, ()), *by_tag.get(None, ())) if by_tag else ():
                     if not (is_answered and client.one_suffices) and client.reply_bytes < TURN_REPLY_BYTES:
                         frame = frame or self._frame(answer.reply)
-                        if not doubt:
-                            client.reply_bytes += len(frame)
-                            self.replies.setdefault(client, []).append(frame)
-                        elif self.held_bytes < MAX_HELD_BYTES:
-                            self._held.append((client, frame))
-                            self.held_bytes += len(frame)
-
-    def release_held(self) -> None:
-        """Send the held replies: the state is no longer in doubt."""
-        for client, frame in self._held:
-            self.replies.setdefault(client, []).append(frame)
-        self.drop_held()
-
-    def drop_held(self) -> None:
-        """Discard the held replies."""
-        self._held, self.held_bytes = [], 0
+                        client.reply_bytes += len(frame)
+                        self.replies.setdefault(client, []).append(frame)
 
 
 class RequestId(msgspec.Struct, frozen=True, gc=False):

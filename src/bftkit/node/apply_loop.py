@@ -28,7 +28,7 @@ from bftkit.member.effects import BatchAnswers
 from bftkit.node.apply_result import ApplyResult
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.inline_work import BlockingWorker
-from bftkit.node.state.keeper import ChunksDamaged, StateKeeper
+from bftkit.node.state.keeper import ChunksDamaged, Roots, StateKeeper
 from bftkit.observability.stage_times import StageTimes
 from bftkit.reconfig.commands import Followed
 from bftkit.replica.inputs import ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
@@ -405,15 +405,17 @@ class ApplyLoop:
             raise ApplicationError(f"{failure}. {skip_advice(height, index)}") from error
         return answers
 
-    def _report(self, result: ApplyResult, position: int, roots: tuple[bytes, bytes] | None) -> None:
+    def _report(self, result: ApplyResult, position: int, roots: Roots | None) -> None:
         """Report that everything up to a position is executed; replaces a preceding report without roots."""
         events = result.events
         if roots is None and events and isinstance(events[-1], Executed) and events[-1].state_root is None:
             events.pop()
-        state_root, sessions_root = roots or (None, None)
+        state_root, sessions_root, *snapshot_root = roots or (None, None)
         quick_commands = self._worker.size_within(BATCH_S)
         needs = self.executor.time_ms, self.executor.next_due_ms, self.executor.agenda
-        events.append(Executed(self._clock.now_ms(), position, state_root, sessions_root, quick_commands, *needs))
+        events.append(
+            Executed(self._clock.now_ms(), position, state_root, sessions_root, quick_commands, *needs, *snapshot_root)
+        )
 
     def _write(self, job: SaveSnapshot) -> _SnapshotWritten | None:
         """Make the state of a certified checkpoint a durable snapshot; None if it is no longer kept."""
@@ -431,6 +433,7 @@ class ApplyLoop:
             snapshots.refuse(incoming)
             return SnapshotInstalled(now, certificate, head, "this replica is further already", is_outdated=True)
         self.executor.sync_blocks()
+        self.executor.discard_blocks(job.certified_height)
         self._hit("application.before_install")
         try:
             problem = self.state.install(job, incoming)

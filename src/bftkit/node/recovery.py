@@ -146,5 +146,9 @@ def recover_observer(
 def _installed(executor: Executor) -> InstalledApplication:
     application, is_typed = executor.application, executor.rows is not None
     return InstalledApplication(
-        application_name(application), supported_version(application), is_typed, executor.runner.skip
+        application_name(application),
+        supported_version(application),
+        is_typed,
+        executor.runner.skip,
+        not (is_typed or executor.certifies_snapshots),
     )

@@ -396,7 +396,7 @@ class NodeRuntime(NodeTasks):
             reads=self.reads,
             local=self.local,
             prover=self.prover,
-            blocks=BlockServer(self._history, self.apply_loop.executor),
+            blocks=BlockServer(self._history, self.apply_loop.executor, self.replica.commits),
             watches=Watches(self.apply_loop),
             backups=BackupServer(self._parts, self.driver, disk.state, self.audit),
             workers=self.workers,
@@ -645,5 +645,6 @@ def _environment(parts: NodeComponents, verifier: SignatureVerifier) -> Environm
         signer_in=lambda settings: parts.key_in(settings).sign,
         draw_delay=lambda delay_ms, jitter_ms: delay_ms + jitter(0, jitter_ms) if jitter_ms else delay_ms,
         first_read_token=secrets.randbits(TOKEN_BITS),
+        secret=secrets.token_bytes(),
         read_clock=lambda: milliseconds(parts.clock.wall_time()),
     )

@@ -4,13 +4,20 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from statistics import mode
 from typing import NamedTuple, TypeVar
 
-from bftkit.core.quorum import FaultModel
+from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ActivityCode
 from bftkit.observability.node_status import NodeStatus, Silence, SilentNode
+from bftkit.reconfig.tolerance import Tolerance
 
 K = TypeVar("K")
 
 NOT_DETERMINISTIC = "state machine is not deterministic: see check-app"
+
+
+CATCHING_UP = frozenset(
+    (ActivityCode.REPLAYING, ActivityCode.FETCHING_SNAPSHOT, ActivityCode.CATCHING_UP, ActivityCode.IN_DOUBT)
+)
+"""The activities of a member that has not reached the state of its group."""
 
 
 class Cause(NamedTuple):
@@ -79,8 +86,29 @@ def diagnose(statuses: Sequence[NodeStatus | SilentNode]) -> Diagnosis:
         end = f"no quorum is connected: too few replicas reach {survey.quorum} that can vote"
     else:
         end = f"{left} of {len(statuses)} replicas are left, and {survey.quorum} are needed to decide anything"
-    tolerates = max(0, len(able) + len(survey.hidden) - survey.quorum) if can_decide else 0
+    healthy = sum(each.activity is None or each.activity.code not in CATCHING_UP for each in able.values())
+    tolerates = max(0, healthy + len(survey.hidden) - survey.quorum) if can_decide else 0
     return Diagnosis(can_decide, causes, "; ".join([*(cause.text for cause in causes), end]) + ".", tolerates)
+
+
+def tolerance_in(statuses: Sequence[NodeStatus | SilentNode]) -> Tolerance | None:
+    """Return the most advanced tolerance that a correct member reports; None if too few members answer to tell."""
+    survey = Survey(statuses)
+    reports = sorted(
+        (status.tolerance for status in survey.answering if status.tolerance is not None),
+        key=lambda each: (
+            -each.epoch,
+            each.anchor_epoch,
+            -each.target,
+            -each.now,
+            each.remaining_ms,
+            len(each.waiting_for),
+        ),
+    )
+    faults = Quorum.of(FaultModel.BYZANTINE, len(statuses) or 1).faults
+    # The first reports may be lies. The figures that follow from the epoch alone must also be those of f + 1 members.
+    facts = [(each.epoch, each.target, each.anchor_epoch) for each in reports]
+    return next((each for at, each in enumerate(reports) if facts[: at + 1].count(facts[at]) > faults), None)
 
 
 def not_joined(statuses: Sequence[NodeStatus | SilentNode]) -> dict[str, str]:
@@ -198,6 +226,13 @@ def _cut_off(survey: Survey) -> Iterator[Cause]:
         yield Cause(f"{listed(names)} {'is' if len(names) == 1 else 'are'} {words} ({reasons[names[0]][1]})", unable)
 
 
+def _catching_up(survey: Survey) -> Iterator[Cause]:
+    """A member that lacks the state or the epoch may vote, but answers no client and signs no checkpoint."""
+    for name, status in survey.running.items():
+        if status.activity is not None and status.activity.code in CATCHING_UP and not status.awaits_confirmation:
+            yield Cause(f"{name} is still catching up ({status.activity.text})", ())
+
+
 def _hidden(survey: Survey) -> Iterator[Cause]:
     for status in survey.silent:
         if status.id in survey.hidden:
@@ -237,6 +272,7 @@ FINDERS: tuple[Callable[[Survey], Iterator[Cause]], ...] = (
     _unheard,
     _silent,
     _hidden,
+    _catching_up,
 )
 """One function for each kind of cause. A kind that can lead to others stands before them."""
 

@@ -9,8 +9,9 @@ from typing import Literal
 
 import msgspec
 
-from bftkit.observability.causes import Survey, diagnose
+from bftkit.observability.causes import Survey, diagnose, tolerance_in
 from bftkit.observability.node_status import NodeStatus, SilentNode
+from bftkit.reconfig.tolerance import Tolerance
 
 
 class GroupRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -22,6 +23,8 @@ class GroupRow(msgspec.Struct, frozen=True, kw_only=True):
     can_decide: bool
     tolerates: int
     """How many more members may stop."""
+    tolerance: Tolerance | None
+    """The Byzantine faults that it tolerates right now; null if too few members answer."""
     engine: str | None
     epoch: int | None
     height: int | None
@@ -54,6 +57,7 @@ def group_row(group: int, statuses: Sequence[NodeStatus | SilentNode]) -> GroupR
         summary=diagnosis.summary,
         can_decide=diagnosis.can_decide,
         tolerates=diagnosis.tolerates,
+        tolerance=tolerance_in(statuses),
         engine=engine,
         epoch=epoch,
         height=median_low(status.height for status in answering) if answering else None,

@@ -10,6 +10,7 @@ from bftkit.core.bounds import Integer, LongText, Name, Text
 from bftkit.core.membership import Names
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import Activity
+from bftkit.reconfig.tolerance import Tolerance
 
 _ENTRIES = Meta(max_length=4_096)
 
@@ -141,6 +142,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The member that a quorum backs, as in the last `LeaderChanged`."""
     activity: Activity | None = None
     """What the node does while it is not ready; None if it is ready, so that a read succeeds."""
+    tolerance: Tolerance | None = None
+    """The Byzantine faults that the group tolerates right now, as far as this node knows."""
     position: Integer
     """Last decided position of the log."""
     height: Integer

@@ -12,27 +12,26 @@ from bftkit.core.batch import BatchBody, BatchRef, parse_body
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import DECODE_ERRORS, canonical
-from bftkit.core.log import extend_log_root
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import BftkitError, ConfigurationError, CorruptLog
 from bftkit.member.gossip.messages import CommitRun, FetchSupply, Reached, Supply
-from bftkit.member.gossip.server import has_byzantine_successor
 from bftkit.observer.checkpoints import ComparedCheckpoints
-from bftkit.observer.evidence import KnownEpochs, leads_to
+from bftkit.observer.evidence import KnownEpochs
 from bftkit.reconfig.change import keeps_final_state
 from bftkit.reconfig.commands import AnyControl, ChangeState, ChangeStateMachine, decode_control
 from bftkit.reconfig.epoch_chain import EpochTransition
+from bftkit.reconfig.trust import last_true_height, needs_certified_log
 from bftkit.replica import reports
-from bftkit.replica.batching.used_numbers import UsedNumbers
 from bftkit.replica.inputs import Executed, SnapshotInstalled, SnapshotSaved
 from bftkit.replica.messages import MAX_LISTED
 from bftkit.replica.outputs import Append, DeleteBodies, SaveSnapshot, Trim
 from bftkit.replica.records import RecordKind, split_body
 from bftkit.replica.recovery import LoggedRecord
 from bftkit.replica.settings import ReplicaSettings
+from bftkit.replica.sync.certified_log import CertifiedLog
 from bftkit.replica.sync.checkpoints import PendingSnapshots
-from bftkit.replica.sync.commit_log import CommitLog, SnapshotSchedule
+from bftkit.replica.sync.commit_log import NO_STATE, CommitLog, SnapshotSchedule
 
 
 class _LoggedRun(NamedTuple):
@@ -106,10 +105,16 @@ class ObservedChain:
                 link = msgspec.msgpack.decode(record.payload, type=EpochTransition)
                 if link.config.epoch == len(self.transitions) + 1:
                     self.epochs.add(link)
+                    self._follow_handoff(self.settings.epoch)
+            case RecordKind.DISCARDED if record.epoch == self.settings.epoch < len(self.transitions):
+                self._discard_false_log()
+            case RecordKind.DISCARDED:
+                pass  # a snapshot has replaced that log
             case RecordKind.STABLE:
                 certificate = msgspec.msgpack.decode(record.payload, type=CheckpointCertificate)
                 if certificate.position <= self.commits.executing:
                     self.checkpoints.recover(certificate)
+                    self.commits.certified_height = max(self.commits.certified_height, certificate.checkpoint.height)
             case _:
                 raise ConfigurationError("a member has written this data folder, and not an observer")
 
@@ -121,8 +126,6 @@ class ObservedChain:
         self.checkpoints: ComparedCheckpoints = ComparedCheckpoints(certificate)
         self._pending = PendingSnapshots()
         self._runs: list[_LoggedRun] = []
-        self._root = certificate.checkpoint.log_root
-        """The log root after the last position that the application has received."""
         if head is not None:
             self.snapshots = [(certificate, head)]
             self.commits.note_snapshot(head.size)
@@ -136,11 +139,19 @@ class ObservedChain:
         self.changes.restart(ChangeState.at_start(genesis.config))
         self._missing: dict[BatchRef, int] = {}
         """The position of each batch whose body is needed, in order."""
-        self._is_sealed = self._is_certified = False
+        self._is_sealed = False
+        self._certified: CertifiedLog | None = None
+        """The rest of the epoch, if only the handoff proves it."""
+        self._follow_handoff(epoch)
         try:
             self.settings: ReplicaSettings = self._settings_in(genesis)
         except (ValueError, BftkitError) as error:
             self._stop(reports.HaltedReport(f"it cannot follow epoch {epoch}: {error}"))
+
+    def _follow_handoff(self, epoch: int) -> None:
+        later = self.transitions[epoch:]
+        if self._certified is None and needs_certified_log(self.epochs.geneses[epoch].config, later):
+            self._certified = CertifiedLog(self.commits, later[0].start)
 
     def _stop(self, report: reports.Report) -> None:
         self.halted = report.detail
@@ -169,36 +180,33 @@ class ObservedChain:
         """Return the newest certified checkpoint that the state here has matched."""
         return self.checkpoints.stable
 
+    @property
+    def certified_height(self) -> int:
+        """Return the height up to which the executed blocks link to a hash that is still trusted."""
+        later = self.transitions[self.settings.epoch :]
+        trusted = last_true_height(self.settings.genesis, self.stable, later) if later else self.commits.height
+        return min(self.commits.certified_height, trusted)
+
     def trusts_members(self, epoch: int) -> bool:
         """Return whether an epoch is crash-tolerant."""
         return self.epochs.geneses[epoch].config.fault_model is FaultModel.CRASH
 
-    def _unproven_end(self) -> Checkpoint | None:
-        """Return the end of this epoch if only that can prove its log, and has not yet done so (decision 0053)."""
-        epoch, links = self.settings.epoch, self.transitions
-        if epoch == len(links) or self._is_certified or not self.trusts_members(epoch):
-            return None
-        return links[epoch].start if has_byzantine_successor(links, epoch) else None
-
-    def doubt(self) -> str:
+    def why_unavailable(self) -> str:
         """Return why no client or observer may get anything from the state; empty if they may."""
-        if self.commits.lacks_state:
-            return self.halted or "it waits for a certified state"
-        return self.halted or ("it waits for the certified end of its epoch" if self._unproven_end() else "")
+        return self.halted or (NO_STATE if self.commits.lacks_state else "")
 
     @property
     def reached(self) -> Reached:
         """Return what a source must exceed to be of use, with its log or with a snapshot."""
-        commits, end = self.commits, self._unproven_end()
-        position = commits.base - 1 if commits.lacks_state else commits.executing if end is None else end.position - 1
+        position = self.commits.base - 1 if self.commits.lacks_state else self.commits.executing
         return Reached(len(self.transitions), position, self.checkpoints.newest)
 
     def request(self) -> FetchSupply:
         """Return the request for what is needed next. It changes whenever something useful has arrived."""
         if self.commits.lacks_state:
             return FetchSupply(self.reached, needs_state=True)
-        if self._unproven_end() is not None:
-            return FetchSupply(msgspec.structs.replace(self.reached, position=self.commits.position))
+        if self._certified is not None and self._certified.missing and not self._missing:
+            return FetchSupply(self.reached, through=self._certified.missing)
         return FetchSupply(self.reached, tuple(ref.digest for ref in islice(self._missing, MAX_LISTED)))
 
     def runs(self, epoch: int, after: int, last: int) -> Iterator[CommitRun]:
@@ -216,12 +224,13 @@ class ObservedChain:
     # -- what sources supply ----------------------------------------------------------------------
 
     def take(self, supply: Supply) -> str | None:
-        """Add what is new and proven; return why a part is false, or None."""
-        problem = self._take_links(supply.links) or self._take_runs(supply.runs) or self._take_bodies(supply.bodies)
+        """Add the positions that are new and proven; return why a part is false, or None. This needs a lease."""
+        problem = self._take_runs(supply.runs, supply.parent) or self._take_bodies(supply.bodies)
         self._advance()
         return problem or self._take_certificate(supply.stable)
 
-    def _take_links(self, links: Sequence[EpochTransition]) -> str | None:
+    def take_links(self, links: Sequence[EpochTransition]) -> str | None:
+        """Add the transitions that are new; return why one is false, or None."""
         for link in links:
             if link.config.epoch > len(self.transitions):
                 if problem := self.epochs.link_problem(link):
@@ -230,7 +239,8 @@ class ObservedChain:
                 self._append(RecordKind.EPOCH_TRANSITION, canonical(link))
                 start = f"{link.config.epoch}, {link.config.engine}, from height {link.start.height + 1}"
                 self.outputs.append(reports.EpochReport(start, link))
-                # The end of an epoch may prove its batches without their positions, which checkpoints depend on.
+                self._follow_handoff(self.settings.epoch)
+                # The signers of those certificates may no longer be trusted.
                 self.checkpoints.forget_above(self.commits.executing)
         self._advance()
         return None
@@ -240,10 +250,30 @@ class ObservedChain:
         is_open = run.epoch == self.settings.epoch and not (self._is_sealed or self.commits.lacks_state or self.halted)
         return is_open and run.entries[0].position <= self.commits.position + 1 <= run.entries[-1].position
 
-    def _take_runs(self, runs: Sequence[CommitRun]) -> str | None:
-        if (end := self._unproven_end()) is not None:
-            return self._take_last_runs(runs, end)
-        for whole in () if self._is_certified else filter(self._continues, runs):
+    def _take_page(self, certified: CertifiedLog, page: CommitRun, parent: bytes) -> str | None:
+        """Add positions that lead to a certified hash, and log those that continue the log."""
+        if problem := self.epochs.proofs_problem(self.settings, page):
+            return problem
+        if certified.add(parent, page.entries):
+            for entry in iter(certified.next_entry, None):
+                run = CommitRun(page.epoch, (entry,))
+                self._add_run(run, self._append(RecordKind.RUN, canonical(run)))
+            if certified.is_contradicted:
+                self._append(RecordKind.DISCARDED, canonical(self._discard_false_log()))
+        return None
+
+    def _discard_false_log(self) -> int:
+        """Wait for a certified state in place of a log that contradicts the handoff; return its last true height."""
+        commits, later = self.commits, self.transitions[self.settings.epoch :]
+        commits.certified_height = self.certified_height
+        commits.skip_to_checkpoint(later[0].start)
+        return commits.certified_height
+
+    def _take_runs(self, runs: Sequence[CommitRun], parent: bytes) -> str | None:
+        if self._certified is not None:
+            is_page = runs and runs[0].epoch == self.settings.epoch and not self.why_unavailable()
+            return self._take_page(self._certified, runs[0], parent) if is_page else None
+        for whole in filter(self._continues, runs):
             if self.trusts_members(whole.epoch):
                 run, problem = whole, self.epochs.signature_problem(whole)
             else:
@@ -252,27 +282,6 @@ class ObservedChain:
             if problem := problem or self.epochs.proofs_problem(self.settings, run):
                 return problem
             self._add_run(run, self._append(RecordKind.RUN, canonical(run)))
-        return None
-
-    def _take_last_runs(self, runs: Sequence[CommitRun], end: Checkpoint) -> str | None:
-        """Add the rest of a crash-tolerant epoch if it leads to the certified log root.
-
-        If it does not, the source need not be faulty: the log here may be false.
-        """
-        commits, parts, after = self.commits, list[CommitRun](), self.commits.position
-        for run in () if commits.lacks_state else runs:
-            part = _part(run, after, end.position)
-            if part.epoch == self.settings.epoch and part.entries and part.entries[0].position == after + 1:
-                if problem := self.epochs.proofs_problem(self.settings, part):
-                    return problem
-                parts.append(part)
-                after = part.entries[-1].position
-        used = UsedNumbers(commits.used.encode())
-        refs = [[ref for ref in each.refs if used.use(ref) and not ref.reads] for run in parts for each in run.entries]
-        ends_there = after == end.position and commits.height + sum(map(len, refs[:-1])) < end.height
-        if ends_there and leads_to(end, commits.height, commits.log_root, (ref for some in refs for ref in some)):
-            for part in parts:
-                self._add_run(part, self._append(RecordKind.RUN, canonical(part)))
         return None
 
     def _add_run(self, run: CommitRun, index: int) -> None:
@@ -313,19 +322,14 @@ class ObservedChain:
             end = self.transitions[epoch].start if epoch < len(self.transitions) else None
             if end is not None and (self._is_sealed or commits.executing >= end.position):
                 self._end_epoch(end)
-            elif end is not None and self._unproven_end() is not None:
-                if commits.position < end.position:
-                    return
-                waiting = (ref for _, ref in commits.unexecuted())
-                self._is_certified = leads_to(end, commits.next_height - 1, self._root, waiting)
-                if not self._is_certified:
-                    commits.skip_to_checkpoint(end)
+            elif self._certified is not None and self._certified.is_contradicted:
+                self._discard_false_log()
             elif not self._execute_next():
                 return
 
     def _end_epoch(self, end: Checkpoint) -> None:
         if not self.commits.ends_at(end):
-            self.commits.skip_to_checkpoint(end)  # a member has signed a false run: only a certified state helps
+            self._discard_false_log()
             return
         self.commits.enter_epoch()
         self._enter(self.settings.epoch + 1)
@@ -337,20 +341,24 @@ class ObservedChain:
         commits, settings, changes = self.commits, self.settings, ChangeStateMachine(self.changes.state)
         if commits.next_refs is None:
             return False
-        root = self._root
         for height, ref in enumerate(commits.next_refs, commits.next_height):
             if ref in self._missing:
                 return False
-            root, change = extend_log_root(root, height, ref.digest), changes.open
+            change = changes.open
             command = None if settings.skips_batch(height) else self.bodies[ref.digest].command
             if changes.take(height, command) and change is not None:
                 self._seal(height)
                 commits.keep_state_at_end(keeps_final_state(settings.genesis.config, change.change.config))
                 break
-        self._root, self.changes = root, changes
+        self.changes = changes
         waits = not settings.is_typed or commits.is_snapshot_fetched
         tuning, epoch = settings.tuning, settings.epoch
-        schedule = SnapshotSchedule(tuning.snapshot_positions, tuning.snapshot_bytes, waits_for_log=waits)
+        schedule = SnapshotSchedule(
+            tuning.snapshot_positions,
+            tuning.snapshot_bytes,
+            waits_for_log=waits,
+            is_aligned=settings.needs_equal_offers,
+        )
         job = commits.execute_next(schedule, epoch, self.trusts_members(epoch), self.stable.position)
         if job.snapshot:
             self._pending.add(job.position)
@@ -373,12 +381,8 @@ class ObservedChain:
             return
         commits.note_executed(position)
         self._pending.executed(position)
-        roots = commits.roots_at(position)
-        if roots is not None and event.state_root is not None and event.sessions_root is not None:
-            height, log_root, used = roots
-            self.checkpoints.add_own(
-                Checkpoint(position, height, log_root, event.state_root, event.sessions_root, used)
-            )
+        if (checkpoint := commits.checkpoint_after(event)) is not None:
+            self.checkpoints.add_own(checkpoint)
             self._compare(position)
 
     def _compare(self, position: int) -> None:
@@ -392,6 +396,7 @@ class ObservedChain:
             return
         if position > self.stable.position:
             self.checkpoints.stable = certificate
+            self.commits.certified_height = max(self.commits.certified_height, own.height)
             self._append(RecordKind.STABLE, canonical(certificate))
             self.outputs.append(reports.StableReport(f"position {position}, height {own.height}", certificate))
         kept = self._pending.take_through(position)

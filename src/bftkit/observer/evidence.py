@@ -2,15 +2,14 @@
 
 from collections.abc import Iterable
 
-from bftkit.core.batch import BatchRef, matches_digest
-from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
+from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
-from bftkit.core.log import extend_log_root
 from bftkit.core.membership import Membership
 from bftkit.core.statement import MemberSignature, VerifySignature, statement_bytes
 from bftkit.member.gossip.messages import CommitRun
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, epoch_at, verify_epoch_chain
-from bftkit.replica.messages import Commits, checkpoint_problem, message_claims, message_problem
+from bftkit.reconfig.trust import includes_correct_member
+from bftkit.replica.messages import Commits, EpochConfirmation, checkpoint_problem, message_claims, message_problem
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.replica.sync.serving import fit_one_message
 
@@ -61,12 +60,19 @@ class KnownEpochs:
 
     def signature_problem(self, run: CommitRun) -> str | None:
         """Judge the signature of a member under a run of a crash-tolerant epoch."""
-        if not run.epoch <= run.signed_in < len(self._signers):
-            return "a run is signed in an impossible epoch"
-        members, domain = self._signers[run.signed_in]
+        members, domain = self._signers[run.epoch]
         if run.signer >= len(members):
             return "a run is not signed by a member"
         return None if self._verify(members.public_key(run.signer), run.statement(domain), run.signature) else FORGED
+
+    def has_correct_signer(self, certificate: CheckpointCertificate) -> bool:
+        """Return whether a transition, or a member that is correct in the newest epoch, backs a valid certificate."""
+        votes, then = certificate.certificate, self.geneses[epoch_at(self.links, certificate.position)]
+        return votes is None or includes_correct_member(votes.signers, then.config, self.geneses[-1].config)
+
+    def is_signed(self, confirmation: EpochConfirmation) -> bool:
+        """Return whether a member of the newest epoch has signed a confirmation."""
+        return confirmation.is_signed(*self._signers[-1], self._verify)
 
     def _claims_problem(self, epoch: int, claims: Iterable[MemberSignature]) -> str | None:
         members, domain = self._signers[epoch]
@@ -76,12 +82,3 @@ class KnownEpochs:
             if not self._verify(members.public_key(signer), statement_bytes(domain, statement), signature):
                 return FORGED
         return None
-
-
-def leads_to(end: Checkpoint, height: int, root: bytes, refs: Iterable[BatchRef]) -> bool:
-    """Return whether a log, continued by the first of these batches, is the one that a checkpoint certifies."""
-    for number, ref in zip(range(height + 1, end.height + 1), refs, strict=False):
-        if not matches_digest(ref):
-            return False
-        root = extend_log_root(root, number, ref.digest)
-    return root == end.log_root

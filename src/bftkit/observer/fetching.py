@@ -5,18 +5,22 @@ from dataclasses import dataclass
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
 from bftkit.member.context import MemberContext
-from bftkit.member.gossip.messages import FetchSupply, Supply
+from bftkit.member.gossip.messages import FetchSupply, Reached, Supply
 from bftkit.observer.chain import ObservedChain
+from bftkit.observer.lease import ObserverLease
 from bftkit.observer.sources import REST_MS, SILENCE_MS, VISIT_MS, Neighbour, Sources
 from bftkit.replica.inputs import ChunksLost, SnapshotInstalled
 from bftkit.replica.messages import FetchSnapshot, SnapshotChunk
 from bftkit.replica.outputs import InstallSnapshot, StoreChunk
 from bftkit.replica.reports import BehindReport
-from bftkit.replica.sync.state_transfer import MAX_SNAPSHOT_BYTES, WRONG_CHUNK
-from bftkit.state.stream import is_stream_of, verify_chunk
+from bftkit.replica.sync.state_transfer import WRONG_CHUNK
+from bftkit.state.stream import certifies_bytes, is_stream_of, verify_chunk
 
 HEDGE_MS = 250
 """Least time after which a request also goes to a second source."""
+
+
+NOT_SUPPLIED = "it does not supply what it has announced"
 
 
 @dataclass
@@ -31,7 +35,8 @@ class _Download:
 class Fetcher:
     """The requests of one observer: at most one to each source, and usually one in all."""
 
-    def __init__(self, context: MemberContext, chain: ObservedChain, sources: Sources) -> None:
+    def __init__(self, context: MemberContext, chain: ObservedChain, sources: Sources, lease: ObserverLease) -> None:
+        self._lease = lease
         self._context = context
         self._chain = chain
         self._sources = sources
@@ -62,6 +67,13 @@ class Fetcher:
     def _on_supply(self, source: Neighbour, request: FetchSupply, supply: Supply) -> str | None:
         chain, source.offer = self._chain, None
         before = chain.commits.executing
+        if problem := chain.take_links(supply.links):
+            return problem
+        if chain.reached.epoch > request.after.epoch:
+            for other in self._sources.placed:
+                other.offer = None  # its certificate was judged without the later epochs
+        if not self._lease.is_valid:  # the gate: all but the transitions is fetched again under the next lease
+            return NOT_SUPPLIED if chain.reached.epoch == request.after.epoch < source.announced_epoch else None
         if problem := chain.take(supply):
             return problem
         if chain.commits.executing > before:
@@ -70,19 +82,40 @@ class Fetcher:
                 self._download_at = None
         elif supply.snapshot is not None and supply.snapshot[0].position > chain.reached.position:
             needed = chain.request()
-            if (needed.after.position, needed.digests) == (request.after.position, request.digests):
+            if (needed.after.position, needed.digests, needed.through) == (
+                request.after.position,
+                request.digests,
+                request.through,
+            ):
                 source.offer = supply.snapshot
                 return self._offer_problem(*supply.snapshot)
-        return "it does not supply what it has announced" if chain.request() == request else None
+        return NOT_SUPPLIED if chain.request() == request else None
 
     def _offer_problem(self, certificate: CheckpointCertificate, head: MerkleRoot) -> str | None:
         settings = self._chain.settings
-        is_too_large = head.size > MAX_SNAPSHOT_BYTES and not settings.is_typed
-        if head.size < 1 or is_too_large or head.chunk_bytes != settings.tuning.snapshot_chunk_bytes:
+        if head.size < 1 or head.chunk_bytes != settings.tuning.snapshot_chunk_bytes:
             return "a snapshot of impossible size"
         if settings.is_typed != is_stream_of(certificate.checkpoint, head):
             return "a snapshot of another kind of application"
+        if certificate.checkpoint.snapshot_root not in (b"", head.root):
+            return "a snapshot other than the certified one"
         return self._chain.epochs.certificate_problem(certificate)
+
+    def _is_proven(self, certificate: CheckpointCertificate, head: MerkleRoot) -> bool:
+        """Return whether the length and the hash of an offered snapshot are true; see `StateTransfer`."""
+        is_certified = certifies_bytes(certificate.checkpoint, head) and self._chain.epochs.has_correct_signer(
+            certificate
+        )
+        is_begun = self._download is not None and (self._download.certificate, self._download.head) == (
+            certificate,
+            head,
+        )
+        return is_begun or (self._lease.is_valid and (is_certified or self._lease.confirms_snapshot(certificate, head)))
+
+    def _can_supply(self, has: Reached, request: FetchSupply) -> bool:
+        if has.epoch > request.after.epoch:
+            return True
+        return has.exceeds(request.after) and has.position >= request.through and self._lease.is_valid
 
     def ask(self) -> None:
         """Send the next requests."""
@@ -92,22 +125,24 @@ class Fetcher:
                 source.offer = None
         if self._download is not None and self._download.certificate.position <= reached.position:
             self._download = self._download_at = None
-        if offering := [source for source in placed if source.offer is not None]:
+        if offering := [source for source in placed if source.offer is not None and self._is_proven(*source.offer)]:
             self._ask_for_chunk(offering)
         asked_at = [source.requested_at for source in placed if type(source.request) is FetchSupply]
+        request = self._chain.request()
         able = [
             source
             for source in placed
-            if source.request is None and source.have is not None and source.have.reached.exceeds(reached)
+            if source.request is None and source.have is not None and self._can_supply(source.have.reached, request)
             if source.offer is None or now >= source.requested_at + REST_MS
             if not asked_at or now >= max(asked_at) + max(HEDGE_MS, 2 * source.took_ms)
         ]
         if able:
             # Each source gets the same share of the time, so one that trickles cannot keep the others from their turn.
-            self._request(min(able, key=lambda source: source.waited_ms), self._chain.request())
+            self._request(min(able, key=lambda source: source.waited_ms), request)
 
     def _request(self, source: Neighbour, request: FetchSupply | FetchSnapshot) -> None:
         source.request, source.requested_at = request, self._context.now
+        source.announced_epoch = source.have.reached.epoch if source.have else 0
         self._sources.send(source, request)
 
     # -- snapshots --------------------------------------------------------------------------------
@@ -166,7 +201,9 @@ class Fetcher:
             self._download = None
             if certificate.position > chain.reached.position:
                 self.installing = source
-                chain.outputs.append(InstallSnapshot(certificate, head, chain.transitions, replaces_log=True))
+                chain.outputs.append(
+                    InstallSnapshot(certificate, head, chain.transitions, True, chain.certified_height)
+                )
         return None
 
     def on_chunks_lost(self) -> None:

@@ -24,8 +24,10 @@ from bftkit.member.gossip.messages import MAX_HOPS
 from bftkit.member.gossip.server import OBSERVER_PLACES, SUPPLY_POSITIONS, GossipServer
 from bftkit.observer.chain import ObservedChain
 from bftkit.observer.fetching import Fetcher
+from bftkit.observer.lease import ObserverLease
 from bftkit.observer.relay import RelayedRequests
 from bftkit.observer.sources import TICK_MS, ObserverEnvironment, Sources
+from bftkit.replica.epochs.commit_gate import NO_LEASE
 from bftkit.replica.inputs import ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
 from bftkit.replica.outputs import StoreChunk, Trim
 
@@ -43,27 +45,32 @@ class ObserverMachine:
         self.counters: Counters = context.counters
         self.disk: Disk = Disk(context, durable_index)
         self.sources: Sources = Sources(context, chain, world)
-        self._fetcher = Fetcher(context, chain, self.sources)
+        self.lease: ObserverLease = ObserverLease(context, chain, self.sources, world)
+        self._fetcher = Fetcher(context, chain, self.sources, self.lease)
         self._checks = Checks(context, None)
         self.requests: RelayedRequests = RelayedRequests(
             context, executor, world.verifier, self._checks, chain, self.sources
         )
-        self.observers: GossipServer = GossipServer(context, chain, OBSERVER_PLACES, self.requests.on_passed)
+        self.observers: GossipServer = GossipServer(
+            context, chain, OBSERVER_PLACES, self.requests.on_passed, self.lease.relay
+        )
         self._done: deque[Any] = deque()
         context.call_later(0, self._tick)
 
-    def doubt(self) -> str:
+    def why_unavailable(self) -> str:
         """Return why clients must get nothing from the state; empty if they may."""
-        return self.chain.doubt() or ("it installs a snapshot" if self._fetcher.installing else "")
+        return self.chain.why_unavailable() or ("it installs a snapshot" if self._fetcher.installing else "")
 
     @property
     def problem(self) -> str:
         """Return why the observer is not in step with the group, as far as it knows; empty if it is."""
         sources = self.sources
         if all(each.have is None for each in sources.neighbours.values()):
-            return self.doubt() or "it reaches no member and no observer"
+            return self.why_unavailable() or "it reaches no member and no observer"
+        if not self.lease.is_valid:
+            return self.why_unavailable() or NO_LEASE
         is_behind = sources.is_behind or self._is_busy or not sources.was_in_step
-        return self.doubt() or ("it catches up" if is_behind else "")
+        return self.why_unavailable() or ("it catches up" if is_behind else "")
 
     @property
     def _is_busy(self) -> bool:
@@ -111,6 +118,8 @@ class ObserverMachine:
     def _work(self, *, only_results: bool) -> None:
         context = self.context
         self._fetcher.take_answers()
+        for name, confirmation in self.lease.update():
+            self.observers.send_confirmation(name, confirmation)
         if not only_results:
             if self.requests.waiting:
                 self.requests.take()

@@ -60,8 +60,8 @@ class RelayedRequests(ClientRequests):
         """Check a bounded number of requests; the valid ones become `Submitted`."""
         self._take_turns(self._chain.settings.limits)
 
-    def _doubt(self) -> str:
-        return self._chain.doubt()
+    def _lacks_state(self) -> bool:
+        return self._chain.commits.lacks_state
 
     def _begin_period(self) -> None:
         if self._context.now >= self._period_ends_at:
@@ -78,7 +78,9 @@ class RelayedRequests(ClientRequests):
     def _problem(self, client: ConnectedClient, request: AnyRequest) -> Reason | None:
         if isinstance(request, ReadRequest) and request.request is not None:
             return Reason.invalid("an observer answers queries from its own state, and has none ordered")
-        if problem := self._doubt() or ("" if self._sources.neighbours else "it reaches no member and no observer"):
+        if problem := self._chain.why_unavailable() or (
+            "" if self._sources.neighbours else "it reaches no member and no observer"
+        ):
             return Reason.unavailable(problem)
         return super()._problem(client, request)
 
@@ -117,8 +119,8 @@ class RelayedRequests(ClientRequests):
             sources.send(way, PassOn(tuple(requests[first : first + count]), hops))
 
     def answer(self, batches: Sequence[BatchAnswers]) -> None:
-        """Send each reply of executed batches to the connections that wait for it; none while in doubt."""
-        for batch in batches if self._listeners and not self._doubt() else ():
+        """Send each reply of executed batches to the connections that wait for it; none from a discarded state."""
+        for batch in batches if self._listeners and not self._chain.why_unavailable() else ():
             for answer in batch.answers:
                 by_tag = self._listeners.get(answer.public_key, {})
                 for client in (*by_tag.get(answer.tag, ()), *by_tag.get(None, ())):

@@ -23,6 +23,7 @@ from bftkit.member.gossip.messages import (
     TO_OBSERVER,
     BeginVisit,
     ClaimPlace,
+    FetchConfirmations,
     FetchSupply,
     Have,
     PlaceState,
@@ -31,7 +32,8 @@ from bftkit.member.gossip.messages import (
     Supply,
 )
 from bftkit.observer.chain import ObservedChain
-from bftkit.replica.messages import FetchSnapshot, SnapshotChunk
+from bftkit.reconfig.lease import RELAYED_PER_SECOND
+from bftkit.replica.messages import EpochConfirmation, FetchSnapshot, SnapshotChunk
 
 SOURCES = 3
 """Places that an observer keeps, at most one of them at a member, and visits that it makes at a time."""
@@ -82,6 +84,10 @@ class ObserverEnvironment(msgspec.Struct, frozen=True, kw_only=True):
     verifier: Verifier
     draw: Callable[[int], int]
     """Returns a random number from 0 to below its argument."""
+    secret: bytes
+    """Random bytes for the nonces of the epoch lease."""
+    read_clock: Callable[[], int]
+    """Returns the wall clock in Unix milliseconds."""
     public_key: bytes
     record: bytes
     """Its own encoded address record; empty if it cannot be dialled."""
@@ -118,8 +124,12 @@ class Neighbour:
     """It may have dropped requests of clients."""
     request: FetchSupply | FetchSnapshot | None = None
     requested_at: int = 0
+    announced_epoch: int = 0
+    """The epoch in its last announcement before the request."""
     answer: Supply | SnapshotChunk | None = None
     """The answer to `request`, until the next turn."""
+    owed_confirmations: int = 0
+    """How many it may still send. Each costs a verification."""
     took_ms: int = 0
     waited_ms: int = 0
     """How long its last answer took, and its recent ones together."""
@@ -148,6 +158,7 @@ class Sources:
         self.was_in_step: bool = False
         """Whether the observer has reached an announcement, other than that of an empty observer that is cut off."""
         self._keeps_guests_until = 0
+        self._confirmations: list[tuple[Neighbour, EpochConfirmation]] = []
         self._referred: dict[bytes, dict[bytes, SignedAddress]] = {}
         """For each informant its last records, by their encoding."""
         self._members: dict[bytes, tuple[SignedAddress, bytes]] = {}
@@ -250,6 +261,19 @@ class Sources:
         """Send a message to a neighbour."""
         self._context.effects.append(SendGossip(neighbour.connection, message))
 
+    def request_confirmations(self, neighbour: Neighbour, request: FetchConfirmations) -> None:
+        """Send a nonce to a neighbour, and stay connected for the answers."""
+        members = len(self._chain.newest.config.members)
+        neighbour.owed_confirmations = min(neighbour.owed_confirmations + members, members * RELAYED_PER_SECOND)
+        if not request.hops:
+            neighbour.needed_until = max(neighbour.needed_until, self._context.now + PATIENCE_MS)
+        self.send(neighbour, request)
+
+    def take_confirmations(self) -> list[tuple[Neighbour, EpochConfirmation]]:
+        """Remove and return the confirmations that have arrived, each with its sender. They are not verified."""
+        taken, self._confirmations = self._confirmations, []
+        return taken
+
     def receive(self, connection: Connection, payloads: Iterable[bytes | memoryview]) -> None:
         """Take the messages of a neighbour; the next turn verifies an answer."""
         for payload in payloads:
@@ -266,6 +290,10 @@ class Sources:
         match message:
             case Have():
                 self._on_have(neighbour, message)
+            case EpochConfirmation():
+                if neighbour.owed_confirmations:  # a surplus is no fault: a later epoch may have more members
+                    neighbour.owed_confirmations -= 1
+                    self._confirmations.append((neighbour, message))
             case Referral(records) if neighbour.owes_referral:
                 self._on_referral(neighbour, records)
             case Supply() | SnapshotChunk() if neighbour.request is not None and neighbour.answer is None:
@@ -317,7 +345,7 @@ class Sources:
         if now >= self._settles_at:
             self._settles_at = now + VISIT_MS
             self._settled, self._settling = self._settling, self._chain.commits.executed
-        if self._chain.doubt():
+        if self._chain.why_unavailable():
             self._settled = self._settling = 0  # those positions may be false
         for neighbour in list(self.neighbours.values()):
             self._judge(neighbour, is_busy=is_busy)

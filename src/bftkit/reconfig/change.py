@@ -183,17 +183,12 @@ def promoted_learners(old: EpochConfig, new: EpochConfig) -> frozenset[str]:
 def keeps_final_state(old: EpochConfig, new: EpochConfig) -> bool:
     """Return whether members keep the state at the end of an epoch as a snapshot, because others have to fetch it.
 
-    New members and learners have no log. Replicas that lag at the end of a crash-tolerant epoch must not trust single
-    members for the rest of the log once a Byzantine fault-tolerant epoch has begun.
+    New members and learners have no log. And once more Byzantine members are tolerated, a replica that they have
+    deceived needs a certified state, possibly before the group can certify another one.
     """
-    return ends_trust(old, new) or (
+    return new.quorum.weak > old.quorum.weak or (
         not keys_of(new.members + new.learners).items() <= keys_of(old.members + old.learners).items()
     )
-
-
-def ends_trust(old: EpochConfig, new: EpochConfig) -> bool:
-    """Return whether members trust each other in the old epoch, which is crash-tolerant, and not in the new one."""
-    return (old.fault_model, new.fault_model) == (FaultModel.CRASH, FaultModel.BYZANTINE)
 
 
 def keys_of(members: tuple[Member, ...]) -> dict[str, bytes]:

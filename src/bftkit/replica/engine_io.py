@@ -20,7 +20,6 @@ from bftkit.core.outputs import (
     CancelTimer,
     EngineOutput,
     Persist,
-    ReadIndexReady,
     Reject,
     ReportEquivocation,
     Send,
@@ -69,7 +68,7 @@ class EngineHost:
     _stall: StallDetector
     _commits: CommitLog
     _requests: Mapping[type, Callable[[Any], None]]
-    """Handlers of `Commit`, `FetchBatches`, `ForwardBatches`, `StartCatchUp` and `ReportEquivocation`."""
+    """Handlers of the outputs that other parts of the replica take, such as `Commit` and `FetchBatches`."""
 
     def __post_init__(self) -> None:
         self.inputs: deque[EngineInput] = deque()
@@ -83,7 +82,6 @@ class EngineHost:
         self._handlers: dict[type, Callable[[Any], None]] = {
             Send: emit,
             Broadcast: emit,
-            ReadIndexReady: emit,
             SetTimer: lambda output: emit(replace(output, timer=ENGINE_TIMER + output.timer)),
             CancelTimer: lambda output: emit(CancelTimer(ENGINE_TIMER + output.timer)),
             Reject: self.report_misbehaviour,

@@ -30,6 +30,8 @@ class ExplainedParts(NamedTuple):
     tracks: Tracks
     silent_clocks: tuple[ReplicaIndex, ...] = ()
     """The members whose clock readings the next batch waits for."""
+    held: str = ""
+    """Why commits are held, see `CommitGate.problem`."""
 
 
 def explain(context: ReplicaContext, status: EngineStatus, parts: ExplainedParts) -> list[str]:
@@ -43,6 +45,8 @@ def explain(context: ReplicaContext, status: EngineStatus, parts: ExplainedParts
         lines.append(f"The engine waits for {status.waiting_for}{_from(names, status.waiting_on)}.")
     if lack := lack_of_witnesses(settings, parts.incarnations):
         lines.append(f"It casts no vote yet: {lack}.")
+    if parts.held:
+        lines.append(f"{parts.held.capitalize()}.")
     if parts.bodies.missing:
         lines.append(f"It is fetching {len(parts.bodies.missing)} missing batch bodies.")
     if parts.checkpoints.divergence:

@@ -3,6 +3,9 @@
 Each has `now`: the monotonic clock in milliseconds.
 """
 
+from collections.abc import Hashable
+from typing import Any
+
 import msgspec
 
 from bftkit.core.checkpoint import CheckpointCertificate
@@ -55,6 +58,8 @@ class Executed(msgspec.Struct, frozen=True, gc=False):
     """The earliest timer of the application; None if it has none."""
     agenda: Agenda | None = None
     """What the state needs of the replica, if the application governs or takes evidence."""
+    snapshot_root: bytes = b""
+    """With the roots, `Checkpoint.snapshot_root`."""
 
 
 class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
@@ -139,6 +144,18 @@ class TimeWanted(msgspec.Struct, frozen=True):
     """Unix milliseconds."""
 
 
+class ConfirmationsWanted(msgspec.Struct, frozen=True):
+    """A client or an observer needs signed confirmations of the epoch. A `SendConfirmation` follows for each member."""
+
+    now: int
+    nonce: bytes
+    requester: Any
+    """The runtime's handle, which the outputs repeat."""
+    sender: Hashable
+    """Identifies the requester's share of the rate limit."""
+    is_observer: bool = False
+
+
 class DiskMeasured(msgspec.Struct, frozen=True, gc=False):
     """The free space on this replica's disk, and what its log and snapshots take there."""
 
@@ -185,6 +202,7 @@ ReplicaInput = (
     | EngineLoaded
     | ChainProvided
     | TimeWanted
+    | ConfirmationsWanted
     | DiskMeasured
     | LinkUp
     | LinkDown

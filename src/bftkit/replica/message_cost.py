@@ -7,7 +7,7 @@ medians of one core of an AMD EPYC with Python 3.11.
 from typing import Any
 
 from bftkit.core.batch import BatchBody
-from bftkit.replica.messages import ClockReading, FetchBodies, OfferBodies, SnapshotChunk
+from bftkit.replica.messages import ClockReading, ConfirmEpoch, FetchBodies, OfferBodies, SnapshotChunk
 
 MESSAGE_US = 20
 """Microseconds to decode a message and to check its form, without its signatures. Measured with PBFT votes that pass
@@ -49,8 +49,8 @@ def listed_us(message: Any) -> int:
 
 
 def signing_us(message: Any) -> int:
-    """Return the microseconds for the signature with which a request for a clock reading is answered."""
-    return SIGNATURE_US if type(message) is ClockReading and message.asks else 0
+    """Return the microseconds for the signature with which a request for a clock reading or a lease is answered."""
+    return SIGNATURE_US if type(message) is ConfirmEpoch or (type(message) is ClockReading and message.asks) else 0
 
 
 def data_length(message: Any) -> int:

@@ -38,6 +38,7 @@ from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epo
 from bftkit.replica.messages import (
     AnyReplicaMessage,
     Commits,
+    EpochConfirmation,
     EpochTransitions,
     PeerStatus,
     SnapshotAvailable,
@@ -96,6 +97,10 @@ def validate_message(
     # The members of another epoch signed these proofs.
     if kind is Commits and message.epoch != settings.epoch:
         return None
+    if kind is EpochConfirmation:
+        if message.epoch != settings.epoch or not message.is_signed(settings.membership, settings.domain, verify):
+            raise MalformedMessage("the signature of an epoch confirmation is not valid")
+        return message
     if kind is SnapshotAvailable:
         return _validate_snapshot_offer(settings, verify, message)
     claims: Callable[[ReplicaIndex, Any], Iterable[MemberSignature]] = settings.spec.claims

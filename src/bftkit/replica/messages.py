@@ -11,11 +11,11 @@ from bftkit.core.bounds import Digest, Integer, Number, Payload, Positive, RunSi
 from bftkit.core.certificate import certificate_problem
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec
-from bftkit.core.ids import MAX_MEMBERS, ReplicaIndex, canonical
+from bftkit.core.ids import MAX_MEMBERS, ZERO_DIGEST, ReplicaIndex, canonical, digest_of
 from bftkit.core.log import CommitEntry
 from bftkit.core.membership import Membership
 from bftkit.core.merkle import ChunkPath, MerkleRoot
-from bftkit.core.statement import MemberSignature, SignedMessage, Statement
+from bftkit.core.statement import MemberSignature, SignedMessage, Statement, VerifySignature
 from bftkit.reconfig.change import request_statement
 from bftkit.reconfig.commands import ready_statement
 from bftkit.reconfig.epoch_chain import MAX_LINKS, EpochTransition, Links, transition_statement
@@ -27,6 +27,17 @@ MAX_LISTED = 512
 
 LINKS_BYTES = 56 * 1024
 """Maximum length of the epoch transitions in one message. Its frame has 64 KiB, and may also hold a certificate."""
+
+
+MAX_RECENT_SNAPSHOTS = 8
+
+RecentSnapshots = Annotated[tuple[Digest, ...], Meta(max_length=MAX_RECENT_SNAPSHOTS)]
+"""The `snapshot_digest` of a member's last snapshots, including those that it has deleted since."""
+
+
+def snapshot_digest(certificate: CheckpointCertificate, head: MerkleRoot) -> bytes:
+    """Return the digest that identifies a snapshot's checkpoint, length and bytes."""
+    return digest_of("snapshot", (certificate.checkpoint, head))
 
 
 class ReplicaMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -122,12 +133,16 @@ class FetchCommits(ReplicaMessage, frozen=True, tag="fetch-commits"):
     """Request the positions that were decided after this one."""
 
     after: Number
+    through: Number = 0
+    """If not 0, the answer must end with this position: the sender verifies backwards from a certified hash."""
 
 
 class FetchState(ReplicaMessage, frozen=True, tag="fetch-state"):
     """Request the offer of a snapshot at this position or a later one: the sender has no state."""
 
     position: Number
+    needs_new: bool = False
+    """Whether the sender has found no usable offer for seconds, so that all members should take another snapshot."""
 
 
 class Commits(ReplicaMessage, frozen=True, tag="commits"):
@@ -138,6 +153,8 @@ class Commits(ReplicaMessage, frozen=True, tag="commits"):
     """The last position that is decided at the sender."""
     epoch: Number = 0
     """Epoch of the entries, whose members signed the proofs. It is that of the receiver."""
+    parent: Digest = ZERO_DIGEST
+    """The commit hash before the first entry."""
 
 
 class SnapshotAvailable(ReplicaMessage, frozen=True, tag="snapshot"):
@@ -155,6 +172,36 @@ class SnapshotAvailable(ReplicaMessage, frozen=True, tag="snapshot"):
     """The epoch transitions from the receiver's epoch to that one."""
     gone: MerkleRoot | None = None
     """The snapshot that the receiver requested, if the sender does not have it any more."""
+    recent: RecentSnapshots = ()
+
+
+class ConfirmEpoch(ReplicaMessage, frozen=True, tag="confirm-epoch"):
+    """Request an `EpochConfirmation`. A member of a later epoch answers with the transitions instead."""
+
+    nonce: Digest
+    wants_relay: bool = False
+    """Whether the receiver should also collect the confirmations of the other members."""
+
+
+class EpochConfirmation(ReplicaMessage, frozen=True, tag="confirmation"):
+    """A member had not entered a later epoch when it received a nonce. Any party may relay this message."""
+
+    epoch: Number
+    nonce: Digest
+    signer: ReplicaIndex
+    snapshots: RecentSnapshots = ()
+    """An observer counts these snapshots as offers of the member."""
+    signature: RunSignature = b""
+
+    def covered(self, domain: bytes) -> bytes:
+        """Return the bytes that the member signs in the domain of the epoch."""
+        return b"bftkit/epoch\x00" + domain + canonical((self.epoch, self.nonce, self.snapshots))
+
+    def is_signed(self, members: Membership, domain: bytes, verify: VerifySignature) -> bool:
+        """Return whether the signer is a member of an epoch, and has signed this message in that epoch's domain."""
+        return self.signer < len(members) and verify(
+            members.public_key(self.signer), self.covered(domain), self.signature
+        )
 
 
 class EpochTransitions(ReplicaMessage, frozen=True, tag="handoffs"):
@@ -275,6 +322,8 @@ AnyReplicaMessage = (
     | FetchSnapshot
     | SnapshotChunk
     | EpochTransitions
+    | ConfirmEpoch
+    | EpochConfirmation
     | NoProgress
     | ReadyVote
     | ChangeVote

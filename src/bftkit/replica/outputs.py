@@ -3,16 +3,19 @@
 The runtime passes them through the durability gate and performs them in order.
 """
 
+from typing import Any
+
 import msgspec
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.ids import ReplicaIndex
+from bftkit.core.ids import LARGEST_NUMBER, ReplicaIndex
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.outputs import Broadcast, CancelTimer, ReadIndexReady, Send, SetTimer
 from bftkit.execution.requests import Reason
 from bftkit.reconfig.epoch_chain import EpochTransition
+from bftkit.replica.messages import EpochConfirmation
 from bftkit.replica.reports import Report as Report  # noqa: PLC0414 - exported beside the other outputs
 from bftkit.replica.settings import ReplicaSettings
 
@@ -111,6 +114,15 @@ class InstallSnapshot(msgspec.Struct, frozen=True, gc=False):
     """The transitions to the epoch of the certificate, to be saved with it."""
     replaces_log: bool = False
     """Whether the replica continues from this state only. Its own may be further, but of a log that does not count."""
+    certified_height: int = LARGEST_NUMBER
+    """Blocks above this height must be discarded: after the gap, no certified hash can ever link to them."""
+
+
+class SendConfirmation(msgspec.Struct, frozen=True):
+    """Send a member's confirmation of the epoch to the requester in a `ConfirmationsWanted`."""
+
+    requester: Any
+    confirmation: EpochConfirmation
 
 
 class LoadEngine(msgspec.Struct, frozen=True):
@@ -154,6 +166,7 @@ ReplicaOutput = (
     | Append
     | Execute
     | SendBody
+    | SendConfirmation
     | DeleteBodies
     | SaveSnapshot
     | SendSnapshotChunk

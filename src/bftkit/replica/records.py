@@ -31,6 +31,11 @@ class RecordKind(IntEnum):
     AHEAD = 8
     """A certified checkpoint that is not executed yet: `bftkit.core.checkpoint.CheckpointCertificate`."""
 
+    DISCARDED = 9
+    """A certified state replaces the log of the epoch: the last height that is known to be true, as an integer."""
+    NAMED = 10
+    """A proposer has used its budget for a batch number: its index and the `bftkit.core.batch.BatchRef`."""
+
 
 class IncarnationsRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """State of `bftkit.replica.rollback.tracker` that survives a restart."""

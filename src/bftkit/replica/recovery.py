@@ -7,9 +7,10 @@ from typing import Any
 import msgspec
 
 from bftkit.core.batch import BatchBody, BatchRef, parse_body
+from bftkit.core.bounds import Number
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
-from bftkit.core.ids import DECODE_ERRORS
+from bftkit.core.ids import DECODE_ERRORS, ReplicaIndex
 from bftkit.core.log import CommitEntry
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import ConfigurationError, CorruptLog
@@ -42,6 +43,9 @@ _commits = msgspec.msgpack.Decoder(CommitEntry)
 _lives = msgspec.msgpack.Decoder(IncarnationsRecord)
 _handoffs = msgspec.msgpack.Decoder(EpochTransition)
 _stables = msgspec.msgpack.Decoder(CheckpointCertificate)
+
+_heights = msgspec.msgpack.Decoder(Number)
+_named = msgspec.msgpack.Decoder(tuple[ReplicaIndex, BatchRef])
 
 _CROSS_EPOCH_KINDS = (RecordKind.BODY, RecordKind.EPOCH_TRANSITION, RecordKind.INCARNATIONS)
 """Kinds of records that stay valid after the end of their epoch."""
@@ -113,6 +117,9 @@ def recover(
         replica.checkpoints.note_ahead(history.ahead)
     for ref in history.undecided(settings):
         replica.tracks.add(ref)
+    for proposer, ref in history.named:
+        if bodies.is_undecided(ref.digest):
+            replica.tracks.may_name(proposer, ref)
     return replica
 
 
@@ -152,6 +159,8 @@ class _History:
         """The newest `IncarnationsRecord` and its index."""
         self.ahead: CheckpointCertificate | None = None
         """The last certificate that was logged before its position was executed."""
+        self.named: list[tuple[ReplicaIndex, BatchRef]] = []
+        """The further versions of batches that were stored in this epoch, each with its proposer."""
         self._epoch = len(links)
         self._start = base.position, self._epoch
         self._config = links[-1].config if links else settings.genesis.config
@@ -203,6 +212,12 @@ class _History:
                 if stable.position > self.commits.position:
                     # The replica had installed a snapshot here, which is damaged or deleted by now.
                     self.commits.skip_to_checkpoint(stable.checkpoint)
+                if self.commits.passes_through(stable.checkpoint):
+                    self.commits.certified_height = stable.checkpoint.height
+            case RecordKind.DISCARDED:
+                self.commits.certified_height = _heights.decode(record.payload)
+            case RecordKind.NAMED:
+                self.named.append(_named.decode(record.payload))
             case RecordKind.AHEAD:
                 self.ahead = _stables.decode(record.payload)
             case RecordKind.EPOCH_TRANSITION:
@@ -245,6 +260,7 @@ class _History:
         self._epoch = link.config.epoch
         self._steps.clear()
         self._stables.clear()
+        self.named.clear()
         self.ahead = None
 
     def stable(self, settings: ReplicaSettings) -> CheckpointCertificate:

@@ -22,8 +22,15 @@ from bftkit.core.inputs import (
     TimerFired,
     TransferLeadership,
 )
-from bftkit.core.log import CommitEntry
-from bftkit.core.outputs import Broadcast, Commit, FetchBatches, ForwardBatches, ReportEquivocation, StartCatchUp
+from bftkit.core.outputs import (
+    Broadcast,
+    Commit,
+    FetchBatches,
+    ForwardBatches,
+    ReadIndexReady,
+    ReportEquivocation,
+    StartCatchUp,
+)
 from bftkit.reconfig.commands import ChangeState, ChangeStateMachine
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica import inputs
@@ -34,6 +41,8 @@ from bftkit.replica.batching.tracks import Tracks
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.decisions import Decisions
 from bftkit.replica.engine_io import ENGINE_TIMER, EngineHost
+from bftkit.replica.epochs.commit_gate import CommitGate
+from bftkit.replica.epochs.confirmations import LEASE_TIMER, Confirmations
 from bftkit.replica.epochs.epoch_end import EpochEnd
 from bftkit.replica.epochs.epoch_sync import EpochSync
 from bftkit.replica.epochs.epoch_timer import EPOCH_TIMER
@@ -49,6 +58,8 @@ from bftkit.replica.messages import (
     CheckpointVote,
     ClockReading,
     Commits,
+    ConfirmEpoch,
+    EpochConfirmation,
     EpochTransitions,
     FetchCommits,
     FetchSnapshot,
@@ -137,16 +148,19 @@ class Replica:
         self.decisions: Decisions = Decisions(
             context, commits, bodies, self.mempool, self.dissemination, self.epoch_end, pending, budget, checkpoints
         )
+        self.confirmations: Confirmations = Confirmations(context, incarnations, self.serving)
+        gate = CommitGate(context, host, commits, self.confirmations, self.epoch_end, self.decisions)
+        self.gate: CommitGate = gate
         self.checkpointing: Checkpointing = Checkpointing(
-            context, host, commits, checkpoints, pending, self.peers, self.serving, self.dissemination
+            context, host, commits, checkpoints, pending, self.peers, self.serving, self.dissemination, gate
         )
-        self.state_transfer: StateTransfer = StateTransfer(context, self.peers, commits, bodies)
-        self.catch_up: CatchUp = CatchUp(
-            context, host, commits, self.peers, self.state_transfer, self.epoch_end, self.decisions
+        self.state_transfer: StateTransfer = StateTransfer(
+            context, self.peers, commits, bodies, gate, self.confirmations
         )
+        self.catch_up: CatchUp = CatchUp(context, commits, self.peers, self.state_transfer, gate)
         self.fallback: EpochFallback = EpochFallback(context, host, commits, self.tracks, self.stall)
         self.next_epoch: NextEpoch = NextEpoch(
-            context, host, commits, checkpoints, self.epoch_end, self.readiness, self.fallback, self._start_epoch
+            context, host, commits, checkpoints, self.epoch_end, gate, self.readiness, self.fallback, self._start_epoch
         )
         self.epoch_sync: EpochSync = EpochSync(
             context, self.peers, self.commits, self.state_transfer, self.epoch_end, self.next_epoch
@@ -207,28 +221,19 @@ class Replica:
             self.mempool,
             self.tracks,
             self.readings.silent if self.dissemination.held_since is not None else (),
+            self.gate.problem,
         )
         return explain(self.context, status or self.status(), parts)
-
-    def doubt(self) -> str:
-        """Return why callers must get no answer from the state; an empty string if they may.
-
-        In a crash-tolerant epoch the replica follows single members. But the group may have become Byzantine
-        fault-tolerant without it, and such a member may have lied since (decision 0053).
-        """
-        if self.commits.lacks_state:
-            return "it waits for a certified state"
-        return "" if self.peers.is_epoch_confirmed() else "it waits for a majority of the members to confirm its epoch"
 
     def readable_position(self, entered: int) -> int:
         """Return the position up to which readers may be answered from the state; -1 after the end of the epoch.
 
         The other replicas may have begun the next epoch long ago, so a read index of the old engine may be stale. The
         readers wait until the shell is in the next epoch as well (`entered` is its epoch) and requests a new read
-        index. They also wait while the state is in doubt.
+        index. They also wait while the replica has no state.
         """
         is_over = not self.epoch_end.takes_commits or self.settings.epoch != entered
-        return -1 if is_over or self.doubt() else self.commits.executed
+        return -1 if is_over or self.commits.lacks_state else self.commits.executed
 
     def is_redundant(self, settings: ReplicaSettings, sender: ReplicaIndex, message: Any) -> bool:
         """Return whether a message has no effect any more; see `EngineSpec.is_redundant`."""
@@ -240,18 +245,21 @@ class Replica:
     # -- start and step -------------------------------------------------------------------------------------------
 
     def start(
-        self, now: int, sign: SignBytes, run: bytes = b"", read_clock: ReadClock = lambda: 0
+        self, now: int, sign: SignBytes, run: bytes = b"", read_clock: ReadClock = lambda: 0, secret: bytes = b""
     ) -> list[ReplicaOutput]:
         """Continue where the log ends: execute what the snapshot lacks, start the engine, offer it waiting batches.
 
         `now` is the monotonic clock in milliseconds, `sign` signs this member's batches and clock readings. `run` is
         `RUN_BYTES` random bytes that identify this run of the process; without them, a rolled back disk is not
-        detected. `read_clock` is the wall clock; without it, this member's readings advance no time.
+        detected. `read_clock` is the wall clock; without it, this member's readings advance no time. `secret` is
+        random too, and is never sent: it makes the nonces of the epoch lease unpredictable.
         """
         settings = self.settings
         self.context.begin_step(now)
         self.incarnations.begin(run, self.context.next_index, settings)
         self.readings.start(sign, read_clock)
+        self.confirmations.start(sign, read_clock, secret)
+        self.peers.note_sighting(settings.name, settings.epoch)
         self.dissemination.start(sign)
         self.alarm.enter_epoch()
         self.governing.enter_epoch()
@@ -299,7 +307,8 @@ class Replica:
             inputs.DiskMeasured: self.log_budget.on_measured,
             # clients and operators
             inputs.Submitted: lambda event: self.dissemination.on_submitted(event, self.checkpoints.divergence),
-            ReadIndexRequest: self.voted_positions.on_request,
+            ReadIndexRequest: self._on_read,
+            inputs.ConfirmationsWanted: self.confirmations.on_wanted,
             TransferLeadership: self.host.queue,
             SuspectLeader: self.host.queue,
             inputs.SetAway: self.peers.set_away,
@@ -333,6 +342,8 @@ class Replica:
             ChangeVote: self.governing.on_vote,
             ClockReading: self._on_clock_reading,
             TransitionVote: self.next_epoch.on_transition_vote,
+            ConfirmEpoch: self.confirmations.on_request,
+            EpochConfirmation: self.confirmations.on_confirmation,
             NoProgress: self.fallback.on_no_progress,
             **self.dissemination.handlers(),
             **self.epoch_sync.handlers(),
@@ -346,6 +357,7 @@ class Replica:
             SYNC_TIMER: self.catch_up.on_timer,
             CHUNKS_TIMER: self.serving.send_chunks,
             GOVERNING_TIMER: self.governing.on_timer,
+            LEASE_TIMER: lambda: None,
             ALARM_TIMER: self.alarm.look,
             READINGS_TIMER: self.dissemination.close_batches,
         }
@@ -369,7 +381,7 @@ class Replica:
         handler = self._messages.get(type(message))
         if handler is not None:
             handler(event.sender, message)
-        else:
+        elif self.context.next_index < self.gate.record_limit or self.gate.extend_record_limit(event.sender):
             self.host.receive(event)
 
     def _on_timer(self, event: TimerFired) -> None:
@@ -378,6 +390,11 @@ class Replica:
         else:
             self.context.disarm(event.timer)
             self._timers[event.timer]()
+
+    def _on_read(self, event: ReadIndexRequest) -> None:
+        if event.now >= self.confirmations.renew_at:
+            self.confirmations.renew()
+        self.voted_positions.on_request(event)
 
     def _on_clock_reading(self, sender: ReplicaIndex, message: ClockReading) -> None:
         self.readings.on_reading(sender, message)
@@ -395,7 +412,15 @@ class Replica:
     def _finish(self) -> list[ReplicaOutput]:
         """Propose batches and run the engine until nothing is left to do; return all outputs of the step."""
         while not self.context.halted:
+            if self.gate.is_holding:
+                self.gate.release()
+                if self.gate.is_contradicted:
+                    self.next_epoch.discard_false_log()
+            if self.checkpointing.wanted > self.commits.position:
+                self.checkpointing.approach_wanted()
             if self.dissemination.has_news:
+                if self.context.now >= self.confirmations.renew_at and self.tracks.closed:
+                    self.confirmations.renew()  # the confirmations travel while the new batch is being ordered
                 self.dissemination.inform_engine()
                 self.decisions.execute_ready()
             if self.mempool.waiting_requests:
@@ -413,6 +438,7 @@ class Replica:
     def _request_handlers(self) -> dict[type, Callable[[Any], None]]:
         return {
             Commit: self._on_commit,
+            ReadIndexReady: self._on_read_index,
             FetchBatches: self._on_fetch_batches,
             ForwardBatches: self._on_forward_batches,
             StartCatchUp: self._on_start_catch_up,
@@ -430,10 +456,10 @@ class Replica:
         self.dissemination.offer(output)
 
     def _on_commit(self, output: Commit) -> None:
-        """Handle a decision of the engine. Decisions behind the end of the epoch have no effect."""
-        if output.position > self.commits.position and self.epoch_end.takes_commits:
-            self.decisions.decide(CommitEntry(output.position, output.refs, output.proof))
-            arm_progress(self.context)
+        self.gate.on_commit(output)
+
+    def _on_read_index(self, output: ReadIndexReady) -> None:
+        self.gate.on_read_index(output)
 
     def _on_start_catch_up(self, output: StartCatchUp) -> None:
         if output.checkpoint is not None:
@@ -451,11 +477,11 @@ class Replica:
         self.pending_snapshots.executed(event.position)
         self.alarm.on_state(event.time_ms, event.next_due_ms)
         self.governing.on_state(event.agenda)
-        if event.state_root is not None and event.sessions_root is not None:
+        if event.state_root is not None and (checkpoint := self.commits.checkpoint_after(event)) is not None:
             if event.position == self.epoch_end.position:
-                self.next_epoch.on_end_executed(event.state_root, event.sessions_root)
+                self.next_epoch.on_end_executed(checkpoint)
             else:
-                self.checkpointing.vote(event.position, event.state_root, event.sessions_root)
+                self.checkpointing.vote(checkpoint)
         self.checkpointing.on_executed()
         # After skipping epochs, later positions wait until the replica has executed so far.
         self.decisions.execute_ready()
@@ -520,6 +546,7 @@ class Replica:
         self.stall.enter_epoch(len(members))
         for part in (
             self.commits,
+            self.peers,
             self.serving,
             self.voted_positions,
             self.readings,
@@ -527,6 +554,8 @@ class Replica:
             self.alarm,
             self.readiness,
             self.epoch_end,
+            self.confirmations,
+            self.gate,
             self.state_transfer,
             self.fallback,
             self.next_epoch,

@@ -15,6 +15,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.membership import Membership
 from bftkit.core.quorum import FaultModel
 from bftkit.core.skip import BATCH
+from bftkit.reconfig.lease import LEASE_MS
 from bftkit.replica.epochs.learner import LearnerEngine
 from bftkit.replica.messages import LEARNER_MESSAGES
 
@@ -36,6 +37,8 @@ class ReplicaTuning(msgspec.Struct, frozen=True):
     """Delay before entries are requested from a peer that is ahead: usually they arrive by themselves."""
     sync_entries: int = 64
     """Maximum number of decided positions in one `Commits` message."""
+    lease_ms: int = LEASE_MS
+    """Duration of an epoch lease. The simulator shortens it; a longer one would void the reported tolerance."""
     snapshot_positions: int = 2048
     """Number of positions after which the next checkpoint takes a snapshot."""
     snapshot_bytes: int = 134_217_728
@@ -62,6 +65,8 @@ class InstalledApplication(NamedTuple):
     bytes."""
     skip: frozenset[tuple[int, int]] = frozenset()
     """The log entries that it does not execute, see `bftkit.core.skip`."""
+    needs_equal_offers: bool = False
+    """Whether no checkpoint certifies the bytes of its snapshots, so that f + 1 members must offer the same one."""
 
 
 def declare_name(name: str) -> str:
@@ -139,6 +144,11 @@ class ReplicaSettings:
     def is_typed(self) -> bool:
         """Return whether the installed application is typed; see `InstalledApplication`."""
         return self.application is not None and self.application.is_typed
+
+    @property
+    def needs_equal_offers(self) -> bool:
+        """Return whether a state transfer needs f + 1 equal offers; see `InstalledApplication`."""
+        return self.application is not None and self.application.needs_equal_offers
 
     def skips_batch(self, height: int) -> bool:
         """Return whether the operators have voided the batch at a height, and with it any control command there."""

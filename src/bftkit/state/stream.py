@@ -90,6 +90,11 @@ def is_stream_of(checkpoint: Checkpoint, head: MerkleRoot) -> bool:
     return head.root == digest_of("stream", (checkpoint.state_root, checkpoint.sessions_root))
 
 
+def certifies_bytes(checkpoint: Checkpoint, head: MerkleRoot) -> bool:
+    """Return whether each chunk that `verify_chunk` accepts for `head` is part of the checkpoint's state."""
+    return head.root == checkpoint.snapshot_root or is_stream_of(checkpoint, head)
+
+
 def _walk(
     read: Callable[[Ref], bytes], refs: Iterable[Ref], at: int, start: int, stop: int
 ) -> Iterator[tuple[int, bytes]]:
@@ -135,7 +140,7 @@ def chunk_of(nodes: NodeStore, trees: Trees, start: int, stop: int) -> tuple[byt
 def verify_chunk(checkpoint: Checkpoint, head: MerkleRoot, number: int, chunk: bytes, proof: Sequence[bytes]) -> bool:
     """Return whether a chunk belongs to a snapshot of either kind.
 
-    The chunk of a stream is verified against the checkpoint itself, any other against `head` alone (decision 0032).
+    The chunk of a stream is verified against the checkpoint itself, any other against `head` alone (decision 0100).
     """
     if not is_stream_of(checkpoint, head):
         return head.verify_chunk(number, chunk, proof)

@@ -57,7 +57,11 @@ PERMISSIONS = (
     Permission("deliver a signed reconfiguration", _CLIENTS, ("SubmitChange",), "the signatures of enough operators"),
     Permission("fetch a backup", _CLIENTS, ("GetSnapshot",), "an operator's signature of the connection's key"),
     Permission("try a reconfiguration or move a group", (SenderRole.OPERATOR,), ("TryChange", "OfferEpochs")),
-    Permission("follow the group", (SenderRole.OBSERVER,), ("BeginVisit", "ClaimPlace", "FetchSupply", "PassOn")),
+    Permission(
+        "follow the group",
+        (SenderRole.OBSERVER,),
+        ("BeginVisit", "ClaimPlace", "FetchSupply", "FetchConfirmations", "PassOn"),
+    ),
     Permission("fetch a snapshot", (SenderRole.OBSERVER, *_REPLICAS), ("FetchSnapshot",)),
     Permission(
         "catch up",
@@ -70,12 +74,14 @@ PERMISSIONS = (
         ("BatchBody", "Commits", "StableCheckpoint", "SnapshotAvailable", "SnapshotChunk", "EpochTransitions"),
         "the signatures and proofs in them",
     ),
+    Permission("have the epoch confirmed", _REPLICAS, ("ConfirmEpoch",)),
+    Permission("have confirmations relayed", _CLIENTS, ("GetConfirmations",), "a rate limit"),
     Permission("sign for the next epoch", _REPLICAS, ("ReadyVote", "TransitionVote"), "the sender's signature"),
     Permission("report on the epoch", (SenderRole.MEMBER,), ("OfferBodies", "Probe", "NoProgress", "VotedPosition")),
     Permission(
         "vote",
         (SenderRole.MEMBER,),
-        (ENGINE_MESSAGES, "CheckpointVote", "ChangeVote", "ClockReading"),
+        (ENGINE_MESSAGES, "CheckpointVote", "ChangeVote", "ClockReading", "EpochConfirmation"),
         "the signatures in them",
     ),
 )

@@ -22,6 +22,7 @@ _CERTIFICATE: Final = struct.Struct(">32sQ64s")
 _PURPOSES: Final = re.compile(
     rb"""
       bftkit/(batch|life|address|run)\x00   # a batch, a progress mark, an address record, commits for observers
+    | bftkit/epoch\x00                      # a confirmation of the epoch
     | \x00\x10bftkit/handshake
     | bftkit/statement\x00 .{32}            # exactly `reading_statement`: no other content could prove a fault
       \x94\xa5clock\x00 ([\x00-\x7f] | \xcc. | \xcd.. | \xce.{4} | \xcf.{8}) \xc4\x20\x00{32} \Z

@@ -139,11 +139,9 @@ async def test_a_member_that_offers_first_and_delivers_without_end_is_given_up(t
     monkeypatch.setattr(from_members._Members, "_download", endless_from_n0)
     async with running(new_net(tmp_path / "net", "pbft", 4)) as net:
         await count(net)
-        forge_state(net.nodes["n0"])
         with anyio.fail_after(60):
-            saved = await save_backup(net.folder, tmp_path / "backup", PATIENT)
+            await save_backup(net.folder, tmp_path / "backup", PATIENT)
     assert is_lured
-    assert "n0" not in saved.source
     assert list(tmp_path.glob("*backup*")) == [tmp_path / "backup"]
 
 
@@ -160,7 +158,7 @@ class OwnEncoding(KeyValue):
         super().restore(data[:-8])
 
 
-async def test_the_application_checks_bytes_that_no_other_member_confirms(tmp_path, monkeypatch):
+async def test_bytes_that_no_other_member_confirms_are_saved_only_from_a_named_member(tmp_path, monkeypatch):
     monkeypatch.setattr(from_members, "AGREEMENT_S", 0.1)
     file, application = tmp_path / "backup", f"{__name__}:OwnEncoding"
     net = new_net(tmp_path / "net", "pbft", 4, application="")
@@ -168,11 +166,11 @@ async def test_the_application_checks_bytes_that_no_other_member_confirms(tmp_pa
     async with running(net):
         await count(net)
         forge_state(net.nodes["n0"])
-        with pytest.raises(NotReady, match="the application cannot check them here"):
+        with pytest.raises(NotReady, match="no checkpoint certifies them"):
             await save_backup(net.folder, file, PATIENT)
         assert list(tmp_path.glob("backup*")) == []
         options = replace(PATIENT, application=application)
-        saved = await save_backup(net.folder, file, options)
+        saved = await save_from_member(net.folder, file, "n1", options)
         assert (saved.checked_by, saved.source != "n0") == ("application", True)
         before = file.read_bytes()
         with pytest.raises(Rejected, match="n0: its state differs from the certified one"):
@@ -245,3 +243,15 @@ async def test_a_large_state_is_never_in_memory(tmp_path):
         finally:
             tracemalloc.stop()
     assert saved.size > 1 << 25 > 2 * peak
+
+
+@pytest.mark.full
+async def test_one_member_cannot_pass_off_a_snapshot_whose_signers_may_all_be_hostile(tmp_path, monkeypatch):
+    file = tmp_path / "backup"
+    async with running(new_net(tmp_path / "net", "pbft", 4)) as net:
+        while not net.nodes["n0"].runtime.parts().backups._held():
+            await save_backup(net.folder, file, PATIENT)
+        await save_from_member(net.folder, file, "n0", PATIENT)
+        monkeypatch.setattr(from_members, "includes_correct_member", lambda *_: False)
+        with pytest.raises(Rejected, match="may all be hostile"):
+            await save_from_member(net.folder, file, "n0", PATIENT)

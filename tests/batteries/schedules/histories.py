@@ -57,6 +57,13 @@ class History:
             if not (waiting := self._waiting.pop()).done():
                 waiting.set_result(None)
 
+    @property
+    def server(self) -> BlockServer:
+        return BlockServer(self.store, self.node.executor, self.node.replica.commits)
+
+    def discard_after(self, height: int) -> None:
+        self.store.discard_after(height)
+
     def sync(self) -> None:
         self.store.sync()
 
@@ -81,9 +88,9 @@ class History:
             if not node.honest:
                 reply(self._lie_to(request))
             elif isinstance(asked, GetBlocks):
-                await BlockServer(self.store, node.executor).list_after(asked.after, Waiter(request.id, reply, b""))
+                await self.server.list_after(asked.after, Waiter(request.id, reply, b""))
             elif isinstance(asked, GetBodies):
-                reply(AdminResponse(request.id, await BlockServer(self.store, node.executor).bodies(asked)))
+                reply(AdminResponse(request.id, await self.server.bodies(asked)))
             else:
                 reply(AdminResponse(request.id))
         except NotReady as error:

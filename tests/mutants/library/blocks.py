@@ -84,7 +84,7 @@ MUTANTS = (
         "scheduled commands: those of a snapshot are not noticed",
         "A member that has fetched the state runs the same timers as the others (decision 0074).",
         "bftkit.typed.timers:Timers.next_due_ms",
-        rewriting("self._state.rows.generation", "0"),
+        rewriting("self.state.rows.generation", "0"),
         fails(test_timers.test_timers_travel_with_a_snapshot),
     ),
     Mutant(

@@ -152,7 +152,7 @@ MUTANTS = (
         "snapshots: states are not compared once the end of the epoch is decided",
         "A member that lags saves a state that differs under the certificate of the others, and trims its log.",
         "bftkit.replica.sync.checkpointing:Checkpointing.vote",
-        rewriting("if roots is None or", "if roots is None or self._host.guard.epoch_closed or"),
+        rewriting("if position <", "if self._host.guard.epoch_closed or position <"),
         (GroupTest(test_lagging_member.test_a_state_that_differs_is_not_saved_after_the_epoch_has_ended),),
     ),
     Mutant(
@@ -255,8 +255,8 @@ MUTANTS = (
     Mutant(
         "sizes: any number of commits that were not requested",
         "A Byzantine peer fills the memory of a member whose application hangs.",
-        "bftkit.replica.sync.catch_up:CatchUp.on_commits",
-        rewriting(">= _MAX_UNEXECUTED", ">= 1 << 40"),
+        "bftkit.replica.epochs.commit_gate:CommitGate._decide_fetched",
+        rewriting(">= MAX_UNEXECUTED", ">= 1 << 40"),
         (GroupTest(test_catch_up.test_a_peer_cannot_lengthen_a_full_backlog_with_commits_that_were_not_requested),),
     ),
     Mutant(

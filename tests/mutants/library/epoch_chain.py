@@ -278,9 +278,9 @@ MUTANTS = (
     ),
     Mutant(
         "handoff: one member proves a crash-tolerant epoch",
-        "Once a Byzantine epoch has begun, no single member proves what was decided before (decision 0053).",
-        "bftkit.replica.epochs.skip_epochs:path_around_unproven_log",
-        lambda original: lambda settings, later: (),
+        "Once a Byzantine epoch has begun, no single member proves what was decided before (decision 0099).",
+        "bftkit.replica.epochs.commit_gate:needs_certified_log",
+        lambda original: lambda config, later: False,
         (ArrangedSchedules(_with_false_commits),),
     ),
     Mutant(
@@ -300,8 +300,8 @@ MUTANTS = (
     Mutant(
         "handoff: the operator's chain does not end the trust",
         "A member takes commits on one peer's word, although it holds the proof that a Byzantine epoch has begun.",
-        "bftkit.replica.epochs.transition:NextEpoch._skip_unproven_log",
-        rewriting("settings, self.known", "settings, self.proven"),
+        "bftkit.replica.epochs.transition:NextEpoch.try_enter",
+        rewriting("if self.known:", "if self.proven:"),
         fails(test_skip_epochs.test_a_supplied_chain_ends_the_trust_in_single_members),
     ),
     Mutant(
@@ -327,10 +327,10 @@ MUTANTS = (
     ),
     Mutant(
         "handoff: a skip forgets the later transitions",
-        "A member stays in a crash-tolerant epoch whose end it knows, and trusts single peers there (decision 0053).",
+        "A member stays in a crash-tolerant epoch whose end it knows, and trusts single peers there (decision 0099).",
         "bftkit.replica.epochs.transition:NextEpoch.skip_to",
         rewriting("self._enter(", "self.proven = (); self._enter("),
-        fails(test_skip_epochs.test_no_offer_leaves_a_member_in_a_crash_tolerant_epoch_whose_end_it_knows),
+        fails(test_skip_epochs.test_no_offer_makes_a_member_trust_a_crash_tolerant_epoch_whose_end_it_knows),
     ),
     Mutant(
         "handoff: a larger group needs no more offers",
@@ -343,7 +343,7 @@ MUTANTS = (
         "handoff: promoted learners confirm a snapshot",
         "The f + 1 offers that prove a snapshot may all be Byzantine.",
         "bftkit.replica.sync.state_transfer:StateTransfer._includes_honest",
-        rewriting("sum(map(membership.has_vote, peers))", "len(list(peers))"),
+        rewriting("newest.quorum.weak", "settings.membership.quorum.weak"),
         fails(test_skip_epochs.test_promoted_learners_do_not_confirm_a_snapshot_of_the_smaller_group),
     ),
     *(

@@ -11,7 +11,7 @@ _ONCE = test_feed.test_every_subscriber_sees_every_event_once_and_in_order, rang
 _QUICK_LIAR = test_feed.test_a_quick_liar_neither_slows_a_reader_down_nor_forges_bodies
 _HIDING_LIAR = test_feed.test_a_liar_cannot_hide_a_block_that_one_correct_member_has_skipped
 _WATCH = test_in_memory.test_a_watch_notices_rows_keys_and_time
-_IN_GROUPS = _ONCE[0], _QUICK_LIAR, _HIDING_LIAR, test_feed.test_members_that_have_missed_the_end_of_trust_do_not_count
+_IN_GROUPS = _ONCE[0], _QUICK_LIAR, _HIDING_LIAR
 """The tests in which a reader follows simulated members."""
 
 
@@ -127,13 +127,6 @@ MUTANTS = (
         rewriting("MORE_BLOCKS_S if may_grow else 0.0", "0.0"),
         _QUICK_LIAR,
         "trickle",
-    ),
-    _mutant(
-        "members of an ended epoch count",
-        "A liar forges a block with the help of a member that still trusts it.",
-        "client.admin_queries:AdminQueries.gather",
-        rewriting(" and replica not in self._outdated", ""),
-        test_feed.test_members_that_have_missed_the_end_of_trust_do_not_count,
     ),
     _mutant(
         "a block is not compared with its parent",

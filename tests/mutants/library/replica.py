@@ -28,7 +28,6 @@ from bftkit.testing.simulation import finish, seeded_world
 from bftkit.wire.auth import verify
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, SPLIT
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
-from tests.node.test_apply_loop import test_a_forged_snapshot_does_not_reach_restore
 from tests.replica import test_recovery
 from tests.replica.batching import test_mempool
 
@@ -216,13 +215,6 @@ MUTANTS = (
         "bftkit.node.state.in_files:StateInFiles._try",
         _any_state,
         (DirectCheck(_look_at_another_state),),
-    ),
-    Mutant(
-        "replica: a transferred state is restored before its digest is compared",
-        "The state machine decodes bytes that a peer has made up.",
-        "bftkit.node.state.in_files:StateInFiles._digest_problem",
-        doing_nothing,
-        fails(test_a_forged_snapshot_does_not_reach_restore),
     ),
     Mutant(
         "replica: bodies are never forgotten",

@@ -458,7 +458,7 @@ MUTANTS = (
     Mutant(
         "client: any member may say that it leads",
         "A Byzantine member draws the commands of all clients to itself.",
-        "bftkit.client.epoch_tracker:EpochTracker.is_crash_tolerant",
+        "bftkit.client.epochs.tracker:EpochTracker.is_crash_tolerant",
         lambda original: lambda self: True,
         (DirectCheck(_look_at_a_claim_to_lead),),
     ),

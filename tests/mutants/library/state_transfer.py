@@ -3,6 +3,7 @@
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from bftkit.core.batch import make_batch
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
@@ -15,7 +16,6 @@ from bftkit.replica.inputs import Executed
 from bftkit.replica.messages import FetchSnapshot, SnapshotAvailable, SnapshotChunk
 from bftkit.replica.outputs import Execute
 from bftkit.replica.recovery import recover
-from bftkit.replica.sync.state_transfer import MAX_SNAPSHOT_BYTES
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import finish, seeded_world
@@ -28,7 +28,9 @@ from tests.replica.sync import test_withheld_chunks
 FETCHING = msgspec.structs.replace(AWAY, duration_ms=500, crashes=1, down_ms=(1_500, 100), clients=6, envelopes=30)
 """One member that is away until everything heals, and needs a state then."""
 
-_CERTIFICATE = CheckpointCertificate(Checkpoint(8, 8, ZERO_DIGEST, ZERO_DIGEST, ZERO_DIGEST), None)
+_CERTIFICATE = CheckpointCertificate(
+    Checkpoint(8, 8, ZERO_DIGEST, ZERO_DIGEST, ZERO_DIGEST, snapshot_root=ZERO_DIGEST), None
+)
 
 
 def _keeping_parts(to: int, message: Any) -> list[tuple[int, Any]]:
@@ -45,17 +47,6 @@ def _dripping(to: int, message: Any) -> list[tuple[int, Any]]:
     """Send one byte in place of each part."""
     dripped = isinstance(message, SnapshotChunk)
     return [(to, msgspec.structs.replace(message, data=message.data[:1]) if dripped else message)]
-
-
-def _look_at_a_boast() -> str | None:
-    """A state is not fetched that is far longer than what enough members speak of."""
-    world = seeded_world(0)
-    world.start()
-    replica = world.nodes[0].replica
-    _offer(replica, {1: MAX_SNAPSHOT_BYTES, 2: 50, 3: 100})
-    replica.state_transfer.check_download()
-    download = replica.state_transfer.download
-    return None if download is not None and download.source != 1 else "the longest one is fetched"
 
 
 def _look_at_a_second_chance() -> str | None:
@@ -76,7 +67,12 @@ def _offer(replica: Any, sizes: dict[int, int]) -> None:
     """Let members offer states, each of them another one."""
     for member, size in sizes.items():
         head = MerkleRoot(size, replica.settings.tuning.snapshot_chunk_bytes, bytes([member]) * DIGEST_BYTES)
-        replica.state_transfer.on_snapshot_available(member, SnapshotAvailable(_CERTIFICATE, head))
+        replica.state_transfer.on_snapshot_available(
+            member,
+            SnapshotAvailable(
+                CheckpointCertificate(replace(_CERTIFICATE.checkpoint, snapshot_root=head.root), None), head
+            ),
+        )
 
 
 def _look_at_withheld_chunks() -> str | None:
@@ -264,13 +260,6 @@ MUTANTS = (
         (Schedules(profile=FETCHING),),
     ),
     Mutant(
-        "states: every size is believed",
-        "A snapshot of any offered size is fetched, even if other members offer much smaller ones.",
-        "bftkit.replica.sync.state_transfer:StateTransfer._size_limit",
-        lambda original: lambda self: MAX_SNAPSHOT_BYTES,
-        (DirectCheck(_look_at_a_boast),),
-    ),
-    Mutant(
         "states: former members are believed",
         "A checkpoint of an earlier epoch needs the word of f + 1 present members (decision 0032).",
         "bftkit.replica.sync.state_transfer:StateTransfer._is_certified",
@@ -334,14 +323,14 @@ MUTANTS = (
     ),
     Mutant(
         "states: an installation that outlasts its epoch counts in the next",
-        "A crash-tolerant epoch may have certified a false state behind its end (decision 0053).",
+        "A crash-tolerant epoch may have certified a false state behind its end (decision 0099).",
         "bftkit.replica.replica:Replica._on_snapshot_installed",
         lambda original: lambda self, event: (self.state_transfer.finish_install(event.head), original(self, event)),
         fails(test_unproven_log.test_a_false_snapshot_whose_installation_outlasts_its_epoch_halts_the_replica),
     ),
     Mutant(
         "states: a checkpoint of a discarded log is believed",
-        "A snapshot of an earlier epoch must lie on the log that continues it (decisions 0032 and 0053).",
+        "A snapshot of an earlier epoch must lie on the log that continues it (decisions 0032 and 0099).",
         "bftkit.replica.sync.commit_log:CommitLog.passes_through",
         lambda original: lambda self, checkpoint: True,
         (GroupTest(test_unproven_log.test_a_checkpoint_of_a_discarded_log_is_not_installed_in_a_later_epoch, (1,)),),
@@ -368,18 +357,11 @@ MUTANTS = (
         (DirectCheck(_look_at_a_foreign_snapshot),),
     ),
     Mutant(
-        "handoff: commits are taken while the next engine is loaded",
-        "No single member adds to a crash-tolerant log once a Byzantine fault-tolerant epoch is known (decision 0053).",
-        "bftkit.replica.epochs.epoch_end:EpochEnd.refuse_commits",
-        doing_nothing,
-        (GroupTest(test_unproven_log.test_no_member_adds_to_the_log_once_the_next_epoch_is_known),),
-    ),
-    Mutant(
         "handoff: the state at the end of trust is not kept",
-        "Members keep the state from which a Byzantine fault-tolerant epoch follows on Raft (decision 0053).",
+        "Members keep the state from which a Byzantine fault-tolerant epoch follows on Raft (decision 0099).",
         "bftkit.replica.sync.commit_log:CommitLog.keep_state_at_end",
         doing_nothing,
-        (GroupTest(test_unproven_log.test_the_certified_state_replaces_the_commits_that_a_replica_missed),),
+        (GroupTest(test_unproven_log.test_false_commits_from_before_the_next_epoch_was_known_are_replaced, (3,)),),
     ),
 )
 """All of them."""

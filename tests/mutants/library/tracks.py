@@ -194,7 +194,7 @@ MUTANTS = (
         "tracks: a false number has any batch stored",
         "A leader cannot have a batch without a place stored by naming its digest with another number.",
         "bftkit.replica.batching.dissemination:Dissemination.needs",
-        rewriting(" and self.requested[ref].is_fetched", ""),
+        rewriting(" and request.is_fetched", ""),
         (DirectCheck(_look_at_a_false_number),),
     ),
     Mutant(

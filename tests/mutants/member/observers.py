@@ -60,16 +60,9 @@ MUTANTS = (
     ),
     Mutant(
         "observers: one member is trusted for ever",
-        "No single signature counts once a Byzantine epoch has begun (decision 0053).",
-        _CHAIN + "_unproven_end",
+        "No single signature counts once a Byzantine epoch has begun (decision 0099).",
+        _CHAIN + "_follow_handoff",
         doing_nothing,
-        _END_OF_TRUST,
-    ),
-    Mutant(
-        "observers: a digest stands for any batch",
-        "The log root covers a reference only if it matches its digest.",
-        "bftkit.observer.evidence:leads_to",
-        rewriting("not matches_digest(ref)", "False"),
         _END_OF_TRUST,
     ),
     Mutant(
@@ -85,13 +78,6 @@ MUTANTS = (
         _CHAIN + "_compare",
         rewriting("own != certificate.checkpoint", "False"),
         fails(test_chain.test_another_state_than_the_certified_one_stops_the_observer),
-    ),
-    Mutant(
-        "observers: a member in doubt signs",
-        "A member vouches only for a log that it may answer from.",
-        _SERVER + "_reached",
-        rewriting("log.doubt()", "False"),
-        fails(test_server.test_a_member_in_doubt_signs_no_run),
     ),
     Mutant(
         "observers: guests are served",

@@ -303,7 +303,7 @@ MUTANTS = (
         "pbft: a new proposal has no proposer",
         "The batches of a new proposal wait for a place in their track.",
         "bftkit_pbft.normal_case:request_bodies",
-        rewriting("state.primary if is_new else None", "None"),
+        rewriting("if is_new else", "if False else"),
         fails(test_normal_case.test_a_backup_does_not_vote_for_what_it_does_not_hold),
     ),
     Mutant(
@@ -317,7 +317,7 @@ MUTANTS = (
         "pbft: a proposal of an earlier view has a proposer",
         "What a NEW-VIEW proposes again is fetched without a limit.",
         "bftkit_pbft.normal_case:request_bodies",
-        rewriting(" if is_new else None", ""),
+        rewriting("if is_new else", "if True else"),
         fails(test_normal_case.test_a_pre_prepare_made_from_a_prepare_for_the_new_view_costs_the_primary_nothing),
     ),
 )

@@ -35,6 +35,11 @@ class BlockHashes(dict[int, bytes]):
         """Keep the hash of a block."""
         self[summary.header.height] = summary.hash
 
+    def discard_after(self, height: int) -> None:
+        """Remove the later blocks."""
+        for later in [each for each in self if each > height]:
+            del self[later]
+
     def sync(self) -> None:
         """Do nothing."""
 

@@ -41,6 +41,8 @@ class Overlay:
         environment = ObserverEnvironment(
             verifier=SimulatedProcessor(self.world.signatures.verify),
             draw=self._random.randrange,
+            secret=name.encode(),
+            read_clock=lambda: self.world.events.now_us // 1_000,
             public_key=self._keys[name],
             record=self._record(name),
             open_record=self._open_record,
@@ -83,7 +85,7 @@ class Overlay:
         events, height = self.world.events, max(self.blocks, default=0)
 
         def lagging() -> list[SimulatedObserver]:
-            return [each for each in observers if each.executor.height < height or each.machine.doubt()]
+            return [each for each in observers if each.executor.height < height or each.machine.why_unavailable()]
 
         events.run(events.now_us + 1_000 * within_ms, lambda: not lagging(), every=20)
         for each in lagging():

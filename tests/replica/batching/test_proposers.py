@@ -10,6 +10,7 @@ from bftkit.replica.batching.mempool import MIN_FULL_COMMANDS
 from bftkit.replica.batching.tracks import STORED_WINDOWS
 from bftkit.replica.inputs import Submission
 from bftkit.replica.messages import Commits
+from bftkit.replica.records import RecordKind
 from tests.replica.batching.engine_view import made
 from tests.replica.parts import Host, body_of, settings_of
 
@@ -38,3 +39,34 @@ def test_batches_of_slow_commands_stay_short_however_many_wait():
     host.replica.mempool.adapt_to_execution(30)
     host.submit(*(Submission(number, b"%d" % number, canonical(number), 128) for number in range(1, 200)))
     assert {body.ref.count for body in made(host)} == {MIN_FULL_COMMANDS}
+
+
+def test_the_budget_of_a_proposer_survives_restarts_and_trimming():
+    host = Host(settings_of(0))
+    for version in range(4):
+        host.start()
+        body = body_of(f"version {version}", origin=3)
+        host.do(FetchBatches((body.ref,), (2,), 2))
+        host.hear(2, body)
+        if version == 2:
+            host.records = [record for record in host.records if record.kind != RecordKind.NAMED]
+            host.replica.dissemination.rewrite_old_bodies(0)
+            host.do()
+        host = host.restarted()
+    assert len(host.replica.tracks.undecided) == 2
+    host.start()
+    host.do(FetchBatches((body.ref,), (1,), 1))
+    host.hear(1, body)
+    assert len(host.replica.tracks.undecided) == 3, "another proposer has its own budget"
+
+
+def test_further_versions_of_certified_batches_are_stored_only_for_the_next_position():
+    host = Host(settings_of(0))
+    host.start()
+    bodies = [body_of(f"version {version}", origin=3) for version in range(9)]
+    host.do(*(FetchBatches((body.ref,), (2,), None, position) for position, body in enumerate(bodies, 2)))
+    for stored in (1, 1, 2):
+        for body in bodies:
+            host.hear(2, body)
+        assert len(host.replica.tracks.undecided) == stored
+        host.commit()

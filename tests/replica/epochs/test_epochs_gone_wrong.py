@@ -144,7 +144,9 @@ def test_one_member_is_believed_that_offers_the_start_of_an_earlier_epoch():
     damaged.start()
     assert (damaged.epoch, damaged.replica.commits.lacks_state) == (2, True)
     start = CheckpointCertificate(net[0].replica.transitions[0].start, None)
-    damaged.hear(0, net[0].wrap(SnapshotAvailable(start, offer.head, epoch=1)))
+    damaged.hear(
+        0, net[0].wrap(SnapshotAvailable(start, replace(offer.head, root=start.checkpoint.snapshot_root), epoch=1))
+    )
     assert damaged.replica.state_transfer.download is not None
 
 

@@ -185,21 +185,23 @@ def test_a_supplied_chain_ends_the_trust_in_single_members():
     net = Journey(engine="trusting")
     ended = link_from(net.genesis, change_of(net.genesis, allow_downgrade=True))
     net[3].step(ChainProvided(net[3].now, (ended,)))
-    assert net[3].epoch == 1
+    assert net[3].replica.gate.certified is not None
 
 
-def test_no_offer_leaves_a_member_in_a_crash_tolerant_epoch_that_its_supplied_chain_ends():
+def test_no_offer_makes_a_member_trust_a_crash_tolerant_epoch_that_its_supplied_chain_ends():
     net = Journey()
     begun, ended = through_trust(net)
     net[3].step(ChainProvided(net[3].now, (begun, ended)))
-    assert offered(net, (0, (begun,)), (2, (begun,))) == 2
+    assert offered(net, (0, (begun,)), (2, (begun,))) == 1
+    assert net[3].replica.gate.certified is not None
 
 
-def test_no_offer_leaves_a_member_in_a_crash_tolerant_epoch_whose_end_it_knows():
+def test_no_offer_makes_a_member_trust_a_crash_tolerant_epoch_whose_end_it_knows():
     net = Journey()
     begun, ended = through_trust(net)
     net[3].hear(1, net[1].wrap(EpochTransitions((begun, ended))))
-    assert insisted(net, (0, (begun,)), (2, (begun,))) == 2
+    assert insisted(net, (0, (begun,)), (2, (begun,))) == 1
+    assert net[3].replica.gate.certified is not None
 
 
 def promoted(net: Journey):
@@ -244,12 +246,12 @@ def test_promoted_learners_alone_bring_back_a_lagging_member(positions):
 
 
 def test_promoted_learners_do_not_confirm_a_snapshot_of_the_smaller_group():
-    """Both may be Byzantine, so their offer must keep to the limit on the size."""
+    """Both may be Byzantine, so a third offer is needed."""
     net = Journey(learners=3)
     link = link_from(net.genesis, change_of(net.genesis, promoted(net)))
     net[3].hear(0, net[0].wrap(EpochTransitions((link,))))
     huge = SnapshotAvailable(CheckpointCertificate(link.start, None), MerkleRoot(2**40, 262_144, bytes(32)), 0)
-    for peer in (4, 5, 0, 1):
+    for peer in (4, 5, 0):
         assert net[3].replica.state_transfer.download is None
         net[3].step(Received(net[3].now, peer, huge, 1))
     assert net[3].replica.state_transfer.download is not None
@@ -285,5 +287,7 @@ def test_an_offer_is_not_counted_under_the_index_of_an_epoch_that_it_has_ended()
     fewer = next_config(net.genesis, members=net.genesis.config.members[3:])
     first = link_from(net.genesis, change_of(net.genesis, fewer, allow_downgrade=True))
     offered(net)  # loads the engines
+    for number in range(10):  # they contradict the handoff
+        net.fill(f"{number}")
     net[3].hear(6, net[6].wrap(EpochTransitions((first, link_from(first.genesis())), state_is_behind=True)))
     assert net[3].epoch == 1

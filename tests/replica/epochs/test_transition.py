@@ -124,7 +124,7 @@ def test_a_member_that_restarts_at_any_record_of_a_change_ends_in_the_same_epoch
 def test_a_member_whose_state_differs_at_the_end_of_the_epoch_halts():
     net = Journey()
     net.ask()
-    net[3].executor.roots = lambda: (b"x" * 32, b"y" * 32)  # type: ignore[method-assign]
+    net[3].executor.roots_with_snapshot = lambda _: (b"x" * 32, b"y" * 32, b"")  # type: ignore[method-assign]
     net.decide(net.control())
     assert net.epochs == [1, 1, 1, 0]
     assert "differs from the one that a quorum certified" in net[3].replica.halted
@@ -134,7 +134,7 @@ def test_no_member_enters_the_next_epoch_if_their_states_differ():
     net = Journey()
     net.ask()
     for own in (2, 3):
-        net[own].executor.roots = lambda: (b"x" * 32, b"y" * 32)  # type: ignore[method-assign]
+        net[own].executor.roots_with_snapshot = lambda _: (b"x" * 32, b"y" * 32, b"")  # type: ignore[method-assign]
     net.decide(net.control())
     net.tick(12)
     assert net.epochs == [0] * 4, "two of four are no quorum"

@@ -2,19 +2,32 @@
 
 from __future__ import annotations
 
-import pytest
+from hashlib import sha256
+from unittest.mock import patch
 
+import pytest
+from msgspec.structs import replace
+
+from bftkit.admin.member_changes import with_weight
 from bftkit.client.reconfigure import with_engine
 from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.inputs import Received
 from bftkit.core.log import CommitEntry, CommitProof
-from bftkit.replica.inputs import EngineLoaded
-from bftkit.replica.messages import Commits, EpochTransitions, SnapshotAvailable, SnapshotChunk, StableCheckpoint
-from bftkit.replica.outputs import EnterEpoch, InstallSnapshot, LoadEngine
-from bftkit.replica.reports import (
-    RejectedReport,
+from bftkit.core.membership import Member
+from bftkit.replica.inputs import ChainProvided, EngineLoaded, LinkDown
+from bftkit.replica.messages import (
+    Commits,
+    EpochTransitions,
+    PeerStatus,
+    SnapshotAvailable,
+    SnapshotChunk,
+    StableCheckpoint,
 )
+from bftkit.replica.outputs import EnterEpoch, InstallSnapshot, StoreChunk
 from bftkit.replica.settings import ReplicaTuning
-from tests.replica.epochs.changes import SPECS, Journey, Traveller, bare, signed
+from bftkit.wire.auth import SigningKey
+from tests.replica.epochs.changes import SPECS, Journey, Traveller, bare, link_from, offered, signed
+from tests.replica.parts import Journal
 
 THERE = (0, 1, 2)
 """Who goes on while member 3 is away."""
@@ -23,6 +36,8 @@ THERE = (0, 1, 2)
 def without_three(missed: int = 1, **options) -> Journey:
     """Member 3 is away while a group with a crash-tolerant engine gets a Byzantine fault-tolerant one."""
     net = Journey(engine="trusting", **options)
+    for host in net.travellers:  # real engines have a window, so their members keep the end of the log
+        host.installed["other"] = replace(SPECS["other"], window=lambda context: 16)
     net.fill("before")
     net.away(3)
     for number in range(missed):
@@ -42,30 +57,42 @@ def lie(net: Journey, count: int) -> None:
     net[3].hear(0, net[0].wrap(Commits(tuple(entries), known + count, 0)))
 
 
-def test_the_certified_state_replaces_the_commits_that_a_replica_missed():
-    net = without_three()
+@pytest.mark.parametrize("page", [64, 2])
+def test_a_member_that_missed_the_end_fetches_positions_and_no_snapshot(page):
+    net = without_three(5, tuning=ReplicaTuning(sync_entries=page))
     net.back(3)
-    assert (net.epochs, net.agree()) == ([1] * 4, True)
-    assert len(net[3].of(InstallSnapshot)) == 1
+    assert (net.epochs, net.agree(), net[3].of(StoreChunk)) == ([1] * 4, True, [])
     net.fill("together")
     assert net.agree()
+
+
+@pytest.mark.parametrize("missed", [1, 30], ids=["contradicted", "trimmed"])
+def test_the_blocks_of_a_false_log_are_discarded_also_after_a_restart(missed):
+    net = without_three(missed)
+    lie(net, 6)
+    false = net[3].replica.checkpoints.own_checkpoint(4)
+    votes = signed(net.genesis, net.genesis.config, false.statement(), (0, 3))  # only the Byzantine one has left
+    net[3].step(Received(net[3].now, 0, StableCheckpoint(CheckpointCertificate(false, votes))))
+    assert net[3].replica.commits.certified_height == 4
+    net[3].hear(1, net[1].wrap(EpochTransitions(net[1].replica.transitions)))
+    net.back(3, net[3].restarted())
+    assert [job.certified_height for job in net[3].of(InstallSnapshot)] == [0]
 
 
 def test_no_member_adds_to_the_log_once_the_next_epoch_is_known():
     net = without_three()
     host = net[3]
-    perform = host._one
-    host._one = lambda output: [] if isinstance(output, LoadEngine) else perform(output)  # type: ignore[method-assign]
     host.hear(1, net[1].wrap(EpochTransitions(net[1].replica.transitions)))
     lie(net, 1)
     host.commit(net.share("of the old leader", by=(3,)))
     assert (host.epoch, host.replica.halted, host.replica.commits.position) == (0, "", 1)
-    host.step(EngineLoaded(host.now, "other", SPECS["other"]))
-    assert host.epoch == 1
+    net.back(3)
+    assert (net.agree(), host.of(StoreChunk)) == (True, [])
 
 
 def test_a_false_state_is_not_taken_from_the_only_member_that_can_be_reached():
     net = without_three()
+    lie(net, 3)
     liar, false = net[0], b"".join(net[3].executor.snapshot())
     certificate, _ = liar.saved or pytest.fail("the state was not kept")
     liar.saved = certificate, false
@@ -74,7 +101,7 @@ def test_a_false_state_is_not_taken_from_the_only_member_that_can_be_reached():
     net.link(3, 0)
     net.run()
     net.tick(3)
-    assert (net[3].epoch, net[3].replica.commits.lacks_state, len(net[3].of(RejectedReport))) == (1, True, 1)
+    assert (net[3].epoch, net[3].replica.commits.lacks_state, net[3].of(StoreChunk)) == (1, True, [])
     net.back(3)
     assert net.agree()
 
@@ -91,7 +118,7 @@ def test_false_commits_from_before_the_next_epoch_was_known_are_replaced(count):
     assert net.agree()
 
 
-@pytest.mark.parametrize("count", [0, 1, 3, 6])
+@pytest.mark.parametrize("count", [1, 3, 6])
 def test_a_restart_at_any_record_changes_nothing(count):
     net = without_three()
     lie(net, count)
@@ -99,6 +126,7 @@ def test_a_restart_at_any_record_changes_nothing(count):
     for other in THERE:
         net.link(3, other)
     net.run()
+    net.tick(3)
     whole = net[3]
     assert (whole.epoch, whole.replica.commits.lacks_state) == (1, True)
     for kept in range(len(whole.records) + 1):
@@ -162,11 +190,16 @@ def deceived_during_a_change(missed: int) -> Traveller:
     host = net[3]
     votes = signed(net.genesis, net.genesis.config, checkpoint.statement(), (0, 1, 3))
     chunks = host.cut(b"".join(deceived[3].executor.snapshot()))
+    lie(net, 1)
     host.executing = False
     host.hear(0, host.wrap(SnapshotAvailable(CheckpointCertificate(checkpoint, votes), chunks.head)))
     for number in range(chunks.head.chunks):
         host.hear(0, host.wrap(chunks.message(8, number)))
     host.hear(1, net[1].wrap(EpochTransitions(net[1].replica.transitions)))
+    host.replica.next_epoch.discard_false_log()
+    host.step(EngineLoaded(host.now, "other", SPECS["other"]))
+    host.replica.next_epoch.discard_false_log()
+    host.step(LinkDown(host.now, 0))
     assert (host.epoch, host.replica.halted) == (1, "")
     (install,) = host.jobs
     for event in host.run(install):
@@ -197,3 +230,59 @@ def test_a_false_certificate_in_the_log_ends_with_its_epoch():
     for number in range(5):
         net.fill(f"true {number}")
     assert (net[3].replica.halted, net.agree()) == ("", True)
+
+
+def test_a_fork_does_not_replace_the_chain_of_the_operator():
+    net = without_three()
+    (true,) = net[0].replica.transitions
+    fork = link_from(net.genesis, true.request.change, replace(true.start, state_root=b"f" * 32))
+    net[3].step(ChainProvided(net[3].now, (true,)))
+    net[3].hear(0, net[0].wrap(EpochTransitions((fork,))))
+    assert offered(net, (0, (fork,)), (1, (fork,))) == 0
+    net.back(3)
+    assert net.agree()
+
+
+@patch.object(Journal, "state_root", lambda self: sha256(self.snapshot()).digest(), create=True)
+def test_a_quorum_of_the_newest_epoch_needs_no_lease_of_an_earlier_one():
+    net, present = Journey(engine="trusting", tuning=ReplicaTuning(snapshot_positions=16)), (0, 1, 3)
+    net.fill("before")
+    net.away(2)
+    for number in range(35):
+        net.fill(f"missed {number}", present)
+    smaller = replace(net.genesis.config, epoch=1, members=net.genesis.config.members[:3])
+    net.lose = lambda sender, to, _: 2 in (sender, to) or (sender == 3 and net[to].epoch > 0)
+    net.change(present, config=smaller, allow_missing=True, allow_downgrade=True)
+    net.part(0, 1)
+    del net.hosts[1], net.hosts[3]
+    net.lose = lambda *_: False
+    net[2].now += 60_000
+    net.link(0, 2)
+    net.tick(40)
+    assert net[2].replica.commits.executed == net[0].replica.commits.executed
+
+
+def test_a_hidden_transition_does_not_make_a_false_checkpoint_count():
+    net = Journey(engine="trusting")
+    net.fill("before")
+    net.away(3)
+    net.fill("missed", THERE)
+    net.change(THERE, config=with_weight(net.genesis.config, "n1", 2), allow_missing=True)
+    net.change(THERE, allow_missing=True)
+    lie(net, 6)
+    false = net[3].replica.checkpoints.own_checkpoint(4)
+    votes = signed(net.genesis, net.genesis.config, false.statement(), (0, 3))
+    net[3].step(Received(net[3].now, 0, StableCheckpoint(CheckpointCertificate(false, votes))))
+    net[3].hear(0, net[0].wrap(EpochTransitions(net[0].replica.transitions[:1])))
+    net.back(3)
+    assert [job.certified_height for job in net[3].of(InstallSnapshot)] == [0]
+
+
+def test_a_stolen_key_cannot_claim_that_its_successor_has_entered_an_epoch():
+    net = Journey()
+    net[0].step(Received(net[0].now, 3, PeerStatus(0, 0, 0), 2))
+    net.away(3)
+    members = (*net.genesis.config.members[:3], Member("n3", SigningKey(b"z" * 32).public_key))
+    net.change(THERE, config=replace(net.genesis.config, epoch=1, members=members), allow_missing=True)
+    net.change(THERE, allow_missing=True)
+    assert "n3" not in net[0].replica.peers.sightings

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from bftkit.replica.messages import FetchSnapshot, SnapshotAvailable
 from bftkit.replica.settings import ReplicaTuning
@@ -13,8 +14,10 @@ STATE = bytes(range(100))
 
 
 def offered(host: Host, data: bytes = STATE, **fields) -> SnapshotAvailable:
-    message = SnapshotAvailable(certified(checkpoint_at(8, 8)), host.cut(data).head)
-    return msgspec.structs.replace(message, **fields)
+    """Return the offer of a snapshot whose checkpoint certifies its bytes."""
+    head, certificate = host.cut(data).head, fields.pop("certificate", certified(checkpoint_at(8, 8)))
+    certificate = replace(certificate, checkpoint=replace(certificate.checkpoint, snapshot_root=head.root))
+    return replace(SnapshotAvailable(certificate, head), **fields)
 
 
 PART = 10

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from bftkit.core.merkle import MerkleRoot
-from bftkit.core.quorum import FaultModel
 from bftkit.replica.inputs import SnapshotInstalled
-from bftkit.replica.messages import FetchSnapshot, SnapshotAvailable
+from bftkit.replica.messages import FetchSnapshot, FetchState, SnapshotAvailable, snapshot_digest
 from bftkit.replica.reports import (
     RejectedReport,
 )
 from bftkit.replica.sync.snapshot_download import CHUNKS_AHEAD
-from bftkit.replica.sync.state_transfer import MAX_IDLE_TICKS, MAX_SNAPSHOT_BYTES, WRONG_CHUNK
-from tests.replica.parts import Host, certified, checkpoint_at, scripted_spec, settings_of
+from bftkit.replica.sync.state_transfer import MAX_IDLE_TICKS, NEW_SNAPSHOT_TICKS, WRONG_CHUNK
+from tests.replica.parts import Host, certified, checkpoint_at
 from tests.replica.sync.fetching import PART, STATE, asked, download_of, fetching, offered, send_chunk
 from tests.replica.sync.test_catch_up import decide
 
@@ -285,28 +285,42 @@ def test_a_source_that_replaces_its_offer_gains_no_time():
     assert download_of(host).source == 3
 
 
-def test_a_size_is_accepted_up_to_twice_what_enough_members_offer():
-    host = fetching((1, bytes(2**16)))
-    assert download_of(host).source == 1
-    host.hear(2, offered(host, bytes(50)))
-    host.hear(3, offered(host, bytes(100)))
-    host.fire("replica/sync")
-    assert download_of(host).source == 2, "an honest member is among two of them"
-    late = fetching((2, bytes(100)), (3, bytes(99)), (1, bytes(201)))
-    for _ in range(4 * MAX_IDLE_TICKS):
-        late.fire("replica/sync")
-        assert download_of(late).source != 1
-    assert late.replica.state_transfer.failures > 2, "the others had several turns each"
+def uncertified(host: Host, data: bytes = STATE, position: int = 8) -> SnapshotAvailable:
+    """Return an offer of an application with its own `state_root`."""
+    return SnapshotAvailable(certified(checkpoint_at(position, position)), host.cut(data).head)
 
 
-def test_a_single_member_cannot_lower_the_size_limit():
-    host = fetching((1, b"x"), 2)
-    send_chunk(host, state=b"x", data=b"y")
+def test_an_uncertified_snapshot_needs_f_plus_one_equal_offers():
+    host = fetching()
+    for member, data in ((1, other_state(1)), (2, STATE)):
+        host.hear(member, uncertified(host, data))
+        host.fire("replica/sync")
+    assert host.replica.state_transfer.download is None
+    host.hear(3, uncertified(host))
+    assert download_of(host).head == host.cut(STATE).head
+
+
+def test_a_member_that_has_a_newer_snapshot_still_confirms_an_earlier_one():
+    host = fetching()
+    host.hear(1, earlier := uncertified(host))
+    recent = (snapshot_digest(earlier.certificate, earlier.head),)
+    host.hear(2, replace(uncertified(host, b"newer", 12), recent=recent))
     host.fire("replica/sync")
-    assert download_of(host).source == 2
-    host.hear(1, offered(host, b"x"))
-    host.fire("replica/sync")
-    assert download_of(host).source == 2
+    assert download_of(host).head == earlier.head
+
+
+def test_another_snapshot_than_the_certified_one_is_rejected():
+    host = fetching()
+    host.hear(1, offered(host, head=host.cut(other_state(1)).head))
+    assert (host.replica.state_transfer.download, len(host.of(RejectedReport))) == (None, 1)
+
+
+def test_without_equal_offers_all_members_are_asked_for_a_new_snapshot():
+    host = fetching()
+    host.hear(1, uncertified(host))
+    for _ in range(NEW_SNAPSHOT_TICKS):
+        host.fire("replica/sync")
+    assert [to for to, request in host.messages(FetchState) if request.needs_new] == [1, 2, 3]
 
 
 def test_a_byzantine_member_that_misnames_a_snapshot_does_not_discredit_those_that_have_it():
@@ -316,18 +330,6 @@ def test_a_byzantine_member_that_misnames_a_snapshot_does_not_discredit_those_th
     host.hear(2, host.cut(STATE).message(8, 0))
     assert host.of(RejectedReport) == []
     assert [message.head for _, message in host.messages(FetchSnapshot)] == [head] * 2
-
-
-def test_with_crash_faults_every_size_is_accepted():
-    spec = scripted_spec(FaultModel.CRASH)
-    host = Host(settings_of(0, 3, spec=spec))
-    host.start()
-    certificate = certified(checkpoint_at(8, 8), 3, (0, 1))
-    head = msgspec.structs.replace(host.cut(b"x").head, size=MAX_SNAPSHOT_BYTES)
-    host.hear(1, offered(host, b"x", certificate=certificate))
-    host.hear(1, msgspec.structs.replace(host.cut(b"x").message(8, 0), data=b"y"))
-    host.hear(2, offered(host, head=head, certificate=certificate))
-    assert download_of(host).source == 2
 
 
 def test_a_useless_download_is_dropped_and_does_not_count_as_a_failure():

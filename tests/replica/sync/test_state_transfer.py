@@ -116,7 +116,7 @@ def test_a_snapshot_that_does_not_match_its_certificate_is_refused_and_its_sourc
     installs = len(behind.of(InstallSnapshot))
     ahead.step(LinkUp(0, 1))
     settle(net)
-    assert len(behind.of(InstallSnapshot)) == installs == 1
+    assert len(behind.of(InstallSnapshot)) == installs == 0
     helper = host_of(2, snapshot_positions=8, snapshot_chunk_bytes=16)
     helper.start()
     decide(helper, 10)
@@ -179,8 +179,6 @@ def test_useless_snapshot_offers_are_ignored():
     for change in ({"size": 0}, {"chunk_bytes": 0}, {"chunk_bytes": 7}):
         behind.hear(2, offered(behind, head=msgspec.structs.replace(head, **change)))
     assert len(behind.of(RejectedReport)) == 3
-    behind.hear(2, offered(behind, head=msgspec.structs.replace(head, size=2**60)))
-    assert behind.messages(FetchSnapshot) == [], "a single member cannot offer so large a snapshot"
     behind.hear(2, offered(behind))
     behind.hear(3, offered(behind))
     assert [to for to, _ in behind.messages(FetchSnapshot)] == [2]

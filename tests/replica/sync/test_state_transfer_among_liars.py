@@ -121,8 +121,10 @@ def test_with_f_byzantine_members_a_replica_gets_its_snapshot_in_bounded_time_af
     ahead.start()
     decide(ahead, 10)
     vote = next(message for _, message in ahead.messages(CheckpointVote) if message.checkpoint.position == 8)
-    certificate, data = certified(vote.checkpoint, MEMBERS, range(5)), ahead.kept[8]
+    data = ahead.kept[8]
     chunk_bytes = -(-len(data) // 8)
+    root = Chunks(data, chunk_bytes).head.root if seed % 2 else b""  # certified bytes, or f + 1 equal offers
+    certificate = certified(msgspec.structs.replace(vote.checkpoint, snapshot_root=root), MEMBERS, range(5))
     ways = byzantine_sources(certificate, data, chunk_bytes)
     sources = dict.fromkeys(range(1, MEMBERS), offering(certificate, Chunks(data, chunk_bytes)))
     for member in chance.sample(range(1, MEMBERS), FAULTS):

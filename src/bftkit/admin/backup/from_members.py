@@ -3,7 +3,7 @@
 A barrier in the log gives a height above every acknowledged command. The members are asked for a snapshot of at least
 that height, which they take at their next checkpoint; further barriers move an idle log there. The certificate proves
 the roots of a state but not its bytes, so the bytes are those that f + 1 members offer, verified chunk by chunk.
-For a typed application the roots cover the bytes too.
+One offer suffices if the checkpoint covers the bytes too (decision 0100).
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
@@ -38,7 +38,8 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import BftkitError, ConfigurationError, MalformedMessage, NotReady, Rejected
 from bftkit.node.backup.file import BackupManifest
 from bftkit.node.backup.server import BACKUP_CHUNKS, SNAPSHOT_LISTS, SnapshotList, signed_snapshot_request
-from bftkit.state.stream import verify_chunk
+from bftkit.reconfig.trust import includes_correct_member
+from bftkit.state.stream import certifies_bytes, verify_chunk
 from bftkit.wire.sanitize import printable
 
 POLL_S = 0.05
@@ -46,7 +47,7 @@ POLL_S = 0.05
 BARRIERS_PER_POLL = 32
 """Most barriers between two such requests."""
 AGREEMENT_S = 2.0
-"""How long to wait for other members to confirm the first offer, before the application has to check it."""
+"""How long to wait for other members to confirm an offer once a quorum has made one, before asking for new ones."""
 ATTEMPTS = 3
 """How often a new snapshot is requested: under load, members may take theirs at different checkpoints."""
 CHUNKS_AT_ONCE = 8
@@ -54,7 +55,8 @@ CHUNKS_AT_ONCE = 8
 FIRST_PATIENCE_S = 1.0
 """Time for so many chunks before another member gets its turn; it doubles when all of them were too slow."""
 
-UNCONFIRMED = "too few members offer the same bytes, and the application cannot check them here (see --application)"
+OLD_SIGNERS = "the signers of its snapshot may all be hostile by now: save from its data directory if you trust it"
+UNCONFIRMED = "fewer than f + 1 members offer these bytes, and no checkpoint certifies them"
 
 
 class BackupOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -155,7 +157,9 @@ class _Members:
 
     async def save_present_state(self) -> SavedBackup:
         lists = await self._lists(0)
-        for _ in range(ATTEMPTS):
+        for attempt in range(ATTEMPTS):
+            if attempt:
+                await self._open_session()  # a new height, so that all members take a new snapshot
             try:
                 height = await self._admin.barrier(timeout=self._options.timeout_s)
             except NotReady as error:
@@ -174,25 +178,29 @@ class _Members:
         while anyio.current_time() < deadline:
             lists, needed = await self._lists(height), self._admin.equal_answers_needed
             offers = await self._offers(lists, height)
-            if offers:
+            if (
+                len({member for offer in offers for member in offer.members})
+                >= self._chain.genesis.config.quorum.quorum
+            ):
                 unconfirmed_from = min(unconfirmed_from, anyio.current_time() + AGREEMENT_S)
             # A Byzantine member may invent ever new offers, so it has one turn by itself. The smallest offer comes
             # first: an invented one then costs no more than a true one.
             for offer in sorted(offers, key=lambda offer: (len(offer.members) < needed, offer.manifest.head.size)):
                 is_confirmed, key = len(offer.members) >= needed, offer.key
-                # A typed state needs no confirmation: each chunk is verified against the certificate.
-                has_waited = offer.manifest.is_typed or anyio.current_time() >= unconfirmed_from
-                is_due = has_waited and not failed.issuperset(offer.members)
+                is_certified = certifies_bytes(offer.manifest.checkpoint, offer.manifest.head)
+                is_due = is_certified and not failed.issuperset(offer.members)
+                if not (is_confirmed or is_due):
+                    self._problems = dict.fromkeys(offer.members, UNCONFIRMED) | self._problems
                 if key not in tried and (is_confirmed or is_due):
                     tried.add(key)
                     if is_confirmed:
-                        saved = await self._try(offer, is_confirmed=True, must_be_checked=True)
+                        saved = await self._try(offer, is_confirmed=True)
                     else:
                         saved = await self._try_until_confirmed(offer, height, tried)
                     if saved is not None:
                         return saved
                     failed.update(offer.members)
-            if len(failed) >= needed:
+            if len(failed) >= needed or anyio.current_time() >= unconfirmed_from:
                 return None
             await self._advance_log(lists)
         raise NotReady(
@@ -203,14 +211,14 @@ class _Members:
     async def _try_until_confirmed(self, offer: _Offer, height: int, tried: Container[_OfferKey]) -> SavedBackup | None:
         """Try an offer that too few members confirm, and give it up for another one that enough of them do.
 
-        A Byzantine member can be the first to offer, invent a state as large as the disk, and deliver it slowly.
+        A Byzantine member can be the first to offer, and then deliver slowly.
         """
         saved, failure = None, None
 
         async def fetch() -> None:
             nonlocal saved, failure
             try:
-                saved = await self._try(offer, is_confirmed=False, must_be_checked=True)
+                saved = await self._try(offer, is_confirmed=False)
             except BftkitError as error:  # raised below: the task group would wrap it in an exception group
                 failure = error
             tasks.cancel_scope.cancel()
@@ -221,7 +229,7 @@ class _Members:
                 await anyio.sleep(AGREEMENT_S)
                 with suppress(NotReady, Rejected):  # the download goes on, and reports its own problems
                     for other in await self._offers(await self._lists(height), height):
-                        is_other = other.manifest.head != offer.manifest.head and other.key not in tried
+                        is_other = other.key not in tried
                         if is_other and len(other.members) >= self._admin.equal_answers_needed:
                             tasks.cancel_scope.cancel()
         if failure is not None:
@@ -246,7 +254,7 @@ class _Members:
         held = self._list_in(member, answer)
         offers = await self._offers({} if held is None else {member: held}, 0)
         for offer in sorted(offers, key=lambda offer: -offer.manifest.checkpoint.height):
-            if saved := await self._try(offer, is_confirmed=trusts_one_member(offer.manifest), must_be_checked=False):
+            if saved := await self._try(offer, is_confirmed=trusts_one_member(offer.manifest)):
                 return saved
         raise Rejected(
             self._described_problems() or f"{member} has no snapshot yet: --from-folder with --replay executes its log"
@@ -291,7 +299,15 @@ class _Members:
             offer = offers.get((certificate.checkpoint, head), _Offer(manifest, ()))
             if member not in offer.members:
                 offers[certificate.checkpoint, head] = offer._replace(members=(*offer.members, member))
+        for key, offer in list(offers.items()):
+            if len(offer.members) < self._admin.equal_answers_needed and not self._has_correct_signer(offer.manifest):
+                self._problems |= dict.fromkeys(offers.pop(key).members, OLD_SIGNERS)
         return list(offers.values())
+
+    def _has_correct_signer(self, manifest: BackupManifest) -> bool:
+        """Return whether a transition, or a member that is correct in the newest epoch, backs the checkpoint."""
+        votes, configs = manifest.certificate.certificate, (manifest.genesis.config, self._chain.genesis.config)
+        return votes is None or includes_correct_member(votes.signers, *configs)
 
     def _manifest(self, certificate: CheckpointCertificate, head: MerkleRoot) -> BackupManifest:
         return BackupManifest(self._chain.first, self._chain.links, certificate, head, SystemClock().wall_time())
@@ -301,7 +317,7 @@ class _Members:
 
     # -- fetching it ------------------------------------------------------------------------------
 
-    async def _try(self, offer: _Offer, *, is_confirmed: bool, must_be_checked: bool) -> SavedBackup | None:
+    async def _try(self, offer: _Offer, *, is_confirmed: bool) -> SavedBackup | None:
         """Fetch a snapshot into the file; if it is not usable, note why, and return None."""
         manifest = offer.manifest
         try:
@@ -311,8 +327,6 @@ class _Members:
             with writing_backup(self._path, manifest) as writer:
                 sources = await self._download(offer, writer)
                 check = writer.check(self._options.application, is_confirmed=is_confirmed)
-                if must_be_checked and check == "none":
-                    raise UnusableSnapshot(UNCONFIRMED)
         except UnusableSnapshot as error:
             self._problems |= dict.fromkeys(offer.members, str(error))
             return None

@@ -16,7 +16,7 @@ from bftkit.errors import ApplicationError, ConfigurationError, StorageError
 from bftkit.execution.executor import Executor
 from bftkit.node.backup.file import BackupManifest
 from bftkit.node.load_application import load_application
-from bftkit.state.stream import verify_stream
+from bftkit.state.stream import certifies_bytes, verify_stream
 from bftkit.storage.plain_file import write_json, writing_private_file
 from bftkit.wire.auth import verify
 
@@ -111,6 +111,8 @@ class BackupWriter:
             raise UnusableSnapshot(str(error)) from error
         if is_confirmed:
             return "members"
+        if certifies_bytes(manifest.checkpoint, manifest.head):
+            return "root"
         with scratch_folder(self._path) as folder:
             try:
                 executor = Executor(load_application(application, folder), manifest.genesis, verify)

@@ -227,9 +227,11 @@ class _Joining(EpochChange):
         }
 
     async def plan(self, operator: "Operator", conditions: "ChangeConditions") -> "Change":
-        from bftkit.admin.member_changes import LEARNING, learning
+        from bftkit.admin.member_changes import LEARNING, joining, learning
 
-        return await operator.plan(learning(await self._member(operator), self.old), LEARNING)
+        member = await self._member(operator)
+        self.second_step = joining(member, self.old)
+        return await operator.plan(learning(member, self.old), LEARNING)
 
     async def draft(self, operator: "Operator", conditions: "ChangeConditions") -> "RequestFile":
         from bftkit.admin.member_changes import draft_joining

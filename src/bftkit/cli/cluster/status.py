@@ -14,7 +14,7 @@ from bftkit.cli.main import FINE, UNREACHABLE
 from bftkit.cli.options import emit, json_option, table, timeout_option, wrapped
 from bftkit.client.config import client_parts
 from bftkit.errors import BftkitError, NotReady
-from bftkit.observability.causes import Diagnosis, diagnose, grouped, refused_connections
+from bftkit.observability.causes import Diagnosis, diagnose, grouped, refused_connections, tolerance_in
 from bftkit.observability.group_overview import GroupRow, group_row, machine_rows, overall
 from bftkit.observability.node_status import NodeStatus, SilentNode
 from bftkit.wire.sanitize import printable
@@ -49,17 +49,25 @@ def status(cluster: ClusterLocation, timeout: float, stages: bool, as_json: bool
         return _report_groups(cluster, timeout, explains=False, as_json=as_json)
     replicas, _ = anyio.run(_status, cluster, timeout)
     whole, diagnosis = whole_replicas(replicas), diagnose(replicas)
-    lines = [*_table(whole), *wrapped(_version_lines(replicas)), *refused_connections(replicas)]
+    tolerance = tolerance_in(replicas)
+    lines = [
+        *_table(whole),
+        *wrapped(tolerance.sentences() if tolerance else ()),
+        *wrapped(_version_lines(replicas)),
+        *refused_connections(replicas),
+    ]
     if diagnosis.causes or not diagnosis.can_decide:
         lines.insert(0, diagnosis.summary)
     if stages:
         lines += ["", *_stages_table(whole).splitlines()]
-    return _report(diagnosis, whole, lines, as_json=as_json)
+    return _report(diagnosis, whole, lines, as_json=as_json, tolerance=msgspec.to_builtins(tolerance))
 
 
-def _report(diagnosis: Diagnosis, replicas: Sequence[dict[str, Any]], lines: Sequence[str], *, as_json: bool) -> int:
+def _report(
+    diagnosis: Diagnosis, replicas: Sequence[dict[str, Any]], lines: Sequence[str], *, as_json: bool, **more: Any
+) -> int:
     """Print the outcome of either verb, and return its exit code."""
-    document = {"summary": diagnosis.summary, "can_decide": diagnosis.can_decide, "replicas": replicas}
+    document = {"summary": diagnosis.summary, "can_decide": diagnosis.can_decide, **more, "replicas": replicas}
     # Members supply much of this text, and must neither control the terminal nor add lines.
     emit(document, "\n".join(map(printable, lines)), as_json=as_json)
     return FINE if diagnosis.can_decide else UNREACHABLE
@@ -152,6 +160,8 @@ def _report_groups(cluster: ClusterLocation, timeout: float, *, explains: bool, 
     lines = [overall(rows), *wrapped(by_groups(notes))]
     if not explains:
         lines += ["`bftkit cluster explain` has all causes."] if notes else []
+        trust = [(row.group, printable(line)) for row in rows if row.tolerance for line in row.tolerance.sentences()]
+        lines += wrapped(by_groups(trust))
         lines += ["", _rows_table(rows, "group", "health", "engine", "epoch", "leader", "height", "members")]
         counts = [[each.id, *(str(len(part)) for part in (each.groups, each.answers, each.leads))] for each in machines]
         lines += ["", table(("machine", "groups", "answers in", "leads"), counts)]

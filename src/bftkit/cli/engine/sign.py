@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import anyio
 import rich_click as click
@@ -19,6 +19,7 @@ from bftkit.cli.reconfiguration import (
     means_all_groups,
     swap_text,
     tell_problems,
+    with_tolerance,
     write_draft,
 )
 from bftkit.cli.signals import CHANGE_MAY_COME, explain_interruption
@@ -105,8 +106,7 @@ def submit_change(*, files: tuple[Path, ...], timeout: float, cluster: ClusterLo
                 report, text = anyio.run(_cancel, request, replace(cluster, group=group))
         else:
             with explain_interruption(CHANGE_MAY_COME):
-                report = anyio.run(_submit, request, replace(cluster, group=group), timeout)
-            text = swap_text(report)
+                report, text = anyio.run(_submit, request, replace(cluster, group=group), timeout)
         if len(requests) == 1:
             emit(report, text, as_json=as_json)
             return FINE
@@ -116,7 +116,7 @@ def submit_change(*, files: tuple[Path, ...], timeout: float, cluster: ClusterLo
     return FINE
 
 
-async def _submit(request: "RequestFile", cluster: ClusterLocation, timeout: float) -> dict[str, Any]:
+async def _submit(request: "RequestFile", cluster: ClusterLocation, timeout: float) -> Printed:
     import msgspec
 
     from bftkit.admin.cluster_folder import ClusterFolder
@@ -124,9 +124,11 @@ async def _submit(request: "RequestFile", cluster: ClusterLocation, timeout: flo
     command, folder = request.command(), ClusterFolder(cluster.folder)
     async with cluster.operator() as operator:
         record = await operator.with_pause(await operator.carry_out(command, timeout=timeout))
+        report = {"from": request.genesis.config.engine, **msgspec.to_builtins(record)}
+        printed = await with_tolerance(operator, cluster.folder, report, swap_text(report))
     folder.update_if_possible(operator)
     tell_problems(folder)
-    return {"from": request.genesis.config.engine, **msgspec.to_builtins(record)}
+    return printed
 
 
 @click.command("cancel")

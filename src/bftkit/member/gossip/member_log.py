@@ -7,13 +7,14 @@ from msgspec.structs import replace
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
+from bftkit.core.quorum import FaultModel
 from bftkit.member.context import MemberContext
 from bftkit.member.egress import Egress
 from bftkit.member.gossip.messages import CommitRun
-from bftkit.member.gossip.server import SUPPLY_POSITIONS, has_byzantine_successor
+from bftkit.member.gossip.server import SUPPLY_POSITIONS
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.replica import Replica
-from bftkit.replica.sync.commit_log import CommitLog
+from bftkit.replica.sync.commit_log import NO_STATE, CommitLog
 from bftkit.replica.sync.serving import fit_one_message
 
 
@@ -41,22 +42,20 @@ class MemberLog:
         """Return the durable snapshots, the newest one first."""
         return list(filter(None, (self._replica.serving.snapshot, self._replica.serving.older_snapshot)))
 
-    def doubt(self) -> str:
+    def why_unavailable(self) -> str:
         """Return why this replica must not vouch for its log; empty if it may."""
-        return (self._replica.halted or self._replica.doubt()) if self._context.settings.has_vote else "it has no vote"
-
-    def trusts_members(self, epoch: int) -> bool:
-        """Return whether an epoch of the log is crash-tolerant."""
-        return self._replica.context.trusts_members(epoch)
+        if not self._context.settings.has_vote:
+            return "it has no vote"
+        return self._replica.halted or (NO_STATE if self.commits.lacks_state else "")
 
     def runs(self, epoch: int, after: int, last: int) -> Iterator[CommitRun]:
         """Yield the positions from behind `after` up to `last`; sign them where that is their proof."""
         settings = self._context.settings
         while entries := self.commits.after(after, min(SUPPLY_POSITIONS, last - after)):
             run = CommitRun(epoch, fit_one_message(entries))
-            if self.trusts_members(epoch) and not has_byzantine_successor(self.transitions, epoch):
+            if epoch == settings.epoch and settings.spec.fault_model is FaultModel.CRASH:
                 signature = self._egress.sign_batch(settings, run.statement(settings.domain))
-                run = replace(run, signed_in=settings.epoch, signer=settings.own, signature=signature)
+                run = replace(run, signer=settings.own, signature=signature)
             after = run.entries[-1].position
             yield run
 

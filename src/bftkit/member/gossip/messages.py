@@ -12,11 +12,11 @@ from msgspec import Meta
 from bftkit.core.batch import EncodedHeader
 from bftkit.core.bounds import Digest, Number, Payload, RunSignature
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.ids import ReplicaIndex, digest_of
+from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, digest_of
 from bftkit.core.log import CommitEntry
 from bftkit.core.merkle import MerkleRoot
 from bftkit.reconfig.epoch_chain import Links
-from bftkit.replica.messages import MAX_LISTED, FetchSnapshot, SnapshotChunk
+from bftkit.replica.messages import MAX_LISTED, EpochConfirmation, FetchSnapshot, SnapshotChunk
 from bftkit.wire.codec import Codec
 from bftkit.wire.framing import CAPS, FrameType
 
@@ -58,13 +58,11 @@ class CommitRun(GossipMessage, frozen=True):
 
     epoch: Number
     entries: Annotated[tuple[CommitEntry, ...], Meta(min_length=1, max_length=MAX_LISTED)]
-    signed_in: Number = 0
-    """The epoch in which the member has signed: this one or a later one."""
     signer: ReplicaIndex = 0
     signature: RunSignature = b""
 
     def statement(self, domain: bytes) -> bytes:
-        """Return the bytes that the member signs; `domain` is that of the epoch `signed_in`."""
+        """Return the bytes that the member signs in the domain of the epoch."""
         return b"bftkit/run\x00" + domain + digest_of("run", (self.epoch, self.entries))
 
 
@@ -89,6 +87,16 @@ class FetchSupply(GossipMessage, frozen=True, tag="fetch-supply"):
     digests: Annotated[tuple[Digest, ...], Meta(max_length=MAX_LISTED)] = ()
     needs_state: bool = False
     """Whether only a snapshot helps."""
+    through: Number = 0
+    """If not 0, the answer must be one run that ends with this position; see `CertifiedLog`."""
+
+
+class FetchConfirmations(GossipMessage, frozen=True, tag="fetch-confirmations"):
+    """Request an `EpochConfirmation` from each member. An observer relays the request towards the members."""
+
+    nonce: Digest
+    hops: _Hops = 0
+    """Observers that have relayed it."""
 
 
 class PassOn(GossipMessage, frozen=True, tag="pass-on"):
@@ -135,10 +143,12 @@ class Supply(GossipMessage, frozen=True, tag="supply"):
     stable: CheckpointCertificate | None = None
     snapshot: tuple[CheckpointCertificate, MerkleRoot] | None = None
     """The source's newest snapshot, if its log may not suffice."""
+    parent: Digest = ZERO_DIGEST
+    """In the answer to a request with `through`, the commit hash before the run."""
 
 
-ToSource = BeginVisit | ClaimPlace | FetchSupply | FetchSnapshot | PassOn
-ToObserver = Referral | Have | Supply | SnapshotChunk
+ToSource = BeginVisit | ClaimPlace | FetchSupply | FetchSnapshot | FetchConfirmations | PassOn
+ToObserver = Referral | Have | Supply | SnapshotChunk | EpochConfirmation
 
 TO_SOURCE: Codec[Any] = Codec(ToSource)
 TO_OBSERVER: Codec[Any] = Codec(ToObserver)

@@ -11,9 +11,8 @@ from typing import Protocol
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.ids import RUN_SIGNATURE_BYTES, canonical
+from bftkit.core.ids import RUN_SIGNATURE_BYTES, ZERO_DIGEST, canonical
 from bftkit.core.merkle import MerkleRoot
-from bftkit.core.quorum import FaultModel
 from bftkit.errors import MalformedMessage
 from bftkit.member.context import MemberContext
 from bftkit.member.effects import Connection
@@ -24,6 +23,7 @@ from bftkit.member.gossip.messages import (
     BeginVisit,
     ClaimPlace,
     CommitRun,
+    FetchConfirmations,
     FetchSupply,
     Have,
     PassOn,
@@ -33,9 +33,10 @@ from bftkit.member.gossip.messages import (
     Supply,
 )
 from bftkit.reconfig.epoch_chain import EpochTransition, epoch_at
-from bftkit.replica.messages import MAX_LISTED, FetchSnapshot, first_links
+from bftkit.replica.messages import MAX_LISTED, EpochConfirmation, FetchSnapshot, first_links
 from bftkit.replica.outputs import SendSnapshotChunk
 from bftkit.replica.sync.commit_log import CommitLog
+from bftkit.replica.sync.serving import page_through
 from bftkit.wire.permissions import ALLOWED, SenderRole, denial
 
 MEMBER_PLACES = 1
@@ -86,22 +87,14 @@ class ServedLog(Protocol):
     def snapshots(self) -> Sequence[tuple[CheckpointCertificate, MerkleRoot]]:
         """Return the durable snapshots, the newest one first."""
 
-    def doubt(self) -> str:
+    def why_unavailable(self) -> str:
         """Return why the log must not be served; empty if it may."""
-
-    def trusts_members(self, epoch: int) -> bool:
-        """Return whether an epoch of the log is crash-tolerant."""
 
     def runs(self, epoch: int, after: int, last: int) -> Iterator[CommitRun]:
         """Yield runs with the positions of an epoch from behind `after` up to `last`."""
 
     def body_ref(self, digest: bytes) -> BatchRef | None:
         """Return the reference of a stored body."""
-
-
-def has_byzantine_successor(links: Sequence[EpochTransition], epoch: int) -> bool:
-    """Return whether a later epoch tolerates Byzantine members: then no single member is trusted (decision 0053)."""
-    return any(link.config.fault_model is FaultModel.BYZANTINE for link in links[epoch:])
 
 
 @dataclass(eq=False)
@@ -121,8 +114,14 @@ class GossipServer:
     """The observers that have dialled one member or observer."""
 
     def __init__(
-        self, context: MemberContext, log: ServedLog, places: int, pass_on: Callable[[Connection, PassOn], None]
+        self,
+        context: MemberContext,
+        log: ServedLog,
+        places: int,
+        pass_on: Callable[[Connection, PassOn], None],
+        relay_nonce: Callable[[bytes, FetchConfirmations], None],
     ) -> None:
+        self._relay_nonce = relay_nonce
         self._context = context
         self._log = log
         self._pass_on = pass_on
@@ -189,9 +188,15 @@ class GossipServer:
                 self._claims[visitor] = visitor.announced = None
             case FetchSupply() | FetchSnapshot():
                 visitor.request = message
+            case FetchConfirmations():
+                self._relay_nonce(visitor.connection.holder, message)
             case PassOn(requests):
                 visitor.received_bytes += ITEM_BYTES * len(requests)
                 self._pass_on(visitor.connection, message)
+
+    def send_confirmation(self, name: bytes, confirmation: EpochConfirmation) -> None:
+        """Send a confirmation to the observer with this name, if it is still connected."""
+        self._context.effects += [SendGossip(each, confirmation) for each in self.visitors if each.holder == name]
 
     # -- rounds -----------------------------------------------------------------------------------
 
@@ -243,7 +248,7 @@ class GossipServer:
 
     def _reached(self) -> Reached:
         log = self._log
-        if log.doubt():
+        if log.why_unavailable():
             return Reached(len(log.transitions))
         links, stable = log.transitions, log.stable
         is_news = stable.certificate is not None and epoch_at(links, stable.position) == len(links)
@@ -269,8 +274,11 @@ class GossipServer:
         if after.epoch + len(links) < reached.epoch:  # the observer needs all of them to judge the rest
             self._context.effects.append(SendGossip(connection, Supply(links)))
             return len(canonical(links))
-        runs, size = ((), 0) if request.digests or request.needs_state else self._runs(after.position, reached.position)
-        entries = (entry for run in runs for entry in run.entries if entry.position > after.position)
+        runs, size = ((), 0) if request.digests or request.needs_state else self._runs(request, reached.position)
+        first = runs[0].entries[0].position if runs else 0
+        parent = log.commits.hashes[first - 1] if runs and request.through else ZERO_DIGEST
+        next_runs = runs if first <= after.position + 1 else ()  # the observer stores no body after a gap
+        entries = (entry for run in next_runs for entry in run.entries if entry.position > after.position)
         wanted = request.digests or (ref.digest for entry in entries for ref in entry.refs if not ref.reads)
         digests, body_bytes = dict[bytes, None](), 0
         # In a large group, the clock readings make a header longer than most batches.
@@ -282,19 +290,23 @@ class GossipServer:
             digests[ref.digest] = None
         stable = log.stable if reached.stable > after.stable else None
         snapshot = next((each for each in log.snapshots if each[0].position > after.position), None)
-        self._context.effects.append(SendGossip(connection, Supply(links, runs, (), stable, snapshot), tuple(digests)))
+        self._context.effects.append(
+            SendGossip(connection, Supply(links, runs, (), stable, snapshot, parent), tuple(digests))
+        )
         return size + body_bytes
 
-    def _runs(self, after: int, last: int) -> tuple[tuple[CommitRun, ...], int]:
+    def _runs(self, request: FetchSupply, last: int) -> tuple[tuple[CommitRun, ...], int]:
         """Return the runs of one epoch that fit into an answer, and their size."""
-        log, links = self._log, self._log.transitions
+        log, links, after = self._log, self._log.transitions, request.after.position
         if not log.commits.base <= after < last:
             return (), 0
         epoch = epoch_at(links, after + 1)
         if epoch < len(links):
             last = min(last, links[epoch].start.position)
-        if not (log.trusts_members(epoch) and has_byzantine_successor(links, epoch)):  # else only its end proves it
-            last = min(last, after + SUPPLY_POSITIONS)
+        if request.through:
+            page = page_through(log.commits, after, min(last, request.through), SUPPLY_POSITIONS)
+            return ((CommitRun(epoch, page),) if page else ()), len(canonical(page))
+        last = min(last, after + SUPPLY_POSITIONS)
         runs, size = list[CommitRun](), 0
         for run in log.runs(epoch, after, last):
             size += len(canonical(run))

@@ -1,5 +1,6 @@
 """Administrative requests to one node: status, explanation, reads, proofs, changes, backups."""
 
+import weakref
 from functools import partial
 
 import anyio
@@ -24,6 +25,8 @@ from bftkit.node.reconfig.dry_run import dry_run
 from bftkit.node.reconfig.epoch_history import epoch_history
 from bftkit.node.view import NodeView
 from bftkit.observability.node_status import MissingLink, NodeStatus
+from bftkit.replica.inputs import ConfirmationsWanted
+from bftkit.replica.sync.commit_log import NO_STATE
 
 _ALWAYS_SERVED = (
     admin_messages.GetStatus,
@@ -56,6 +59,9 @@ class AdminHandler:
                 reply(admin_messages.AdminResponse(ask.id, refusal=Reason.unavailable(str(error))))
             except Rejected as error:
                 reply(admin_messages.AdminResponse(ask.id, refusal=Reason.invalid(str(error))))
+        elif isinstance(operation, admin_messages.GetConfirmations):
+            if asker is not None:  # weakly: a relayed request must not keep the buffers of a closed connection
+                self._node.driver.handle(ConfirmationsWanted(0, operation.nonce, weakref.ref(asker), asker.holder))
         elif not isinstance(operation, admin_messages.Listen):
             reply(await self._answer_now(ask.id, operation, asker))
 
@@ -83,8 +89,8 @@ class AdminHandler:
             read = Read(None, client, operation.epoch)
         else:
             read = Read(None, client, is_stale=True)
-            if doubt := REPLAYING if node.apply_loop.is_replaying else node.replica.doubt():
-                problem = Reason.unavailable(doubt)
+            if node.apply_loop.is_replaying or node.replica.commits.lacks_state:
+                problem = Reason.unavailable(REPLAYING if node.apply_loop.is_replaying else NO_STATE)
         # The limits of the client's epoch count. A member in another one refuses a linearizable read anyway.
         if len(query) > limits.max_command_bytes and read.epoch in (None, node.replica.settings.epoch):
             problem = Reason.too_long("a query", len(query), limits)
@@ -128,7 +134,9 @@ class AdminHandler:
                     sentences.insert(0, f"{reason.capitalize()}.")
                 return msgspec.json.encode(sentences)
             case admin_messages.GetEpochs():
-                return admin_messages.EPOCH_HISTORIES.encode(epoch_history(node.changes, height, operation.after))
+                return admin_messages.EPOCH_HISTORIES.encode(
+                    epoch_history(node.changes, height, operation.after, operation.nonce)
+                )
             case admin_messages.ProveBatch():
                 return admin_messages.PROOFS.encode(node.prover.prove(operation.height))
             case admin_messages.ProveRow():
@@ -200,6 +208,7 @@ async def status_of(node: NodeView) -> NodeStatus:
         mode=status.mode,
         leader=node.member.leadership.leader,
         activity=node.member.health.activity(),
+        tolerance=node.changes.tolerance(),
         position=replica.commits.position,
         height=replica.commits.height,
         applied=height,

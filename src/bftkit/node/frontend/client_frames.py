@@ -5,12 +5,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-from bftkit.client.admin_messages import AdminRequest, AdminResponse, AnyQuery, Listen
+from bftkit.client.admin_messages import CONFIRMATION, AdminRequest, AdminResponse, AnyQuery, Listen
+from bftkit.core.ids import canonical
 from bftkit.execution.requests import OVERLOADED
 from bftkit.member.effects import Connection, Disconnect, PauseClient, Respond
 from bftkit.member.requests import ClientRequests
 from bftkit.node.frontend.client_listener import ClientConnection, reply_frame
 from bftkit.node.monitoring.traces import MemberTraces
+from bftkit.replica.outputs import SendConfirmation
 from bftkit.wire.framing import Frame, FrameType
 
 Reply = Callable[[AdminResponse], None]
@@ -54,6 +56,7 @@ class ClientFrames:
         """Return the function that performs each of the member's effects for clients."""
         return {
             Respond: lambda effect: effect.connection.send(effect.frames),
+            SendConfirmation: _send_confirmation,
             PauseClient: lambda effect: self._pause(effect.connection, is_paused=effect.is_paused),
             Disconnect: lambda effect: effect.connection.close(effect.reason),
         }
@@ -114,6 +117,13 @@ class ClientFrames:
         else:
             del self._pauses[connection]
             connection.resume_reading()
+
+
+def _send_confirmation(effect: SendConfirmation) -> None:
+    if (connection := effect.requester()) is not None:
+        connection.send(
+            [reply_frame(FrameType.ADMIN_REPLY, AdminResponse(CONFIRMATION, canonical(effect.confirmation)))]
+        )
 
 
 def _reply(connection: ClientConnection, answer: AdminResponse) -> None:

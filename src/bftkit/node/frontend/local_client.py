@@ -26,6 +26,7 @@ from bftkit.replica.batching.dissemination import NO_VOTE
 from bftkit.replica.explain import lack_of_members, lack_of_witnesses
 from bftkit.replica.outputs import Execute
 from bftkit.replica.replica import Replica
+from bftkit.replica.sync.commit_log import NO_STATE
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import HEADER_BYTES
 
@@ -99,9 +100,9 @@ class LocalClient:
         """Query the state machine; see `Node.query`."""
         if stale_ok:
             deadline = anyio.current_time() + timeout
-            while doubt := self._replica.doubt():
+            while self._replica.commits.lacks_state:
                 if self._requests.closed or anyio.current_time() >= deadline:
-                    raise NotReady(self._requests.closed or f"the node does not answer: {doubt}", self._activity())
+                    raise NotReady(self._requests.closed or f"the node does not answer: {NO_STATE}", self._activity())
                 await anyio.sleep(TICK_MS / 1000)
             with self._explained():
                 return await self._reads.stale_answer(request)
@@ -173,7 +174,7 @@ class LocalClient:
                 raise
             if self._requests.closed:
                 raise NotReady(str(error), activity) from None
-            lack = "; ".join(dict.fromkeys(filter(None, (lack, replica.doubt(), activity.text))))
+            lack = "; ".join(dict.fromkeys(filter(None, (lack, replica.gate.problem, activity.text))))
             if isinstance(error, OutcomeUnknown):
                 raise OutcomeUnknown(error.command_id, f"{error.reason}, {lack}", is_final=error.is_final) from None
             raise NotReady(f"{error}: {lack}", activity) from None

@@ -9,12 +9,14 @@ from bftkit.execution.executor import Executor
 from bftkit.execution.requests import Reason
 from bftkit.node.history.store import BlockStore, StoredBlock
 from bftkit.node.history.waiting import Waiter, Waiting
+from bftkit.replica.sync.commit_log import NO_STATE, CommitLog
 
 
 class BlockServer:
     """Answers `GetBlocks` and `GetBodies`."""
 
-    def __init__(self, history: BlockStore, executor: Executor) -> None:
+    def __init__(self, history: BlockStore, executor: Executor, commits: CommitLog) -> None:
+        self._commits = commits
         self._history = history
         self._executor = executor
         self._after: dict[Waiter, int] = {}
@@ -55,6 +57,8 @@ class BlockServer:
     async def _read(self, height: int) -> list[StoredBlock]:
         if self._executor.is_unverified:
             raise NotReady("it installs a snapshot")
+        if self._commits.lacks_state:  # its last blocks may be false, and the installation discards them
+            raise NotReady(NO_STATE)
         history = self._history
         return history.in_memory(height, MAX_SUMMARIES) or await anyio.to_thread.run_sync(
             history.read, height, MAX_SUMMARIES, limiter=self._reading

@@ -119,6 +119,39 @@ class BlockStore:
         self._remove(replaced[::-1])
         self._remove(self._beyond_limit())
 
+    def discard_after(self, height: int) -> None:
+        """Durably remove the blocks above a height. Raises StorageError: a false block must not survive."""
+        self.close()
+        kept = bisect_right(self._firsts, height)
+        with self._syncing:
+            for first in self._firsts[kept:][::-1]:
+                self._storage.remove(_path(first))
+                self._forget(first)
+            for first in self._firsts[-1:]:
+                self._storage.read(_path(first), 0, self._sizes[first])  # `_load` would take an error for a gap
+                blocks = self._load(first, None).blocks[: height + 1 - first]
+                size = sum(_RECORD.size + len(canonical(summary)) + len(body) for summary, body in blocks)
+                if first + len(blocks) > height:  # else the file ends earlier, or is not readable beyond its damage
+                    with closing(self._storage.open_append(_path(first))) as file:
+                        file.truncate(PREAMBLE_BYTES + size)
+                        file.sync()
+                    self._sizes[first] = PREAMBLE_BYTES + size
+            if self._max_bytes != 0:
+                self._storage.sync_directory(DIRECTORY)
+        with self._lock:
+            earlier = (each for each in self._newest if each.first <= height)
+            self._newest = [_Segment(first, blocks[: height + 1 - first]) for first, blocks in earlier]
+            # A new cache: a reader may be about to add what it has loaded before the removal.
+            self._loaded, self._room = deque(maxlen=SEGMENTS_IN_MEMORY), 0
+
+    def _forget(self, first: int) -> None:
+        with self._lock:
+            del self._sizes[first]
+            self._firsts.remove(first)
+            self._unsynced.discard(first)
+            self._damaged.discard(first)
+        self._listed = 0
+
     def _write(self, segment: _Segment) -> None:
         """Append the blocks of the last segment that its file lacks: more than one after a failed write."""
         first = segment.first
@@ -144,12 +177,7 @@ class BlockStore:
     def _remove(self, firsts: list[int]) -> None:
         for first in firsts:
             with self._syncing:
-                with self._lock:
-                    del self._sizes[first]
-                    self._firsts.remove(first)
-                    self._unsynced.discard(first)
-                    self._damaged.discard(first)
-                self._listed = 0
+                self._forget(first)
                 try:
                     self._storage.remove(_path(first))
                 except StorageError as error:
@@ -203,7 +231,7 @@ class BlockStore:
 
     def _load(self, first: int, end: int | None) -> _Segment:
         """Read a file up to the first height of the next one, or up to its first damaged record."""
-        path, segment = _path(first), _Segment(first, [])
+        path, segment, cache = _path(first), _Segment(first, []), self._loaded
         try:
             data = self._storage.read(path, 0, self._storage.size(path))
             offset = PREAMBLE_BYTES if check_preamble(data, MAGIC, VERSION, path) else len(data)
@@ -231,7 +259,7 @@ class BlockStore:
             if intact < len(data) and first + len(segment.blocks) != end:
                 self._report_damage(first, f"{path} is damaged from height {first + len(segment.blocks)} on")
             with self._lock:
-                self._loaded.append(segment)
+                cache.append(segment)
         return segment
 
     def _report_damage(self, first: int, problem: str) -> None:

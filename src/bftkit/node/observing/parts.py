@@ -6,6 +6,7 @@ import msgspec
 
 from bftkit.clock import Clock, SystemClock
 from bftkit.config.addresses import address_hints
+from bftkit.config.chain_file import CHAIN_FILE, read_proved_links
 from bftkit.config.groups import group_address, group_genesis
 from bftkit.config.hosts import address_key
 from bftkit.config.loader import first_genesis, load_genesis
@@ -18,6 +19,7 @@ from bftkit.network.credentials import CredentialFiles, read_credentials, read_s
 from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.safety.data_folder import open_data_folder
 from bftkit.plugins import load_engines
+from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.storage.interface import Storage
 from bftkit.wire.handshake import LocalIdentity
 
@@ -33,6 +35,9 @@ class ObserverParts:
         whole = load_genesis(own.genesis, engines)
         genesis = group_genesis(whole, own.group)
         self.first: Genesis = first_genesis(genesis, engines[genesis.cluster.engine])
+        anchor = (path if path.is_dir() else path.parent) / CHAIN_FILE
+        self.links: tuple[EpochTransition, ...] = read_proved_links(anchor, Path(own.genesis), self.first.config.group)
+        """The transitions in the trust anchor, if the observer's directory has one."""
         # Users know a machine by the addresses in the genesis file, of which only one is this group's port for clients.
         shift = genesis.cluster.group if whole.groups else 0
         ports = {

@@ -12,8 +12,9 @@ import anyio
 from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.client.admin_messages import AVAILABILITY, NOTIFICATION, AdminRequest, AdminResponse
+from bftkit.config.chain_file import CHAIN_FILE
 from bftkit.config.node_schema import NodeSection
-from bftkit.errors import ApplicationError, StateDiverged
+from bftkit.errors import ApplicationError, ConfigurationError, StateDiverged
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import Reason
 from bftkit.execution.state_machine import StateMachine
@@ -43,6 +44,7 @@ from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.observability.log_lines import log_event
 from bftkit.observer.machine import ObserverMachine
 from bftkit.plugins import load_engine
+from bftkit.reconfig.trust import first_fork
 from bftkit.replica import reports
 from bftkit.replica.settings import ReplicaTuning
 from bftkit.storage.atomic_write import replace_file
@@ -98,6 +100,10 @@ class ObserverRuntime(NodeTasks):
     def _build(self, executor: Executor, disk: ReplicaDisk, history: BlockStore, verifier: SignatureVerifier) -> None:
         parts, clock = self.parts, self.parts.clock
         chain = recover_observer(parts.first, executor, disk, verifier.verify, load_engine)
+        if (epoch := first_fork(parts.links, chain.transitions)) is not None:
+            raise ConfigurationError(f"{CHAIN_FILE} has another epoch {epoch} than the log: delete the observer's data")
+        if problem := chain.take_links(parts.links):
+            raise ConfigurationError(f"{CHAIN_FILE}: {problem}")
         world = environment_of(parts, verifier)
         machine = ObserverMachine(chain, executor, world, clock.now_ms(), disk.log.durable_index)
         machine.observers.places = parts.file.observer.max_observers
@@ -186,7 +192,10 @@ class ObserverRuntime(NodeTasks):
                 log_event(
                     _LOGGER, logging.INFO if sources else logging.WARNING, self.name, "sources", text, sources=sources
                 )
+            was_ready = problem == ""
             if problem != (problem := self.why_not_ready()):
+                if was_ready and problem:
+                    log_event(_LOGGER, logging.WARNING, self.name, "not_ready", f"is not ready: {problem}")
                 self.parts.port.announce(
                     AdminResponse(AVAILABILITY, refusal=Reason.unavailable(problem) if problem else None)
                 )

@@ -79,7 +79,7 @@ class ObserverService:
     ) -> None:
         self._machine, self._loop, self._executor = machine, loop, loop.executor
         self.reads: LocalReads = LocalReads(loop, self._on_read, lambda queried: None)
-        self.blocks: BlockServer = BlockServer(history, loop.executor)
+        self.blocks: BlockServer = BlockServer(history, loop.executor, machine.chain.commits)
         self.watches: Watches = Watches(loop)
         fields = () if (typed := typed_machine_in(loop.executor.application)) is None else typed.interface.fields
         self.prover: Prover = Prover(machine.chain, bodies, loop, _Barriers(machine, wake).barrier, fields)
@@ -94,7 +94,7 @@ class ObserverService:
         self._is_new = self._is_new and bool(machine.problem)
         if machine.requests.closed or self._loop.is_replaying:
             return machine.requests.closed or REPLAYING
-        return machine.problem if self._is_new else machine.doubt()
+        return machine.problem if self._is_new else machine.why_unavailable()
 
     def close(self, reason: str) -> None:
         """Refuse all waiting and all later requests."""

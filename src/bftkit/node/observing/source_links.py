@@ -2,6 +2,7 @@
 
 import logging
 import random
+import secrets
 from collections.abc import Callable
 from functools import partial
 
@@ -53,6 +54,8 @@ def environment_of(parts: ObserverParts, verifier: Verifier) -> ObserverEnvironm
     return ObserverEnvironment(
         verifier=verifier,
         draw=random.randrange,
+        secret=secrets.token_bytes(),
+        read_clock=lambda: milliseconds(parts.clock.wall_time()),
         public_key=key.public_key,
         record=canonical(record.signed(cluster, key)),
         open_record=open_record,

@@ -14,7 +14,7 @@ MOST_BYTES = 768 * 1024
 """Most bytes of transitions in one answer; a larger one is sent alone."""
 
 
-def epoch_history(changes: Changes, height: int, after: int) -> EpochHistory:
+def epoch_history(changes: Changes, height: int, after: int, nonce: bytes = b"") -> EpochHistory:
     """Return the epochs behind the epoch `after`, as many as fit into one answer; `height` is the executed one."""
     replica = changes.replica
     pending = replica.changes.open
@@ -26,6 +26,7 @@ def epoch_history(changes: Changes, height: int, after: int) -> EpochHistory:
         ends_at=pending.ends_at if pending is not None else 0,
         links=links_after(replica.transitions, after),
         pauses_ms=changes.pauses(after),
+        nonce=nonce if replica.confirmations.may_confirm else b"",
     )
 
 

@@ -25,13 +25,15 @@ from bftkit.client.reconfigure import (
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import EngineError, NotReady, Rejected
+from bftkit.errors import ConfigurationError, EngineError, NotReady, Rejected
 from bftkit.member.member import MemberMachine
 from bftkit.node.components import NodeComponents
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.reconfig.change import Change, authority_problem, change_problem
 from bftkit.reconfig.commands import AnyControl, ProposeChange, control_claims, control_problem
+from bftkit.reconfig.tolerance import Tolerance, tolerance_of, with_signers
+from bftkit.reconfig.trust import first_fork
 from bftkit.replica.batching.dissemination import NO_VOTE
 from bftkit.replica.epochs.readiness import check_engines_build
 from bftkit.replica.epochs.skip_epochs import path_after_replacement
@@ -115,6 +117,8 @@ class Changes:
         Raises EngineError where the engine of that epoch is missing.
         """
         chain, now_ms = self._parts.chain, self._parts.clock.now_ms
+        if (epoch := first_fork(chain, self.replica.transitions)) is not None:
+            raise ConfigurationError(f"the chain file has another epoch {epoch} than the log: replace this member")
         if links := path_after_replacement(self.replica.settings, chain):
             engine = links[-1].config.engine
             self._handle(EngineLoaded(now_ms(), engine, await self.find(engine)))
@@ -284,6 +288,13 @@ class Changes:
         """List the epochs of the group from the first one on, with the pauses that this node measured."""
         measured = {epoch: [(pause_ms, handover_ms)] for epoch, pause_ms, handover_ms in self.pauses()}
         return epoch_records(self._parts.first_genesis, self.replica.transitions, measured)
+
+    def tolerance(self) -> Tolerance:
+        """Return the Byzantine faults that the group tolerates right now, as far as this node knows."""
+        first, replica = self._parts.first_genesis.config, self.replica
+        sightings = with_signers(first, replica.transitions, replica.peers.sightings, replica.settings.name)
+        configs = first, *(link.config for link in replica.transitions)
+        return tolerance_of(configs, sightings, self._parts.clock.now_ms())
 
     def phase(self) -> ChangePhase | None:
         """Return how far this node is with a change; None where none is pending."""

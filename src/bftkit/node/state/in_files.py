@@ -9,7 +9,7 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError, StorageFull
-from bftkit.execution.executor import Executor, state_root_in
+from bftkit.execution.executor import Executor
 from bftkit.execution.snapshot_codec import SnapshotStream, open_image
 from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Roots, manifest_of
@@ -131,9 +131,9 @@ class StateInFiles:
     def checkpoint(self, job: Execute) -> Roots:
         """Return the roots, and keep a copy of the state if the job asks for a snapshot."""
         executor = self._executor
-        roots = executor.roots()
+        roots = executor.roots_with_snapshot(self.snapshots.chunk_bytes)
         if executor.durable is not None:
-            executor.durable.record_roots(job.position, *roots)
+            executor.durable.record_roots(job.position, *roots[:2])
         if job.snapshot and job.position > self._durable:
             self._kept[job.position] = executor.snapshot()
             if executor.changes.state.epoch > job.epoch:
@@ -189,10 +189,7 @@ class StateInFiles:
         executor, checkpoint = self._executor, job.certificate.checkpoint
         before = executor.snapshot()
         chunks = incoming.read()
-        problem = self._digest_problem(chunks, checkpoint)
-        if not problem:
-            chunks = incoming.read()
-            problem = self._try(chunks, checkpoint)
+        problem = self._try(chunks, checkpoint)
         # Read the remaining chunks: only a complete read shows whether our disk or the sender is to blame.
         deque(chunks, maxlen=0)
         is_sound = incoming.is_sound()
@@ -215,14 +212,6 @@ class StateInFiles:
             executor.durable.restored(checkpoint)
         return ""
 
-    def _digest_problem(self, stream: Iterable[bytes], checkpoint: Checkpoint) -> str:
-        """Return why a snapshot must not even reach the state machine's `restore`, or an empty string."""
-        try:
-            root = state_root_in(self._executor.application, stream)
-        except StorageError as error:
-            return str(error)
-        return "" if root in (None, checkpoint.state_root) else "its digest differs from the certified one"
-
     def _try(self, stream: Iterable[bytes], checkpoint: Checkpoint) -> str:
         """Restore a state from another member; return why it does not match its checkpoint, or an empty string."""
         try:
@@ -231,7 +220,7 @@ class StateInFiles:
                 return "its height differs from that of its certificate"
             if self._executor.roots() != (checkpoint.state_root, checkpoint.sessions_root):
                 return "its roots differ from the certified ones"
-        except Exception as error:  # a Byzantine member may have crafted a state that the state machine fails on
+        except Exception as error:  # the disk may have damaged a chunk, or `restore` may have a defect
             return str(error) or repr(error)
         return ""
 

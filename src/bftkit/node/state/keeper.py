@@ -22,8 +22,8 @@ SNAPSHOT_DIRECTORY = "snapshots"
 SNAPSHOTS_KEPT = 2
 """Snapshots that are kept: the newest, and the one before it, which a lagging replica may be downloading."""
 
-Roots = tuple[bytes, bytes]
-"""State root and sessions root."""
+Roots = tuple[bytes, bytes] | tuple[bytes, bytes, bytes]
+"""State root, sessions root and, for a state machine of bytes, `Checkpoint.snapshot_root`."""
 
 
 class Restored(NamedTuple):

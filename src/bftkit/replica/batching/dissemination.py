@@ -25,6 +25,7 @@ from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.inputs import Submitted
 from bftkit.replica.messages import FetchBodies, OfferBodies, Probe
 from bftkit.replica.outputs import DeleteBodies, Refuse
+from bftkit.replica.records import RecordKind
 from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.replica.sync.log_budget import LogBudget
 from bftkit.replica.sync.serving import SyncServer
@@ -46,6 +47,7 @@ class _Request:
 
     sources: tuple[ReplicaIndex, ...]
     proposer: ReplicaIndex | None
+    position: int
     is_fetched: bool = False
     ticks: int = 0
 
@@ -163,6 +165,11 @@ class Dissemination:
             self.held_since = None
             self._mempool.close_batch(self._budget.room_in_flight(), partial(self._make, number))
 
+    @property
+    def has_own_undecided(self) -> bool:
+        """Return whether a batch of this replica waits for its decision."""
+        return any(ref.origin == self._context.settings.own for ref in self._tracks.undecided)
+
     def order_empty(self) -> BatchRef | None:
         """Broadcast a batch that only advances the time; return it, or None if it has no place now."""
         number = 0 if self._host.guard.epoch_closed else self._tracks.free_number()
@@ -215,12 +222,17 @@ class Dissemination:
         if self._tracks.takes(ref.epoch, ref.origin, ref.number):
             return not self._bodies.is_known(ref.digest)
         # Its own turn must have come: a leader can have any digest fetched, under a false number that has a place.
-        is_for_vote = ref in self.requested and self.requested[ref].is_fetched and ref not in self._commits.used
+        request = self.requested.get(ref)
+        is_due = request is not None and request.is_fetched and request.position <= self._commits.position + 1
+        is_for_vote = is_due and ref not in self._commits.used
         return self._bodies.is_wanted(ref.digest) and (is_for_vote or self._bodies.is_committed(ref.digest))
 
     def on_body(self, sender: ReplicaIndex, body: BatchBody) -> None:
         """Store a body that is needed. Its origin's signature is verified, so its sender does not matter."""
-        if self.needs(body.ref):
+        if self.needs(ref := body.ref):
+            proposer = self.requested[ref].proposer if ref in self.requested else None
+            if proposer is not None and not self._tracks.takes(ref.epoch, ref.origin, ref.number):
+                self._context.append(RecordKind.NAMED, (proposer, ref), barrier=False)
             self._store(body)
 
     def _store(self, body: BatchBody) -> None:
@@ -237,6 +249,8 @@ class Dissemination:
         Everything else is needed from index `needed` on. Without this, a batch behind a gap in its track could make the
         log grow without bound.
         """
+        for named in self._tracks.further_versions:
+            self._context.append(RecordKind.NAMED, named, barrier=True)
         for ref in self._bodies.stale_bodies():
             # The new record is a barrier, so the `Trim` that deletes the old copy cannot become effective before it.
             self._bodies.rewritten(ref.digest, self._context.next_index)
@@ -253,9 +267,9 @@ class Dissemination:
             known = self.requested.get(ref)
             # A faulty member may have proposed it before, and withhold it: that must delay no other leader.
             if known is not None and known.proposer == proposer:
-                known.ticks = 0
+                known.ticks, known.position = 0, min(known.position, output.position)
             elif ref.epoch == settings.epoch and (proposer is None or self._may_name(proposer, ref)):
-                self.requested[ref] = _Request(output.sources, proposer)
+                self.requested[ref] = _Request(output.sources, proposer, output.position)
         self.has_news = True
 
     def _may_name(self, proposer: ReplicaIndex, ref: BatchRef) -> bool:
@@ -303,6 +317,8 @@ class Dissemination:
             elif self._bodies.holds(ref):
                 del self.requested[ref]
                 answered.append(ref)
+            elif request.position > self._commits.position + 1 and not self.needs(ref):
+                continue
             elif not request.is_fetched:
                 request.is_fetched = True
                 missing.setdefault(request.sources, []).append(ref)

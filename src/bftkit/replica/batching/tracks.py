@@ -7,7 +7,8 @@ Byzantine origin can do no more than a member with busy clients, and no member h
 
 * **Take.** The first version of a number that arrives is stored, from any sender, up to `STORED_WINDOWS` × W ahead.
 * **Open.** The engine gets a batch, to propose it or to vote for it, only while its track has a place for it.
-* **Name.** Each proposer may have one further version of an open number fetched. It is for votes alone.
+* **Name.** Each proposer may have one further version of an open number fetched. It is for votes alone. So a
+  proposer has a budget of W × `max_batch_bytes` for each origin. Its use is logged, and survives a restart.
 * **Make.** An origin gives its next batch the lowest free number, if that has a place.
 
 Where members trust each other, every batch is open. Decision 0068 has the reasons.
@@ -103,6 +104,14 @@ class Tracks:
     def may_name(self, proposer: ReplicaIndex, ref: BatchRef) -> bool:
         """Return whether a missing batch is the first one that a proposer names for its number."""
         return self._named.setdefault((ref.origin, ref.number), {}).setdefault(proposer, ref) == ref
+
+    @property
+    def further_versions(self) -> list[tuple[ReplicaIndex, BatchRef]]:
+        """Return the stored batches that use the budget of a proposer, each with that proposer."""
+        named = (
+            each for slot, refs in self._versions.items() if refs[1:] for each in self._named.get(slot, {}).items()
+        )
+        return [(proposer, ref) for proposer, ref in named if ref in self._versions[ref.origin, ref.number]]
 
     # -- make -----------------------------------------------------------------------------------------------------
 

@@ -40,16 +40,11 @@ class EpochEnd:
         """Last position of this epoch; None until the log contains its end."""
         self.request: ChangeRequest | None = None
         """The change that ended this epoch; None until then."""
-        self._refuses_commits = False
 
     @property
     def takes_commits(self) -> bool:
         """Return whether further positions of this epoch count."""
-        return self.position is None and not self._refuses_commits
-
-    def refuse_commits(self) -> None:
-        """Add nothing more to the log of this epoch: a certified state will replace it."""
-        self._refuses_commits = True
+        return self.position is None
 
     def resume(self) -> None:
         """Continue a reconfiguration that the recovered log or an installed snapshot contains."""

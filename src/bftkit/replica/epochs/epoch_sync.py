@@ -67,6 +67,8 @@ class EpochSync:
     def _on_transitions(self, sender: ReplicaIndex, message: EpochTransitions) -> None:
         """Follow certified transitions; fetch the commits or the snapshot that are missing up to them."""
         later = later_transitions(self._context.settings, message.links)
+        if self._next_epoch.rejects_fork(sender, later):
+            return
         if sender != self._context.settings.own and self._next_epoch.learn(sender, later):
             if self._epoch_end.position is None and not later[0].fell_back:
                 self._peers.fetch_up_to(later[0].start.position, (sender,))
@@ -80,6 +82,8 @@ class EpochSync:
         """Accept the offer of a snapshot. If it is of a later epoch, enter that epoch first; peers repeat the offer."""
         settings = self._context.settings
         later = later_transitions(settings, message.links)
+        if self._next_epoch.rejects_fork(sender, later):
+            return
         if later:
             self._on_snapshot_of_later_epoch(sender, message.certificate.position, later)
         elif message.epoch <= settings.epoch and self._is_member(sender):

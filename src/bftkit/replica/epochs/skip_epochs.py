@@ -10,7 +10,7 @@ from itertools import pairwise
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import Quorum
-from bftkit.reconfig.change import ends_trust, keeps_final_state, retained_members
+from bftkit.reconfig.change import keeps_final_state, retained_members
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.settings import ReplicaSettings
 
@@ -48,17 +48,13 @@ def reachable_transitions(
     return _through_own_epoch(settings, [link for link in later if link.config.epoch <= last])
 
 
-def path_around_unproven_log(
+def path_to_certified_state(
     settings: ReplicaSettings, later: tuple[EpochTransition, ...]
 ) -> tuple[EpochTransition, ...]:
-    """Return the transitions to follow without the commits before them; none if single members may serve those.
-
-    The commits of a crash-tolerant epoch have no proof except the word of the member that sends them. It does not count
-    any more once a Byzantine fault-tolerant epoch has begun.
-    """
-    if not any(ends_trust(settings.genesis.config, link.config) for link in later):
-        return ()
-    return _through_own_epoch(settings, _through_last_kept_state(settings, later))
+    """Return the transitions that a replica with a false log follows: up to a kept state, or else all."""
+    return _through_own_epoch(settings, _through_last_kept_state(settings, later)) or _through_own_epoch(
+        settings, later
+    )
 
 
 def path_after_replacement(settings: ReplicaSettings, links: Sequence[EpochTransition]) -> tuple[EpochTransition, ...]:

@@ -14,7 +14,7 @@ The phases, in order, each with the methods that carry it out:
    next engine with all pending batches.
 
 Positions and heights continue across epochs, so a replica that missed a transition fetches the old epoch's commits and
-goes through the same phases. If peers have trimmed those commits, or if nothing proves them, it skips to a later epoch
+goes through the same phases. If peers have trimmed those commits, or if its log is false, it skips to a later epoch
 and installs a snapshot there (`skip_epochs`). An epoch that never commits anything ends differently: see `fallback`.
 """
 
@@ -35,8 +35,10 @@ from bftkit.reconfig.epoch_chain import (
     thresholds,
     transition_statement,
 )
+from bftkit.reconfig.trust import first_fork, last_true_height
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
+from bftkit.replica.epochs.commit_gate import CommitGate
 from bftkit.replica.epochs.epoch_end import EpochEnd
 from bftkit.replica.epochs.epoch_timer import EPOCH_TIMER, arm_epoch_timer
 from bftkit.replica.epochs.fallback import EpochFallback
@@ -45,16 +47,18 @@ from bftkit.replica.epochs.skip_epochs import (
     index_after,
     later_transitions,
     path_after_replacement,
-    path_around_unproven_log,
+    path_to_certified_state,
 )
 from bftkit.replica.inputs import ChainProvided, EngineLoaded
 from bftkit.replica.messages import EpochTransitions, TransitionVote, first_links
 from bftkit.replica.outputs import EnterEpoch, LoadEngine
+from bftkit.replica.records import RecordKind
 from bftkit.replica.reports import (
     DivergedReport,
     DivergedState,
     HaltedReport,
     LeftReport,
+    RejectedReport,
 )
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.replica.sync.checkpoints import Checkpoints, report_divergence
@@ -74,6 +78,7 @@ class NextEpoch:
     _commits: CommitLog
     _checkpoints: Checkpoints
     _epoch_end: EpochEnd
+    _gate: CommitGate
     _readiness: Readiness
     _fallback: EpochFallback
     _start_epoch: Callable[[ReplicaSettings, EpochTransition], None]
@@ -152,12 +157,11 @@ class NextEpoch:
 
     # -- CERTIFY: members sign what the next epoch starts from ----------------------------------------------------
 
-    def on_end_executed(self, state_root: bytes, sessions_root: bytes) -> None:
+    def on_end_executed(self, start: Checkpoint) -> None:
         """Build and sign the genesis of the next epoch, from the roots after the last height of this one."""
-        request, commits = self._epoch_end.request, self._commits
+        request = self._epoch_end.request
         if request is None:
             raise ValueError("the epoch has not ended")
-        start = Checkpoint(commits.position, commits.height, commits.log_root, state_root, sessions_root)
         self.genesis = Genesis(request.change.config, start, self._context.settings.genesis.digest())
         self._vote(self.genesis)
         self.try_enter()
@@ -219,9 +223,13 @@ class NextEpoch:
         context, own = self._context, self.genesis
         if context.halted:
             return
-        if self._skip_unproven_log():
+        if self.known:
+            self._gate.on_transitions(self.known)
+            self._distrust_blocks(self.known)
+        if self._gate.is_contradicted:
+            self.discard_false_log()
             return
-        link = self.proven[0] if self.proven else self._transition_from_votes()
+        link = self.known[0] if self.known else self._transition_from_votes()
         # A certified transition may arrive before this replica has executed the epoch to its end.
         if link is None or (own is None and not link.fell_back):
             return
@@ -234,7 +242,7 @@ class NextEpoch:
             context.stop(DivergedReport(reason, DivergedState(own.start, link.start)))
             return
         if index_after(context.settings, link) is None:
-            self._leave_or_rejoin(self.proven or (link,))
+            self._leave_or_rejoin(self.known or (link,))
             return
         settings = self._settings_after(link)
         if settings is not None:
@@ -274,6 +282,12 @@ class NextEpoch:
 
     # -- Follow transitions that peers have certified without this replica ----------------------------------------
 
+    def rejects_fork(self, sender: ReplicaIndex, later: Sequence[EpochTransition]) -> bool:
+        """Report transitions that contradict the known ones, and return whether they do: old keys can sign a fork."""
+        if (epoch := first_fork(later, self.known)) is not None:
+            self._context.emit(RejectedReport(f"a transition to another epoch {epoch} than the known one", sender))
+        return epoch is not None
+
     def learn(self, sender: ReplicaIndex, later: tuple[EpochTransition, ...]) -> bool:
         """Record certified transitions after this epoch; return whether they are new and this replica can follow."""
         if later and self._context.settings.membership.has_vote(sender):
@@ -288,11 +302,11 @@ class NextEpoch:
         return is_news
 
     def on_chain_given(self, event: ChainProvided) -> None:
-        """Follow an operator's transitions if too few peers are left to show the way, or if they end the trust."""
+        """Follow an operator's transitions if too few peers are left to show the way."""
         self._supplied = event.links
         links = path_after_replacement(self._context.settings, event.links)
         if not links:
-            self._skip_unproven_log()
+            self.try_enter()
         elif self._epoch_end.position is not None and self._commits.ends_at(links[-1].start):
             # Its own log leads to the kept state, which the others may need from it.
             self.proven = max(self.proven, links, key=len)
@@ -309,23 +323,30 @@ class NextEpoch:
         later = later_transitions(self._context.settings, links)
         settings = self._settings_after(later[-1])
         if settings is not None:
+            self._distrust_blocks(max(later, self.known, key=len))
+            self._context.append(RecordKind.DISCARDED, self._commits.certified_height, barrier=False)
             self._context.append_transitions(later)
             self._epoch_end.skip_to(settings.genesis.start)
             self._enter(settings, later[-1])
             arm_sync(self._context)
 
-    def _skip_unproven_log(self) -> bool:
-        """Skip to the state that a quorum certified if this replica's log does not lead there, and cannot be continued.
+    def _distrust_blocks(self, later: Sequence[EpochTransition]) -> None:
+        """Until the handoff is reached, do not count blocks as certified that hostile keys may have signed for."""
+        self._commits.distrust_after(last_true_height(self._context.settings.genesis, self._checkpoints.stable, later))
 
-        That is the case in a crash-tolerant epoch once a Byzantine fault-tolerant one has begun: a single member could
-        forge the missing commits, and may have forged the last ones here.
+    def discard_false_log(self) -> None:
+        """Skip to a certified state, because the log contradicts the handoff.
+
+        That happens only if a member has lied while this replica had a lease, before the group tolerated lies. That
+        exceeds the fault bound of the epoch, so none of its checkpoints proves a block.
         """
-        links = path_around_unproven_log(self._context.settings, self.known)
-        if not links or self._commits.ends_at(self.known[0].start):
-            return False
-        self._epoch_end.refuse_commits()  # until the engine of the later epoch is loaded
-        self.skip_to(links)
-        return True
+        context, links = self._context, path_to_certified_state(self._context.settings, self.known)
+        if not links or self._required_engine == links[-1].config.engine not in self._readiness.engines:
+            return
+        if self._settings_after(links[-1]) is not None:
+            context.emit(RejectedReport("the log contradicts the handoff, so a certified state replaces it"))
+            self._commits.distrust_after(context.settings.genesis.start.height)
+            self.skip_to(links)
 
     def _leave_or_rejoin(self, known: Sequence[EpochTransition]) -> None:
         """Skip to the first later epoch in which this replica is a member again, or leave the group."""

@@ -3,20 +3,16 @@
 A replica that lags requests commits from one peer at a time. If peers have trimmed those commits, they offer a snapshot
 (`state_transfer.py`).
 
-A Byzantine peer can waste a request, but not plant a commit: each one carries the votes that prove it. Synced commits
+A Byzantine peer can waste a request, but not plant a commit: each one passes the `CommitGate`. Synced commits
 do not entitle the engine to vote for anything that it could not vote for before.
 """
 
 from dataclasses import dataclass
 
-from bftkit.core.batch import BatchRef
 from bftkit.core.ids import ReplicaIndex
-from bftkit.core.inputs import CaughtUp
 from bftkit.core.outputs import Send
 from bftkit.replica.context import ReplicaContext
-from bftkit.replica.decisions import Decisions
-from bftkit.replica.engine_io import EngineHost
-from bftkit.replica.epochs.epoch_end import EpochEnd
+from bftkit.replica.epochs.commit_gate import MAX_UNEXECUTED, CommitGate
 from bftkit.replica.messages import Commits, FetchCommits, FetchState
 from bftkit.replica.reports import (
     CaughtUpReport,
@@ -26,21 +22,16 @@ from bftkit.replica.sync.peers import Peers
 from bftkit.replica.sync.state_transfer import StateTransfer
 from bftkit.replica.sync.timers import SYNC_TIMER, arm, arm_progress, arm_sync
 
-_MAX_UNEXECUTED = 256
-"""Commits that may wait for execution before the replica neither requests nor accepts more from peers."""
-
 
 @dataclass(eq=False)
 class CatchUp:
     """Requests commits from the peers in turn, and applies them."""
 
     _context: ReplicaContext
-    _host: EngineHost
     _commits: CommitLog
     _peers: Peers
     _state_transfer: StateTransfer
-    _epoch_end: EpochEnd
-    _decisions: Decisions
+    _gate: CommitGate
 
     def __post_init__(self) -> None:
         self._requested_from = -1
@@ -77,7 +68,7 @@ class CatchUp:
         ahead = [peer for peer in self._context.settings.others if self._may_help(peer, own)]
         if not ahead:
             return False
-        if self._commits.waiting >= _MAX_UNEXECUTED and not self._commits.lacks_state:
+        if self._commits.waiting >= MAX_UNEXECUTED and not self._commits.lacks_state:
             # If execution stays slower than the group, peers trim their logs in the end, and offer a snapshot.
             return True
         peer = next((candidate for candidate in ahead if candidate >= self._next_peer), ahead[0])
@@ -89,7 +80,7 @@ class CatchUp:
         if self._commits.lacks_state and self._context.settings.is_typed:
             self._context.emit(Send(peer, FetchState(self._commits.oldest_useful_state)))
         else:
-            self._context.emit(Send(peer, FetchCommits(own)))
+            self._context.emit(Send(peer, self._request(own)))
         return True
 
     def _may_help(self, peer: ReplicaIndex, position: int) -> bool:
@@ -100,10 +91,7 @@ class CatchUp:
         return claim is not None and claim.position > position
 
     def on_commits(self, sender: ReplicaIndex, message: Commits) -> None:
-        """Apply commits from a peer; their proofs are verified already. Request more while the peer has more.
-
-        The engine is informed with `CaughtUp`, so that it does not propose the same batches again.
-        """
+        """Apply commits from a peer; their proofs are verified already. Request more while the peer has more."""
         context, commits = self._context, self._commits
         if (
             sender == context.settings.own
@@ -113,23 +101,12 @@ class CatchUp:
             return
         if self._peers.status[sender] is None:
             self._peers.expect(sender, message.position)
-        refs: list[BatchRef] = []
-        proof = None
-        for entry in message.entries:
-            if commits.position - max(commits.executed, commits.base) >= _MAX_UNEXECUTED:
-                break  # a peer may also send commits that were not requested
-            if entry.position == commits.position + 1 and self._epoch_end.takes_commits:
-                self._decisions.decide(entry)
-                refs.extend(entry.refs)
-                proof = entry.proof
-        if proof is None:
+        if not self._gate.on_fetched(message):
             if message.position > commits.position:
                 # The entries lie further ahead, as the last ones of an epoch may: fetch what is missing up to them.
                 arm(context, SYNC_TIMER, context.settings.tuning.sync_grace_ms)
             return
-        self._host.queue(CaughtUp(context.now, commits.position, tuple(refs), proof))
-        arm_progress(context)
-        if message.position > commits.position and commits.waiting < _MAX_UNEXECUTED:
+        if message.position > commits.position and commits.waiting < MAX_UNEXECUTED:
             # This peer has answered. Without the reset, the sync timer could treat it as one that did not.
             self.request_from(sender)
             arm_sync(context)
@@ -139,4 +116,7 @@ class CatchUp:
     def request_from(self, peer: ReplicaIndex) -> None:
         """Request the next commits from a peer that has just sent something useful."""
         self.forget_request()
-        self._context.emit(Send(peer, FetchCommits(self._commits.position)))
+        self._context.emit(Send(peer, self._request(self._commits.position)))
+
+    def _request(self, after: int) -> FetchCommits:
+        return FetchCommits(after, 0 if self._gate.certified is None else self._gate.certified.missing)

@@ -10,6 +10,7 @@ from bftkit.reconfig.epoch_chain import links_to
 from bftkit.replica.batching.dissemination import Dissemination
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
+from bftkit.replica.epochs.commit_gate import CommitGate
 from bftkit.replica.inputs import SnapshotInstalled, SnapshotSaved
 from bftkit.replica.messages import CheckpointVote, FetchState
 from bftkit.replica.outputs import SaveSnapshot, Trim
@@ -39,6 +40,7 @@ class Checkpointing:
     _peers: Peers
     _serving: SyncServer
     _dissemination: Dissemination
+    _gate: CommitGate
 
     def __post_init__(self) -> None:
         self._snapshot_due: CheckpointCertificate | None = None
@@ -47,18 +49,18 @@ class Checkpointing:
         """Position of the last certificate that this run has logged before executing so far."""
         self._needed_from = 0
         """Log index of the first record that the older snapshot needs; 0 while unknown."""
+        self.wanted: int = 0
+        """Position of the checkpoint at which a peer needs a snapshot."""
         self._requested: dict[str, tuple[int, int]] = {}
         """For each peer that has had a snapshot taken: how often, and from when on it may do so again."""
 
     # -- votes ----------------------------------------------------------------------------------------------------
 
-    def vote(self, position: int, state_root: bytes, sessions_root: bytes) -> None:
+    def vote(self, checkpoint: Checkpoint) -> None:
         """Sign the roots after an executed checkpoint position."""
-        roots, stable = self._commits.roots_at(position), self._checkpoints.stable
-        if roots is None or position < stable.position:
+        position, stable, vote = checkpoint.position, self._checkpoints.stable, CheckpointVote(checkpoint)
+        if position < stable.position:
             return
-        height, log_root, tracks = roots
-        vote = CheckpointVote(Checkpoint(position, height, log_root, state_root, sessions_root, tracks))
         if position == stable.position:
             # Executed again after a restart.
             if vote.checkpoint != stable.checkpoint:
@@ -102,6 +104,8 @@ class Checkpointing:
             return
         own = self._checkpoints.own_checkpoint(position)
         if own is not None and own != certificate.checkpoint:
+            if self._gate.certified is not None:
+                return  # the log or the certificate may be false, and the handoff shows which
             # Log the certificate, so that the replica compares its state again after a restart, before it votes.
             self._context.append(RecordKind.STABLE, certificate, barrier=False)
             self._halt_at(own, certificate.checkpoint)
@@ -131,6 +135,8 @@ class Checkpointing:
     def _mark_stable(self, certificate: CheckpointCertificate) -> None:
         """Log a stable checkpoint. A learner has no votes to remember, so it needs no step record before it."""
         self._checkpoints.mark_stable(certificate)
+        if self._gate.certified is None:
+            self._commits.certify(certificate.checkpoint)
         self._context.renew_incarnations()
         is_learner = not self._context.settings.has_vote
         self._context.append(RecordKind.STABLE, certificate, barrier=False, replaces_earlier=is_learner)
@@ -154,21 +160,34 @@ class Checkpointing:
             self._commits.snapshot_every_checkpoint()  # only older states were in memory: take another one soon
 
     def on_fetch_state(self, sender: ReplicaIndex, message: FetchState) -> None:
-        """Offer a snapshot to a peer without a state; take one at the stable checkpoint if the last one is too old.
+        """Offer a snapshot to a peer without a state; take another one if the peer cannot use the last one.
 
-        An idle group would never take one by itself. The peer repeats its request, and gets the offer then.
+        An idle group would never take one by itself. A typed state still has its version at the stable checkpoint; any
+        other state must reach the next checkpoint. The peer repeats its request, and gets the offer then.
         """
-        context, held, stable = self._context, self._serving.snapshot, self._checkpoints.stable
-        is_too_old = held is None or held[0].position < message.position
-        if not (is_too_old and context.settings.is_typed and 0 < message.position <= stable.position):
-            self._serving.offer_state(sender)
+        commits, held, stable = self._commits, self._serving.snapshot, self._checkpoints.stable
+        is_typed, is_too_old = self._context.settings.is_typed, held is None or held[0].position < message.position
+        if is_typed and is_too_old and 0 < message.position <= stable.position:
+            if stable.position <= commits.executed and self._grants_snapshot(sender):
+                self._snapshot_due = stable
             return
-        name = context.settings.membership.name(sender)
+        self._serving.offer_state(sender)
+        if message.needs_new and not is_typed and self.wanted <= stable.position and self._grants_snapshot(sender):
+            self.wanted = (commits.executing // commits.interval + 1) * commits.interval
+            commits.snapshot_every_checkpoint()
+
+    def _grants_snapshot(self, peer: ReplicaIndex) -> bool:
+        context, name = self._context, self._context.settings.membership.name(peer)
         count, allowed_at = self._requested.get(name, (0, context.now))
         # Ever longer pauses: a Byzantine peer could otherwise replace each snapshot that a correct one is fetching.
-        if context.now >= allowed_at and stable.position <= self._commits.executed:
+        if context.now >= allowed_at:
             self._requested[name] = count + 1, context.now + (context.settings.tuning.sync_grace_ms << count)
-            self._snapshot_due = stable
+        return context.now >= allowed_at
+
+    def approach_wanted(self) -> None:
+        """Order an empty batch if the log is idle before the checkpoint at which a peer needs a snapshot."""
+        if self._context.settings.has_vote and not self._dissemination.has_own_undecided:
+            self._dissemination.order_empty()
 
     def end_step(self) -> None:
         """Have the snapshot saved that this step has made due."""
@@ -205,6 +224,7 @@ class Checkpointing:
         else:
             # The engine has committed as far in the meantime: keep the log, and execute from the snapshot on.
             commits.skip_execution_to(position)
+            commits.certified_height = certificate.checkpoint.height
         self._mark_stable(certificate)
         # Pending snapshots above this position stay: one of them may become stable next.
         self._pending_snapshots.take_through(position)

@@ -13,13 +13,17 @@ from typing import NamedTuple
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import Checkpoint
-from bftkit.core.log import CommitEntry, extend_log_root
+from bftkit.core.log import CommitEntry, extend_commit_hash, extend_log_root
 from bftkit.reconfig.inclusion_proof import InclusionPath
 from bftkit.replica.batching.used_numbers import UsedNumbers
+from bftkit.replica.inputs import Executed
 from bftkit.replica.outputs import Execute
 
 POSITION_BYTES = 16_384
 """Cost of executing a position again, beside its bodies: bytes of a snapshot that are read in that time."""
+
+NO_STATE = "it waits for a certified state"
+"""Why a replica answers nothing while it `lacks_state`."""
 
 _is_reads = attrgetter("reads")
 
@@ -41,6 +45,8 @@ class SnapshotSchedule(NamedTuple):
     """Part of each threshold that applies to this replica."""
     waits_for_log: bool = True
     """Whether a large state is a reason to wait: a snapshot copies it, or a peer is fetching the last one."""
+    is_aligned: bool = False
+    """Whether to choose positions that other replicas choose too, because a transfer needs f + 1 equal offers."""
 
 
 class _Unexecuted(NamedTuple):
@@ -70,6 +76,10 @@ class CommitLog:
         self.position: int = base.position
         self.height: int = base.height
         self.log_root: bytes = base.log_root
+        self.hashes: dict[int, bytes] = {base.position: base.commit_hash}
+        """The commit hash after each position from `base` on."""
+        self.certified_height: int = base.height
+        """Height up to which the blocks that this replica has executed link to a certified hash."""
         self.executing: int = base.position
         """Last position that the application has received."""
         self.executed: int = base.position
@@ -132,6 +142,7 @@ class CommitLog:
             raise ValueError(f"position {position} does not follow {self.position}")
         self._entries.append(entry)
         self._record_index[position] = record_index
+        self.hashes[position] = extend_commit_hash(self.hashes[position - 1], entry)
         refs = tuple(filter(self.used.use, entry.refs))
         if len(refs) < len(entry.refs):
             self._partial[position] = refs
@@ -148,7 +159,9 @@ class CommitLog:
         return refs
 
     def enter_epoch(self) -> None:
-        """Let the numbers of all origins begin again."""
+        """Let the numbers of all origins begin again. The log ends at the certified start of the epoch."""
+        if not self.lacks_state:
+            self.certified_height = self.height
         self.used = UsedNumbers()
 
     def batches(self, *, with_reads: bool = False) -> Iterator[tuple[int, BatchRef]]:
@@ -210,6 +223,7 @@ class CommitLog:
             gone = self._entries.pop().position
             self._record_index.pop(gone, None)
             self._roots.pop(gone, None)
+            del self.hashes[gone]
             self._partial.pop(gone, None)
         self.position = position
         self._roots[position] = (self.height, self.log_root, b"")
@@ -268,6 +282,14 @@ class CommitLog:
         expected = logged_bytes(positions, decided) * (1 + 2 * self.interval / max(1, positions))
         if self._snapshot_at_every_checkpoint or expected >= share * schedule.latest_bytes:
             return True
+        if schedule.is_aligned:
+            # Round the period down to a power of two. A replica with a shorter period then takes all the snapshots
+            # that one with a longer period takes.
+            number = position // self.interval
+            longest = 2 * (number & -number) * self.interval - 1
+            positions, decided = longest, decided * longest // max(1, positions)
+            if logged_bytes(positions, decided) >= schedule.latest_bytes:
+                return True
         due = positions >= share * schedule.positions or decided >= share * schedule.batch_bytes
         # A large state is worth saving only when executing the log again would take as long as reading it.
         return due and (not schedule.waits_for_log or decided + positions * POSITION_BYTES >= share * self.state_bytes)
@@ -288,10 +310,28 @@ class CommitLog:
         """Return height, log root and used numbers at a checkpoint position, or None if they are discarded."""
         return self._roots.get(position)
 
+    def checkpoint_after(self, event: Executed) -> Checkpoint | None:
+        """Return this replica's checkpoint at an executed position; None without roots, or if it is discarded."""
+        roots = self._roots.get(event.position)
+        if roots is None or event.state_root is None or event.sessions_root is None:
+            return None
+        (height, log_root, tracks), state = roots, (event.state_root, event.sessions_root)
+        commit_hash = self.hashes[event.position]
+        return Checkpoint(event.position, height, log_root, *state, tracks, commit_hash, event.snapshot_root)
+
+    def certify(self, checkpoint: Checkpoint) -> None:
+        """Count the blocks up to a certified checkpoint as certified, if this log leads to it."""
+        if self.passes_through(checkpoint):
+            self.certified_height = checkpoint.height
+
+    def distrust_after(self, height: int) -> None:
+        """Count no block above a height as certified."""
+        self.certified_height = min(self.certified_height, height)
+
     def passes_through(self, checkpoint: Checkpoint) -> bool:
-        """Return whether this log has a checkpoint's height and log root at its position."""
-        roots = self._roots.get(checkpoint.position)
-        return roots is not None and roots[:2] == (checkpoint.height, checkpoint.log_root)
+        """Return whether this log has a checkpoint's height, log root and commit hash at its position."""
+        roots, commit_hash = self._roots.get(checkpoint.position, ()), self.hashes.get(checkpoint.position)
+        return (*roots[:2], commit_hash) == (checkpoint.height, checkpoint.log_root, checkpoint.commit_hash)
 
     def path(self, height: int, checkpoint: Checkpoint) -> InclusionPath | None:
         """Return the proof that a batch is in the log below a checkpoint, or None if a part of it is discarded."""
@@ -316,7 +356,9 @@ class CommitLog:
     def ends_at(self, checkpoint: Checkpoint) -> bool:
         """Return whether the log leads to the certified end of an epoch, so that its batches are certified as well."""
         end = checkpoint.position, checkpoint.height, checkpoint.log_root
-        return (self.position, self.height, self.log_root) == end
+        return (self.position, self.height, self.log_root) == end and self.hashes.get(
+            self.position
+        ) == checkpoint.commit_hash
 
     def trim(self, position: int) -> None:
         """Discard the entries up to a position; a durable snapshot must contain their effect."""
@@ -324,6 +366,7 @@ class CommitLog:
             entry = self._entries.popleft()
             self._record_index.pop(entry.position, None)
             self._partial.pop(entry.position, None)
+            del self.hashes[self.base]
             self.base = entry.position
         # The roots at `position` itself stay: `path` starts from the nearest roots below a height.
         for known in [known for known in self._roots if known < position]:
@@ -340,6 +383,7 @@ class CommitLog:
         """Restart the log at an installed snapshot."""
         self.skip_to_checkpoint(checkpoint)
         self.executing = self.executed = checkpoint.position
+        self.certified_height = checkpoint.height
 
     def skip_to_checkpoint(self, checkpoint: Checkpoint) -> tuple[BatchRef, ...]:
         """Restart the log at a checkpoint whose snapshot is still to be installed.
@@ -358,6 +402,7 @@ class CommitLog:
         self.base = self.position = checkpoint.position
         self.height = checkpoint.height
         self.log_root = checkpoint.log_root
+        self.hashes = {checkpoint.position: checkpoint.commit_hash}
         self._entries.clear()
         self._partial.clear()
         self.used = UsedNumbers(checkpoint.tracks)

@@ -136,7 +136,9 @@ class LogBudget:
         size = min(tuning.snapshot_bytes, max(_EARLIEST_SNAPSHOT_BYTES, 8 * self._commits.state_bytes * waits))
         # The log holds two periods between snapshots: they get half of it.
         latest = 0 if self._is_exceeded(limit) else limit // 4
-        return SnapshotSchedule(tuning.snapshot_positions, size, latest, self._share(), waits)
+        is_aligned = self._context.settings.needs_equal_offers
+        share = 1.0 if is_aligned else self._share()
+        return SnapshotSchedule(tuning.snapshot_positions, size, latest, share, waits, is_aligned)
 
     def _allowance(self, limit: int) -> int:
         """Return the mean size of a position with which the log keeps its limit, with a snapshot at each checkpoint."""

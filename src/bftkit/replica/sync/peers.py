@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import MembersAway
 from bftkit.core.outputs import Broadcast, Send
-from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.reconfig.lease import LEASE_MS
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.inputs import SetAway
@@ -36,8 +36,10 @@ class Peers:
         self.connected: list[bool] = [False] * members
         self.epochs: list[int] = [0] * members
         """Epoch of each peer's last message."""
-        self._heard: list[bool] = [False] * members
-        """Whether that message has come on the peer's present connection."""
+        self._keys = {each.public_key for each in self._context.settings.membership.replicas}
+        """The keys that those messages were authenticated with."""
+        self.sightings: dict[str, list[tuple[int, int]]] = {}
+        """For each replica by name, the last epochs in which it was seen, each with the time of the first sighting."""
         self._last_broadcast: PeerStatus | None = None
         """Status that all peers were sent last."""
         self.is_away: bool = False
@@ -53,10 +55,8 @@ class Peers:
         """Move the peers' entries to their indices in the next epoch; `places` holds them by old index, or None."""
         status, connected, epochs = self.status, self.connected, self.epochs
         self.status, self.connected, self.epochs = [None] * members, [False] * members, [0] * members
-        heard, self._heard = self._heard, [False] * members
         for old, new in enumerate(places):
             if new is not None:
-                self._heard[new] = heard[old]
                 self.status[new], self.connected[new], self.epochs[new] = status[old], connected[old], epochs[old]
         # New members have no mark of this replica, and after a key rotation no member has one.
         self._last_broadcast = None
@@ -64,18 +64,28 @@ class Peers:
 
     def note_epoch(self, peer: ReplicaIndex, epoch: int) -> None:
         """Record the epoch of a peer's last message."""
-        self.epochs[peer], self._heard[peer] = epoch, self.connected[peer]
+        if epoch != self.epochs[peer]:
+            self.epochs[peer] = epoch
+            if epoch <= self._context.settings.epoch:  # a stolen key must not speak for its successor in advance
+                self.note_sighting(self._context.settings.membership.name(peer), epoch)
 
-    def is_epoch_confirmed(self) -> bool:
-        """Return whether a majority shows that the epoch has not ended; True if no Byzantine epoch can follow it."""
+    def enter_epoch(self) -> None:
+        """Record the peers that have entered this epoch before this replica, unless their keys are new."""
         settings = self._context.settings
-        config, quorum = settings.genesis.config, settings.membership.quorum
-        if config.fault_model is not FaultModel.CRASH or not (config.operators.keys or config.is_governed):
-            return True
-        shown = int(settings.has_vote)
-        for peer in settings.other_members:  # no generator: this runs for each command
-            shown += self._heard[peer] and self.epochs[peer] <= config.epoch
-        return shown >= quorum.quorum or not Quorum.of(FaultModel.BYZANTINE, quorum.members).faults
+        for peer in settings.others:
+            if settings.membership.public_key(peer) not in self._keys:
+                self.epochs[peer] = 0
+            elif self.epochs[peer] == settings.epoch:
+                self.note_sighting(settings.membership.name(peer), settings.epoch)
+        self._keys = {each.public_key for each in settings.membership.replicas}
+
+    def note_sighting(self, name: str, epoch: int) -> None:
+        """Record that a replica has durably entered an epoch, for the report of the tolerated faults."""
+        now, seen = self._context.now, self.sightings.setdefault(name, [])
+        if not seen or epoch > seen[-1][0]:
+            # Of the sightings that are older than a lease, only the last one matters.
+            expired = [each for each in seen if now - each[1] >= LEASE_MS]
+            seen[:] = [*(expired[-1:] or seen[:1]), (epoch, now)]
 
     def own_status(self, *, wants_reply: bool = False) -> PeerStatus:
         """Return this replica's status: position, height and stable checkpoint."""
@@ -92,7 +102,7 @@ class Peers:
 
     def on_peer_up(self, peer: ReplicaIndex) -> None:
         """Send this replica's status to a peer that has connected."""
-        self.connected[peer], self._heard[peer] = True, False
+        self.connected[peer] = True
         if (name := self._context.settings.membership.name(peer)) in self.away:
             self.away[name] = self._commits.position
         self.send_status(peer)
@@ -101,7 +111,7 @@ class Peers:
 
     def on_peer_down(self, peer: ReplicaIndex) -> None:
         """Discard the status of a peer that has disconnected."""
-        self.connected[peer] = self._heard[peer] = False
+        self.connected[peer] = False
         self.status[peer] = None
         self.tell_engine()
 
@@ -143,12 +153,10 @@ class Peers:
         # After the end of its epoch, the replica signs no checkpoint of it any more.
         unstable = () if self._host.guard.epoch_closed else self._checkpoints.unstable_votes()
         settings, awaits = self._context.settings, self._incarnations.lacks_mark_from
-        shown = self.connected if self.is_epoch_confirmed() else self._heard
         differing = [
             peer
             for peer in settings.others
-            if self.connected[peer]
-            and (self.status[peer] != own or not shown[peer] or awaits(settings.membership.name(peer)))
+            if self.connected[peer] and (self.status[peer] != own or awaits(settings.membership.name(peer)))
         ]
         if own != self._last_broadcast:
             self._last_broadcast = own

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.ids import ReplicaIndex, canonical
+from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, canonical
 from bftkit.core.log import CommitEntry
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.outputs import Send
@@ -11,12 +11,14 @@ from bftkit.core.quorum import FaultModel
 from bftkit.reconfig.epoch_chain import links_to
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.messages import (
+    MAX_RECENT_SNAPSHOTS,
     Commits,
     EpochTransitions,
     FetchCommits,
     FetchSnapshot,
     SnapshotAvailable,
     first_links,
+    snapshot_digest,
 )
 from bftkit.replica.outputs import SendSnapshotChunk
 from bftkit.replica.sync.commit_log import CommitLog
@@ -44,6 +46,8 @@ class SyncServer:
         """The newest durable snapshot, for replicas that lag."""
         self.older_snapshot: tuple[CheckpointCertificate, MerkleRoot] | None = None
         """The previous one, for replicas that are still fetching it."""
+        self.recent: tuple[bytes, ...] = ()
+        """See `RecentSnapshots`."""
         self._requests = ChunkRequests()
         """Chunks that peers have requested."""
 
@@ -64,11 +68,18 @@ class SyncServer:
         if entries is None or (0 < epoch <= len(links) and message.after < links[epoch - 1].start.position):
             self.offer_state(sender)
             return
+        if message.through:
+            limit = self._context.settings.tuning.sync_entries
+            entries = page_through(self._commits, message.after, message.through, limit)
         # Commits behind the end of the requester's epoch belong to an epoch whose members it does not know yet.
         if epoch < len(links):
             end = links[epoch].start.position
             entries = tuple(entry for entry in entries if entry.position <= end)
-        self._context.emit(Send(sender, Commits(fit_one_message(entries), self._commits.position, epoch)))
+        self._context.emit(Send(sender, self._message(entries, epoch)))
+
+    def _message(self, entries: tuple[CommitEntry, ...], epoch: int) -> Commits:
+        parent = self._commits.hashes[entries[0].position - 1] if entries else ZERO_DIGEST
+        return Commits(fit_one_message(entries), self._commits.position, epoch, parent)
 
     def send_last_commits(self) -> None:
         """Send the last commits of the ended epoch to replicas that may miss them: its engine sends nothing any more.
@@ -80,7 +91,7 @@ class SyncServer:
         known_from = max(settings.start, self._commits.base)
         entries = self._commits.after(max(known_from, position - _SENT_AT_END), _SENT_AT_END)
         if entries and settings.has_vote:
-            message = Commits(fit_one_message(entries), position, settings.epoch)
+            message = self._message(entries, settings.epoch)
             trusts = settings.spec.fault_model is FaultModel.CRASH
             receivers = (peer for peer in settings.others if trusts or peer not in settings.other_members)
             self._context.emit(*(Send(peer, message) for peer in receivers))
@@ -90,6 +101,7 @@ class SyncServer:
     def add_snapshot(self, certificate: CheckpointCertificate, head: MerkleRoot) -> None:
         """Serve a snapshot to peers from now on: it is durable."""
         self.older_snapshot, self.snapshot = self.snapshot, (certificate, head)
+        self.recent = (*self.recent, snapshot_digest(certificate, head))[-MAX_RECENT_SNAPSHOTS:]
 
     def snapshot_at(self, position: int) -> tuple[CheckpointCertificate, MerkleRoot] | None:
         """Return the durable snapshot at a position, or None if there is none."""
@@ -111,7 +123,7 @@ class SyncServer:
         links = self._context.transitions[self._peers.epochs[peer] : epoch]
         fitting = first_links(links)
         if len(fitting) == len(links):
-            self._context.emit(Send(peer, SnapshotAvailable(certificate, head, epoch, links, gone)))
+            self._context.emit(Send(peer, SnapshotAvailable(certificate, head, epoch, links, gone, self.recent)))
         else:
             # There are too many transitions for one message. The peer follows these, and then requests the rest.
             self._context.emit(Send(peer, EpochTransitions(fitting, state_is_behind=True)))
@@ -133,6 +145,14 @@ class SyncServer:
             self._context.emit(SendSnapshotChunk(peer, message.position, message.number))
         if self._requests:
             arm(self._context, CHUNKS_TIMER, self._requests.pause_ms(bytes_per_s))
+
+
+def page_through(commits: CommitLog, after: int, through: int, limit: int) -> tuple[CommitEntry, ...]:
+    """Return the last positions after `after` that end with `through` and fit into one reply; none without them."""
+    if not commits.base <= after < through <= commits.position:
+        return ()
+    count = min(limit, through - after)
+    return fit_one_message((commits.after(through - count, count) or ())[::-1])[::-1]
 
 
 def fit_one_message(entries: tuple[CommitEntry, ...]) -> tuple[CommitEntry, ...]:

@@ -1,38 +1,35 @@
 """State transfer: choose a snapshot among the peers' offers, and download it.
 
-A replica needs a snapshot when its peers have trimmed the commits that it misses. The checkpoint certificate proves
-the state, but not its encoding in bytes, so the Merkle root that verifies the chunks comes from an offer. Which one to
-trust:
+A replica needs a snapshot when its peers have trimmed the commits that it misses. It downloads only a snapshot whose
+length and hash are proven, and verifies each chunk on arrival, from any sender. There are two proofs (decision 0100):
 
-* If f + 1 members offer the same encoding, one of them is honest. Each chunk is verified on arrival, from any sender.
-* A replica whose own snapshot is damaged may need one from before its epoch, from which its log leads on. Its log must
-  pass through that checkpoint, and f + 1 present members must have signed it or offer it, unless an epoch began there.
-* Otherwise the replica must trust one member until the whole snapshot is here and can be compared with the certificate.
-  Members may have snapshots of different positions, or encode equal states differently. Such a download must not be
-  larger than twice what f + 1 members offer, and must not stay idle for `MAX_IDLE_TICKS` while others have offers.
+* The checkpoint covers the bytes of the snapshot, and a member that is still correct has signed the checkpoint.
+* f + 1 members offer the same snapshot. An application with its own `state_root` or database has no other proof.
 
-A member whose download failed moves to the end of the queue, and is not excluded: its line may only be slow. So at most
-f Byzantine members have one turn each before an honest one has its own. See decision 0032.
+A replica whose own snapshot is damaged may need one from before its epoch. Its log must pass through that checkpoint.
 
-The state of a typed application has one encoding, and the certificate covers its bytes and its size. So each of its
-chunks is verified against the certificate, and a single source can do no more than be slow.
+A source can do no more than be slow. A member whose download failed moves to the end of the queue, and is not excluded.
+So at most f Byzantine members have one turn each before a correct member has its turn.
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from bftkit.core.checkpoint import Checkpoint
-from bftkit.core.ids import LARGEST_NUMBER, ReplicaIndex
-from bftkit.core.membership import sorted_by_name
+from bftkit.core.ids import ReplicaIndex
 from bftkit.core.merkle import MerkleRoot
+from bftkit.core.outputs import Send
 from bftkit.reconfig.change import retained_members
 from bftkit.reconfig.epoch_chain import links_to
+from bftkit.reconfig.trust import includes_correct_member, retained_voters
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.context import ReplicaContext
+from bftkit.replica.epochs.commit_gate import CommitGate
+from bftkit.replica.epochs.confirmations import Confirmations
 from bftkit.replica.inputs import ChunksLost, SnapshotInstalled
-from bftkit.replica.messages import SnapshotAvailable, SnapshotChunk
+from bftkit.replica.messages import FetchState, SnapshotAvailable, SnapshotChunk, snapshot_digest
 from bftkit.replica.outputs import InstallSnapshot, StoreChunk
 from bftkit.replica.reports import (
     BehindReport,
@@ -42,10 +39,10 @@ from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.replica.sync.peers import Peers
 from bftkit.replica.sync.snapshot_download import Download
 from bftkit.replica.sync.timers import SYNC_TIMER, arm, arm_sync
-from bftkit.state.stream import is_stream_of
+from bftkit.state.stream import certifies_bytes, is_stream_of
 
-MAX_SNAPSHOT_BYTES = 4_294_967_296
-"""Largest snapshot that is fetched on the word of fewer than f + 1 members."""
+NEW_SNAPSHOT_TICKS = 16
+"""Ticks without a proven offer after which the members are asked to take another snapshot."""
 
 MAX_IDLE_TICKS = 4
 """Ticks in a row without a new chunk before another source gets a turn; they are `2 * sync_grace_ms` apart."""
@@ -75,6 +72,8 @@ class StateTransfer:
     _peers: Peers
     _commits: CommitLog
     _bodies: BodyIndex
+    _gate: CommitGate
+    _confirmations: Confirmations
 
     def __post_init__(self) -> None:
         self.partial: PartialDownload | None = None
@@ -99,6 +98,7 @@ class StateTransfer:
         """Number of failed downloads."""
         self.untrusted_until: list[int] = [0] * members
         """Position up to which a member's offers are ignored: its snapshot did not match the certificate."""
+        self._unproven_ticks = 0
         self.lost_chunks: int = 0
         """Attempts in a row whose chunks could not be kept on the disk."""
         self.retry_at: int = 0
@@ -146,8 +146,11 @@ class StateTransfer:
         if self._context.settings.is_typed != is_stream_of(checkpoint, head):
             self._context.emit(RejectedReport("a snapshot of another kind of application", sender))
             return
+        if checkpoint.snapshot_root not in (b"", head.root):
+            self._context.emit(RejectedReport("a snapshot other than the certified one", sender))
+            return
         if message.epoch < self._context.settings.epoch and not self._commits.passes_through(checkpoint):
-            return  # it may be of a log that was discarded at the end of a crash-tolerant epoch (decision 0053)
+            return  # it may be of a log that was discarded at the end of a crash-tolerant epoch
         self.offers[sender] = message
         # The offer is stored all the same, in case the installation fails.
         if self.installing is not None:
@@ -190,50 +193,57 @@ class StateTransfer:
         """Return whether the next position cannot be executed: a batch body or the state before it is missing."""
         return self._commits.lacks_state or any(not self._bodies.holds(ref) for ref in self._commits.next_refs or ())
 
-    def _size_limit(self) -> int:
-        """Return the largest size to accept from a single member: twice the largest of the f + 1 smallest offers.
-
-        One of those is from an honest member, and states grow between snapshots.
-        """
-        if self._context.settings.is_typed:
-            return LARGEST_NUMBER  # each chunk proves the size
-        weak, members = self._context.settings.membership.quorum.weak, self._context.settings.other_members
-        sizes = sorted(offer.head.size for member in members if (offer := self.offers[member]) is not None)
-        return 2 * max(sizes[:weak]) if 1 < weak <= len(sizes) else MAX_SNAPSHOT_BYTES
-
     def _is_confirmed(self, member: ReplicaIndex) -> bool:
-        """Return whether f + 1 members offer the same snapshot as this one: one of them is honest."""
-        offered = {peer: _snapshot_id(offer) for peer, offer in enumerate(self.offers) if offer is not None}
-        return self._includes_honest(peer for peer in offered if offered[peer] == offered.get(member))
+        """Return whether f + 1 members offer the same snapshot as this member, or have had it."""
+        offer = self.offers[member]
+        if offer is None:
+            return False
+        digest = snapshot_digest(offer.certificate, offer.head)
+        return self._includes_honest(
+            [
+                peer
+                for peer, other in enumerate(self.offers)
+                if other is not None and (_snapshot_id(other) == _snapshot_id(offer) or digest in other.recent)
+            ]
+        )
 
-    def _includes_honest(self, peers: Iterable[ReplicaIndex]) -> bool:
-        """Return whether f + 1 of these peers are members. Learners of this epoch do not count, even if promoted."""
-        membership = self._context.settings.membership
-        return sum(map(membership.has_vote, peers)) >= membership.quorum.weak
+    def _includes_honest(self, peers: Collection[ReplicaIndex]) -> bool:
+        """Return whether one of these peers is a correct member of the newest known epoch, which may be a later one.
+
+        Peers may hide still later epochs. So less than a quorum of either epoch counts only under a lease.
+        """
+        settings, newest = self._context.settings, self._gate.newest
+        members = retained_members(settings.genesis.config, newest)
+        if sum(settings.membership.name(peer) in members for peer in peers) < newest.quorum.weak:
+            return False
+        voters = sum(map(settings.membership.has_vote, peers)) + settings.has_vote
+        successors = {*peers, settings.own}.intersection(retained_voters(settings.genesis.config, newest))
+        is_quorum = voters >= settings.membership.quorum.quorum or len(successors) >= newest.quorum.quorum
+        return is_quorum or self._confirmations.has_lease()
 
     def _is_certified(self, offer: SnapshotAvailable) -> bool:
-        """Return whether an offer's certificate proves its checkpoint. Former members could have signed anything."""
+        """Return whether an offer's certificate proves its bytes. Former members could have signed anything."""
         settings, votes = self._context.settings, offer.certificate.certificate
-        if offer.epoch == settings.epoch or votes is None:  # a transition certifies the start of an epoch
-            return True
-        if (then := settings.earlier.get(offer.epoch)) is None:
-            return False  # the replica has skipped that epoch since the offer was verified
-        members, retained = sorted_by_name(then.config.members), retained_members(then.config, settings.genesis.config)
-        return sum(members[signer].name in retained for signer in votes.signers) >= settings.membership.quorum.weak
+        then = settings.genesis if offer.epoch == settings.epoch else settings.earlier.get(offer.epoch)
+        if not certifies_bytes(offer.certificate.checkpoint, offer.head):
+            return False
+        # Without votes it is the start of an epoch, which a transition certifies.
+        return votes is None or (
+            then is not None and includes_correct_member(votes.signers, then.config, self._gate.newest)
+        )
 
     def _candidates(self) -> list[ReplicaIndex]:
         """Return the members to fetch from, best first.
 
         Confirmed offers come first, then the oldest failures, then members that were late least recently, then the
-        smallest offers. A member with a false state is never late, so failures count more.
+        smallest offers.
         """
-        largest = self._size_limit()
         ranked = [
             (not self._is_confirmed(member), self.last_failure[member], self.late[member], offer.head.size, member)
             for member, offer in enumerate(self.offers)
             if offer is not None
             and offer.head not in self.earlier_installs
-            and (self._is_confirmed(member) or (offer.head.size <= largest and self._is_certified(offer)))
+            and (self._is_confirmed(member) or self._is_certified(offer))
         ]
         return [member for *_, member in sorted(ranked)]
 
@@ -278,7 +288,21 @@ class StateTransfer:
         candidates = self._candidates()
         if self.download is None and candidates and self._context.now >= self.retry_at:
             self._start_download(candidates[0])
-        return self.download is not None or bool(candidates)
+        if self.download is not None or candidates:
+            self._unproven_ticks = 0
+            return True
+        if any(self.offers) or self._commits.lacks_state:
+            self._request_offers()
+        return any(self.offers)
+
+    def _request_offers(self) -> None:
+        """Ask all members at once, so that their offers, or the snapshots that they take, have the same position."""
+        self._unproven_ticks += 1
+        needs_new = self._unproven_ticks % NEW_SNAPSHOT_TICKS == 0
+        if needs_new or any(self.offers):
+            offered = (offer.certificate.position + 1 for offer in self.offers if offer is not None and needs_new)
+            request = FetchState(max(offered, default=0), needs_new)
+            self._context.emit(*(Send(member, request) for member in self._context.settings.other_members))
 
     def _should_continue(self, download: Download) -> bool:
         """Return whether to keep a download: it makes progress, or no other source may take its turn yet."""
@@ -290,7 +314,7 @@ class StateTransfer:
         if self._includes_honest(download.sources):
             # One of the sources is honest, so the snapshot is real: replace it only if no chunk arrives any more.
             return not others or download.idle_ticks < MAX_IDLE_TICKS
-        if download.head.size > self._size_limit() or self._is_superseded(download, others):
+        if self._is_superseded(download, others):
             return False
         if not others or not download.idle_ticks:
             return True
@@ -307,7 +331,7 @@ class StateTransfer:
     def _may_replace(self, download: Download, member: ReplicaIndex) -> bool:
         """Return whether a member's offer may replace a download; an older snapshot may only if the download is stuck.
 
-        A Byzantine member may have invented the newer one, so that no other has it. But a slow line looks the same: the
+        Perhaps only a Byzantine member has the newer one. But a slow line looks the same: the
         limit grows with each failure, or two downloads would replace each other for ever.
         """
         offer = self.offers[member]
@@ -347,7 +371,7 @@ class StateTransfer:
             return
         if not download.add_chunk(sender, message):
             self._context.emit(RejectedReport(WRONG_CHUNK, sender))
-            # No other member is known to have this snapshot, so its only source may have invented it.
+            # No other member is known to have this snapshot, so its only source may have falsified its length.
             if download.sources == {sender}:
                 self.abandon_download()
             else:
@@ -364,7 +388,9 @@ class StateTransfer:
         self.download, self.installing, self.partial = None, download, None
         # A restart finds later transitions in the log, together with the commits that lead to them.
         links = links_to(self._context.transitions, certificate)
-        self._context.emit(InstallSnapshot(certificate, head, links, self._commits.lacks_state))
+        self._context.emit(
+            InstallSnapshot(certificate, head, links, self._commits.lacks_state, self._commits.certified_height)
+        )
 
     def on_chunks_lost(self, event: ChunksLost) -> None:
         """Restart a download whose stored chunks were lost, after a pause that doubles with each attempt."""

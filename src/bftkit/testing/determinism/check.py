@@ -245,7 +245,7 @@ def _describe(
     elif here.requests != there.requests:
         effect, detail = "state", f"it requests {list(here.requests)} / {list(there.requests)}"
     else:
-        effect, detail = "state", f"state root {here.root.hex()[:12]} / {there.root.hex()[:12]}"
+        effect, detail = "state", f"state digest {here.root.hex()[:12]} / {there.root.hex()[:12]}"
     if usual.start is not None and other.start is not None and usual.start.root != other.start.root:
         detail += "; the states differ before the first command already: look at the genesis and the constructor"
     at_end = len(usual.steps) == len(other.steps) == place + 1

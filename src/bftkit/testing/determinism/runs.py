@@ -107,7 +107,7 @@ def execute_run(run: ApplicationRun) -> Trace:
             machine.restore(run.state)
         else:
             run_genesis(machine, run.arguments, supported_version(machine), Limits(), config)
-        trace.start = BatchResult(root=state_root_of(machine, run.height))
+        trace.start = BatchResult(root=_digest(machine, run.height))
         callers = iter(run.callers)
         for place, commands in enumerate(run.batches):
             height = run.height + place + 1
@@ -120,7 +120,7 @@ def execute_run(run: ApplicationRun) -> Trace:
             if run.queries:
                 with after_block(BlockHeader.of(batch), batch.limits), in_group(config):
                     _query(machine, random.Random(height))
-            root, events = state_root_of(machine, height), tuple(runner.emitted.events)
+            root, events = _digest(machine, height), tuple(runner.emitted.events)
             trace.steps.append(BatchResult(results, root, events=events, requests=requests))
         trace.state = machine.snapshot()
         digests = getattr(machine, "digests", None)
@@ -134,6 +134,13 @@ def execute_run(run: ApplicationRun) -> Trace:
         else:
             trace.steps.append(failure)
     return trace
+
+
+def _digest(machine: StateMachine, height: int) -> bytes:
+    """Return a digest of the state. It covers the snapshot too if members transfer only snapshots with equal bytes."""
+    root = state_root_of(machine, height)
+    needs_equal_bytes = hasattr(machine, "state_root") and not hasattr(machine, "__bftkit_rows__")
+    return sha256(root + machine.snapshot()).digest() if needs_equal_bytes else root
 
 
 def _block(

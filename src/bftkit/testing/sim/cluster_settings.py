@@ -93,6 +93,7 @@ def _tuning(profile: Profile, limits: Limits) -> ReplicaTuning:
         **{name: value for name, value in small.items() if value},
         batches_in_flight=2,
         sync_entries=8,
+        lease_ms=4_000,
         snapshot_positions=profile.snapshot_positions,
         snapshot_spread=profile.snapshot_spread,
         max_log_bytes=profile.max_log_bytes or None,

@@ -161,6 +161,7 @@ class SimulatedNode(SimulatedMemberContext):
             has_signer=self.signer is not None,
             draw_delay=self._draw_delay,
             first_read_token=context.choices.random("readers", self.instance, self.incarnation).getrandbits(TOKEN_BITS),
+            secret=b"%d/%d" % (self.instance, self.incarnation),
             read_clock=self.wall_clock.now_ms,
             codec_in=self._codec_in,
         )

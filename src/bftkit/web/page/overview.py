@@ -13,7 +13,7 @@ import msgspec
 
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ActivityCode
-from bftkit.observability.causes import Diagnosis, Survey, diagnose
+from bftkit.observability.causes import CATCHING_UP, Diagnosis, Survey, diagnose, tolerance_in
 from bftkit.observability.node_status import NodeStatus, SilentNode
 
 POINTS_KEPT = 600
@@ -23,7 +23,7 @@ SAME_FAILURE_S = 15.0
 LONGEST_TEXT = 600
 """Members choose the words of their problems, and their length."""
 
-_JOINING = {ActivityCode.REPLAYING, ActivityCode.FETCHING_SNAPSHOT, ActivityCode.CATCHING_UP, ActivityCode.LEARNING}
+_JOINING = CATCHING_UP | {ActivityCode.LEARNING}
 
 MemberRole = Literal["leader", "follower", "joining", "busy", "stalled", "frozen", "down"]
 MarkKind = Literal["down", "back", "view", "engine", "epoch", "quorum_lost", "quorum_back"]
@@ -77,6 +77,10 @@ class ClusterOverview(msgspec.Struct, frozen=True, kw_only=True):
     can_decide: bool
     tolerates: int
     """How many more members may stop."""
+    trust: list[str]
+    """Sentences on the Byzantine faults that are tolerated right now; empty if too few members answer."""
+    trust_pending: bool
+    """Whether fewer faults are tolerated than after the leases of an earlier epoch have expired."""
     members: list[MemberRow]
     timeline: list[TimelinePoint]
     marks: list[TimelineMark]
@@ -113,6 +117,7 @@ class Chronicle:
         members = list(self._rows(survey, diagnosis, height, killed))
         self._follow_leader(survey, members)
         health, headline, detail = _health(survey, diagnosis)
+        tolerance = tolerance_in(statuses)
         now = ClusterOverview(
             time=time,
             cluster=_cut(usual.cluster) if usual else "",
@@ -128,6 +133,8 @@ class Chronicle:
             summary=_cut(diagnosis.summary),
             can_decide=diagnosis.can_decide,
             tolerates=diagnosis.tolerates,
+            trust=[_cut(line) for line in tolerance.sentences()] if tolerance else [],
+            trust_pending=bool(tolerance and tolerance.remaining_ms),
             members=members,
             timeline=[],
             marks=[],
@@ -226,7 +233,9 @@ def _health(survey: Survey, diagnosis: Diagnosis) -> tuple[Literal["healthy", "d
         return "no_quorum", "No quorum: nothing can be committed", _capital(diagnosis.summary, survey.names)
     spare = diagnosis.tolerates
     failures = {0: "no more failures", 1: "one more failure"}.get(spare, f"{spare} more failures")
-    votes = f"{spare + survey.quorum} of {len(survey.names)} members vote, and a decision needs {survey.quorum}"
+    unable = {name for cause in diagnosis.causes for name in cause.members}
+    voters = len(survey.running.keys() - unable) + len(survey.hidden)
+    votes = f"{voters} of {len(survey.names)} members vote, and a decision needs {survey.quorum}"
     if not diagnosis.causes:
         return "healthy", f"Healthy: tolerates {failures}", f"{votes}."
     causes = "; ".join(cause.text for cause in diagnosis.causes)

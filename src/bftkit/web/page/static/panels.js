@@ -25,6 +25,8 @@ export function showHealth(cluster) {
   setText(byId("health-sign"), sign);
   setText(byId("headline"), cluster.groups ? `Group ${cluster.group} · ${cluster.headline}` : cluster.headline);
   setText(byId("detail"), sentence(cluster.detail));
+  setText(byId("trust"), cluster.trust.map((line) => sentence(line[0].toUpperCase() + line.slice(1))).join(" "));
+  byId("trust").classList.toggle("pending", cluster.trust_pending);
   setText(byId("engine"), cluster.engine || "–");
   byId("change-engine").hidden = otherEngines(cluster).length === 0;
 }

@@ -3,45 +3,66 @@
 The client polls the members for the chain of epochs and verifies it from the genesis that it has. So it finds new
 members and drops removed ones.
 
-A single reply suffices only in a group whose members are trusted not to be Byzantine. A client that began in such a
-group waits for f + 1 matching replies until a Byzantine quorum of the members has confirmed that no later epoch
-tolerates Byzantine members. Once there was such an epoch, commands need f + 1 for good: too many replies are safe.
-
-A member that has missed the end of a crash-tolerant epoch may repeat the lies of a Byzantine one. So its replies count
-only once it has reported the epoch that followed, or a later one (decision 0053).
+The same requests carry the nonces of the epoch lease, for `bftkit.client.epochs.gate`.
 """
 
+import math
+import secrets
+import time
+from collections import Counter
 from collections.abc import Callable, Sequence
-from itertools import pairwise
 
 import anyio
-import msgspec
 
 from bftkit.client.admin_messages import (
+    CONFIRMATION,
+    CONFIRMATIONS,
     EPOCH_HISTORIES,
     NOTIFICATION,
     AdminRequest,
     AdminResponse,
+    EpochHistory,
+    GetConfirmations,
     GetEpochs,
 )
 from bftkit.client.admin_queries import LAST_REPLIES_S
+from bftkit.client.epochs.gate import EpochGate
+from bftkit.clock import SystemClock
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import MalformedMessage
-from bftkit.reconfig.change import ends_trust
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
+from bftkit.reconfig.lease import EpochLease
 from bftkit.wire.auth import verify
 
 POLL_S = 0.1
 """Pause before members that have not sent their epoch history are polled again; some may still be starting."""
 
-SETTLE_S = 0.5
-"""How long a read waits for these histories before it goes through the log, which is right for every group."""
+LONGEST_POLL_S = 1.0
+"""The pause doubles up to this value while the client waits in vain."""
 
+RELAY_AFTER_S = 0.4
+"""Pause from which on the client also asks the members to relay confirmations."""
+
+SETTLE_S = 0.5
+"""How long a tool waits for the histories of all members."""
 
 FollowMembers = Callable[[Sequence[Member], Sequence[int]], None]
 """Takes the members of a later epoch, by index, and the indices at which the member or its key changed."""
+
+
+class _Backoff:
+    """Allows one attempt at once, and further ones after growing pauses."""
+
+    def __init__(self) -> None:
+        self.pause_s, self.due_at = POLL_S, -math.inf
+
+    def take_turn(self) -> bool:
+        if (now := anyio.current_time()) < self.due_at:
+            return False
+        self.due_at, self.pause_s = now + self.pause_s, min(2 * self.pause_s, LONGEST_POLL_S)
+        return True
 
 
 class EpochTracker:
@@ -70,23 +91,27 @@ class EpochTracker:
         self.links: list[EpochTransition] = list(links)
         """All known epoch transitions since then, verified."""
         self._newest = links[-1].genesis() if links else genesis
-        epochs = [genesis, *(link.genesis() for link in links)] if genesis is not None else []
-        self._was_byzantine = any(epoch.config.fault_model is FaultModel.BYZANTINE for epoch in epochs)
-        """Whether any epoch so far tolerated Byzantine members."""
         self._members = self._newest.config.membership().members if self._newest is not None else ()
         self._members = self._members if observer is None else (observer,)
-        self._trust_ended = _end_of_trust(epochs)
-        self.outdated: set[int] = set(range(len(self._members)) if self._trust_ended else ())
-        """Members whose replies do not count: they may still be in a crash-tolerant epoch that has ended."""
+        self._clock = SystemClock()
+        lease = EpochLease(secrets.token_bytes(), lambda: time.time_ns() // 1_000_000)
+        is_needed = genesis is not None and genesis.config.can_change and observer is None
+        self.gate: EpochGate = EpochGate(lease, is_needed=is_needed)
+        self._wants_lease = False
+        self._due: set[int] = set()
+        """Members to poll at once."""
+        self._relayed = Counter[int]()
+        """How many relayed confirmations each member may still send. Each costs a verification."""
         self._connected: set[int] = set()
         self._unreachable: set[int] = set()
         self._confirmed: set[int] = set()
         """Connected members that know of no later epoch than this client."""
         self._unresponsive: set[int] = set()
-        """Members for which a read has waited in vain; the next read does not wait for them."""
+        """Members for which a tool has waited in vain; the next call does not wait for them."""
         self._changed = anyio.Event()
         self.quorum: Quorum = self._thresholds()
         """The thresholds for replies."""
+        lease.enter_epoch(len(links), self.quorum.quorum)
 
     def is_crash_tolerant(self) -> bool:
         """Return whether the newest known epoch trusts its members not to lie."""
@@ -95,15 +120,7 @@ class EpochTracker:
     def _thresholds(self) -> Quorum:
         if self._newest is None:
             return self._initial_quorum
-        members = len(self._members)
-        crash, byzantine = Quorum.of(FaultModel.CRASH, members), Quorum.of(FaultModel.BYZANTINE, members)
-        if self._was_byzantine:
-            return byzantine
-        if len(self._confirmed) >= byzantine.quorum:
-            return crash
-        # A later epoch that this client has not heard of may tolerate Byzantine members, so one reply does not count
-        # yet.
-        return msgspec.structs.replace(crash, weak=byzantine.weak)
+        return Quorum.of(self._newest.config.fault_model, len(self._members))
 
     def _update(self) -> None:
         """Recompute the thresholds, and wake all waiting tasks."""
@@ -118,6 +135,7 @@ class EpochTracker:
     def on_up(self, replica: int) -> None:
         """Record that a member is reachable."""
         self._connected.add(replica)
+        self._due.add(replica)
         self._unreachable.discard(replica)
         self._update()
 
@@ -127,6 +145,7 @@ class EpochTracker:
         self._connected.discard(replica)
         self._confirmed.discard(replica)
         self._unresponsive.discard(replica)
+        self.gate.lagging.discard(replica)
         self._update()
 
     def on_history(self, replica: int, answer: AdminResponse) -> None:
@@ -134,7 +153,7 @@ class EpochTracker:
         newest = self._newest
         if newest is None or answer.refusal is not None:
             return
-        history, links, before = EPOCH_HISTORIES.decode(answer.body), list[EpochTransition](), newest
+        history, links = EPOCH_HISTORIES.decode(answer.body), list[EpochTransition]()
         for link in history.links:
             # Several members send the same links. A late response begins with epochs that this client has verified
             # meanwhile.
@@ -145,27 +164,51 @@ class EpochTracker:
                     raise MalformedMessage(str(broken)) from broken
                 links.append(link)
         if links:
-            ended = _end_of_trust([before, *(link.genesis() for link in links)])
             self.links += links
-            self._was_byzantine |= any(link.config.fault_model is FaultModel.BYZANTINE for link in links)
             self._enter(newest)
-            if ended:
-                self._trust_ended = ended
-                self.outdated.update(range(len(self._members)))
         # A member in a later epoch has sent only as many links as fit into its response: `poll` requests the rest.
         # `_enter` may have removed the replica from `_connected`: another member has its index now.
         if history.epoch <= newest.config.epoch and replica in self._connected:
             self._confirmed.add(replica)
         else:
             self._confirmed.discard(replica)
-        if history.epoch >= self._trust_ended and replica in self._connected:
-            self.outdated.discard(replica)
+        if replica in self._connected:
+            self._note_epoch(replica, history, newest.config.epoch)
         self._update()
+
+    def _note_epoch(self, replica: int, history: EpochHistory, newest: int) -> None:
+        if history.epoch < newest:
+            self.gate.lagging.add(replica)
+        elif history.epoch == newest:
+            self.gate.lease.add(replica, history.nonce)
+            if replica in self.gate.lagging:
+                self.gate.lagging.remove(replica)
+                self._due.add(replica)
+
+    def on_confirmation(self, replica: int, answer: AdminResponse) -> None:
+        """Count a confirmation that a member has relayed; raises `MalformedMessage` if it is forged."""
+        if self._newest is None or answer.refusal is not None or self._relayed[replica] <= 0:
+            return
+        self._relayed[replica] -= 1
+        message, members = CONFIRMATIONS.decode(answer.body), self._newest.config.membership()
+        if message.epoch == self.epoch:
+            if not message.is_signed(members, self._newest.domain(), verify):
+                raise MalformedMessage("the signature of an epoch confirmation is not valid")
+            self.gate.lease.add(self._members.index(members.members[message.signer]), message.nonce)
+            self._update()
+
+    def renew(self) -> None:
+        """Have the members confirm the epoch again."""
+        if self.gate.is_needed and not self._wants_lease:
+            self._wants_lease = True
+            self._update()
 
     def _enter(self, genesis: Genesis) -> None:
         before, self._newest = self._members, genesis
         self._members = stable_indices(before, genesis.config) if self._observer is None else before
         self._confirmed.clear()
+        self._due |= self._connected
+        self.gate.lease.enter_epoch(genesis.config.epoch, genesis.config.quorum.quorum)
         changed = changed_indices(before, self._members)
         if changed:
             self._on_members(self._members, changed)
@@ -173,24 +216,36 @@ class EpochTracker:
             # has not tried its successor yet, so the successor is neither connected nor unreachable.
             for indices in (self._connected, self._unreachable, self._unresponsive):
                 indices.difference_update(changed)
-            self.outdated.update(changed if self._trust_ended else ())
 
     async def poll(self, send: Callable[[int, AdminRequest], bool]) -> None:
-        """Request the epoch history of connected members until they confirm the epoch; runs until cancelled."""
+        """Request the epoch history and confirmations whenever they are needed; runs until cancelled."""
+        lease, renewals, reminders = self.gate.lease, _Backoff(), _Backoff()
         while self._newest is not None:
-            unconfirmed = sorted(self._connected - (self._confirmed - self.outdated))
-            # With this id the client passes the response to `on_history`, as it does with notifications.
-            request = AdminRequest(NOTIFICATION, GetEpochs(self._newest.config.epoch))
-            for replica in unconfirmed:
-                send(replica, request)
-            if unconfirmed:
-                # A member that connects is polled at once: its history should arrive before its first reply.
-                connected = set(self._connected)
-                with anyio.move_on_after(POLL_S):
-                    while self._connected <= connected:
-                        await self._changed.wait()
-            else:
-                await self._changed.wait()
+            changed, now, relays = self._changed, self._clock.now_ms(), False
+            is_fresh = now < lease.renew_at and lease.is_valid(now)
+            wants_lease = self._wants_lease = not is_fresh and (self._wants_lease or bool(self.gate.held))
+            silent = (self._connected - self._confirmed) | (self._connected & self.gate.held.keys())
+            due, self._due = self._due & self._connected, set()
+            # Separate pauses: a member that never answers must not delay a renewal.
+            renewals, reminders = _Backoff() if is_fresh else renewals, reminders if silent else _Backoff()
+            if wants_lease and renewals.take_turn():
+                is_cut_off = len(self._members) - len(self._unreachable) < self.quorum.quorum
+                due, relays, self._wants_lease = (
+                    {*self._connected},
+                    is_cut_off or renewals.pause_s > RELAY_AFTER_S,
+                    False,
+                )
+            if silent and reminders.take_turn():
+                due |= silent
+            for replica in sorted(due):
+                # With this id the client passes the response to `on_history`, as it does with notifications.
+                send(replica, AdminRequest(NOTIFICATION, GetEpochs(self._newest.config.epoch, lease.nonce(now))))
+                if relays:
+                    self._relayed[replica] = 2 * len(self._members)
+                    send(replica, AdminRequest(CONFIRMATION, GetConfirmations(lease.nonce(now))))
+            deadline = min(renewals.due_at if wants_lease else math.inf, reminders.due_at if silent else math.inf)
+            with anyio.CancelScope(deadline=deadline):
+                await changed.wait()
 
     @property
     def epoch(self) -> int | None:
@@ -201,41 +256,16 @@ class EpochTracker:
         """Return whether an epoch is still the newest known one."""
         return self.epoch == epoch
 
-    def single_answer_suffices(self) -> bool:
-        """Return whether one member's answer to a read counts: no later epoch can tolerate Byzantine members."""
-        if self._newest is None:
-            return self.quorum.weak == 1
-        byzantine = Quorum.of(FaultModel.BYZANTINE, len(self._members))
-        return self.is_crash_tolerant() and (byzantine.weak == 1 or len(self._confirmed) >= byzantine.quorum)
-
-    async def settle(self) -> None:
-        """Wait up to `SETTLE_S` until enough members have confirmed the epoch for a read, or no more of them can."""
-        if self._is_settled():
-            return
-        with anyio.move_on_after(SETTLE_S) as scope:
-            while not self._is_settled():
-                await self._changed.wait()
-        if scope.cancelled_caught:
-            self._unresponsive = self._unconfirmed()
-
-    def _is_settled(self) -> bool:
-        needed = Quorum.of(FaultModel.BYZANTINE, len(self._members)).quorum if self._members else 0
-        return (
-            len(self._confirmed) >= needed
-            or self.single_answer_suffices()
-            or not self._unconfirmed() - self._unresponsive
-        )
-
     async def wait_until_known(self, *, by_all: bool = True) -> None:
         """Wait up to `SETTLE_S` until every member has confirmed the epoch or is known to be unreachable.
 
-        Once a quorum has confirmed it, the others get `LAST_REPLIES_S`. Members for which this or a read has waited in
-        vain are not waited for again. Without `by_all`, it ends as soon as further members would change no threshold.
+        Once a quorum has confirmed it, the others get `LAST_REPLIES_S`. Members for which this has waited in
+        vain are not waited for again. Without `by_all`, it ends as soon as a quorum has confirmed the epoch.
         """
         with anyio.move_on_after(SETTLE_S) as scope:
             while self._newest is not None and self._unconfirmed() - self._unresponsive:
                 if len(self._confirmed) >= self.quorum.quorum:
-                    if not by_all and (self._was_byzantine or self.quorum.weak == 1):
+                    if not by_all:
                         return
                     scope.deadline = min(scope.deadline, anyio.current_time() + LAST_REPLIES_S)
                 await self._changed.wait()
@@ -245,11 +275,6 @@ class EpochTracker:
     def _unconfirmed(self) -> set[int]:
         """Return the members that have not confirmed the epoch and may still do so."""
         return set(range(len(self._members))) - self._confirmed - self._unreachable
-
-
-def _end_of_trust(epochs: Sequence[Genesis]) -> int:
-    """Return the last Byzantine fault-tolerant epoch that has followed a crash-tolerant one; 0 if none has."""
-    return max((new.config.epoch for old, new in pairwise(epochs) if ends_trust(old.config, new.config)), default=0)
 
 
 def stable_indices(before: Sequence[Member], config: EpochConfig) -> tuple[Member, ...]:

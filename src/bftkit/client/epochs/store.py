@@ -1,0 +1,65 @@
+"""Store the newest verified epoch in the client's directory, so that the next run does not trust an earlier one."""
+
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+
+import anyio
+
+from bftkit.config.chain_file import ChainFile, advance_chain
+from bftkit.core.epoch import Genesis
+from bftkit.errors import ConfigurationError
+from bftkit.network.addresses.book import AddressBook
+from bftkit.reconfig.change import keys_of
+from bftkit.reconfig.epoch_chain import EpochTransition
+
+SAVE_DELAY_S = 0.25
+"""Pause before a new epoch is stored. Calls resume meanwhile, and the addresses of new members arrive."""
+
+_log = logging.getLogger("bftkit")
+
+
+class EpochStore:
+    """Advances one `chain.json`, which any number of processes may share."""
+
+    def __init__(self, path: Path, first: Genesis, links: Sequence[EpochTransition], book: AddressBook | None) -> None:
+        """`links` is the list to which the client appends the transitions that it verifies."""
+        self._path = path
+        self._first = first
+        self._links = links
+        self._book = book
+        self._stored = len(links)
+        self._changed = anyio.Event()
+
+    def on_epoch(self) -> None:
+        """Have the new transitions stored soon."""
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Store each new epoch until cancelled, and the last one then."""
+        try:
+            while True:
+                await self._changed.wait()
+                await anyio.sleep(SAVE_DELAY_S)
+                self._changed = anyio.Event()
+                await self.save()
+        finally:
+            await self.save()
+
+    async def save(self) -> None:
+        """Write the transitions unless they are stored. A failure is logged: the client itself still has them."""
+        links = tuple(self._links)
+        if len(links) == self._stored:
+            return
+        self._stored, config = len(links), links[-1].config
+        addresses = {} if self._book is None else self._book.newest(keys_of(config.members + config.learners))
+        try:
+            with anyio.CancelScope(shield=True):
+                chain = ChainFile(self._first, links, addresses=addresses)
+                await anyio.to_thread.run_sync(advance_chain, self._path, chain)
+        except ConfigurationError as error:
+            _log.warning(
+                "epoch %d is not stored, so the next run of this client starts from an earlier trust anchor: %s",
+                config.epoch,
+                error,
+            )

@@ -1,0 +1,114 @@
+"""The epoch lease: evidence that an epoch had not ended a short time ago (decision 0099).
+
+A member, an observer or a client sends a nonce to the members of its epoch. Each member confirms the nonce unless it
+has entered a later epoch. Confirmations from a quorum are a lease, which counts from the *sending* of the nonce, so an
+attacker gains nothing by delaying them. Once enough members have left the epoch, no new nonce gets a quorum, and every
+lease expires within `LEASE_MS`.
+"""
+
+import struct
+from collections import Counter
+from collections.abc import Callable, Hashable
+from typing import Generic, TypeVar
+
+from bftkit.core.ids import DIGEST_BYTES, digest_of
+
+LEASE_MS = 30_000
+"""Duration of a lease. A party that is in use renews its lease after half of this time."""
+
+RELAYED_PER_SECOND = 256
+"""Maximum number of nonces that one `ConfirmationRelay` forwards in a second."""
+
+MAX_RELAYED = 4 * RELAYED_PER_SECOND
+"""Number of recent requests for which a relay returns confirmations."""
+
+_TIMES = struct.Struct(">qq")
+_NEVER = -(2**62), -(2**62)
+
+Requester = TypeVar("Requester")
+
+
+class EpochLease:
+    """The lease of one party. Each `now` is its monotonic clock in milliseconds.
+
+    The lease must be recent on the wall clock too, because a monotonic clock may stop while a machine is suspended. A
+    wrong wall clock can only cause an early renewal.
+
+    Args:
+        secret: Random bytes that never leave this run of the process. They make the nonces unpredictable.
+        read_clock: Returns the wall clock in milliseconds.
+        duration_ms: Duration of a lease.
+    """
+
+    def __init__(self, secret: bytes, read_clock: Callable[[], int], duration_ms: int = LEASE_MS) -> None:
+        self._secret = secret
+        self._read_clock = read_clock
+        self._duration_ms = duration_ms
+        self.enter_epoch(0, 1)
+
+    def enter_epoch(self, epoch: int, quorum: int) -> None:
+        """Discard the lease. The next lease needs `quorum` confirmations of `epoch`."""
+        self._epoch, self._quorum = epoch, quorum
+        self.confirmed: dict[int, tuple[int, int]] = {}
+        """For each member, the monotonic time and the wall time of the newest nonce that it has confirmed."""
+        self._start = _NEVER
+        self.renew_at: int = _NEVER[0]
+        """Monotonic time from which a renewal is due."""
+
+    def nonce(self, now: int) -> bytes:
+        """Return a nonce of 32 bytes to send now. It authenticates its own time, so nothing has to be stored."""
+        return self._authenticated(_TIMES.pack(now, self._read_clock()))
+
+    def _authenticated(self, times: bytes) -> bytes:
+        return (times + digest_of("nonce", (self._secret, self._epoch, times)))[:DIGEST_BYTES]
+
+    def is_own(self, nonce: bytes) -> bool:
+        """Return whether this run has created a nonce for the present epoch."""
+        return nonce == self._authenticated(nonce[: _TIMES.size])
+
+    def add(self, member: int, nonce: bytes) -> None:
+        """Count an authenticated confirmation of the present epoch. A foreign nonce is ignored."""
+        if self.is_own(nonce):
+            self.confirmed[member] = max(self.confirmed.get(member, _NEVER), _TIMES.unpack_from(nonce))
+            if len(self.confirmed) >= self._quorum:
+                self._start = sorted(self.confirmed.values())[-self._quorum]
+                self.renew_at = self._start[0] + self._duration_ms // 2
+
+    def is_valid(self, now: int) -> bool:
+        """Return whether a quorum has confirmed the epoch recently."""
+        start, wall_start = self._start
+        return now - start < self._duration_ms and self._read_clock() - wall_start < self._duration_ms
+
+
+class ConfirmationRelay(Generic[Requester]):
+    """The nonces that a node has forwarded for parties that cannot reach a quorum themselves.
+
+    Each nonce costs every member a signature, so the rate is limited. Half of it is reserved for the first nonce
+    of each sender in a second. Of the rest, a sender gets at most half of what the other senders leave unused.
+    """
+
+    def __init__(self) -> None:
+        self._requests: dict[tuple[bytes, Hashable], tuple[Requester, set[int]]] = {}
+        """By nonce and sender: where to return confirmations, and the members whose confirmations were returned."""
+        self._second = 0
+        self._counts: Counter[Hashable] = Counter()
+
+    def admit(self, nonce: bytes, sender: Hashable, requester: Requester, now: int) -> bool:
+        """Record a request, and return whether to forward it. `sender` identifies the share of the rate."""
+        if now // 1_000 != self._second:
+            self._second, self._counts = now // 1_000, Counter()
+        used, total = self._counts[sender], self._counts.total()
+        if (nonce, sender) in self._requests or used + total >= RELAYED_PER_SECOND // (2 if used else 1):
+            return False
+        self._counts[sender] += 1
+        self._requests[nonce, sender] = requester, set()
+        if len(self._requests) > MAX_RELAYED:
+            del self._requests[next(iter(self._requests))]
+        return True
+
+    def take_requesters(self, nonce: bytes, member: int) -> list[Requester]:
+        """Return the requesters that lack a member's verified confirmation of a nonce; each is returned once."""
+        waiting = [each for (known, _), each in self._requests.items() if known == nonce and member not in each[1]]
+        for _, returned in waiting:
+            returned.add(member)
+        return [requester for requester, _ in waiting]
