@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import anyio
 import rich_click as click
 
+from bftkit.audit.entry import AuditAction
 from bftkit.cli.cluster.location import ClusterLocation, chosen_group, optional_cluster
 from bftkit.cli.main import CHECK_FAILED, FINE, VerbGroup
 from bftkit.cli.options import EXISTING_FILE, Decorator, emit, group_option, json_option, wrapped
@@ -140,7 +141,14 @@ def _verdict_text(verdict: "LogVerdict") -> str:
 
 @audit.command("show")
 @paths_argument
-@click.option("--action", "actions", multiple=True, help="Show only this kind of entry, such as epoch.begun.")
+@click.option(
+    "--action",
+    "actions",
+    multiple=True,
+    type=click.Choice([action.value for action in AuditAction]),
+    metavar="ACTION",
+    help="Show only this kind of entry, such as epoch.begun.",
+)
 @group_option
 @json_option
 def show(paths: tuple[Path, ...], actions: tuple[str, ...], group: int | None, as_json: bool) -> int:

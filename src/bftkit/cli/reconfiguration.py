@@ -163,6 +163,8 @@ def changes_the_cluster(function: Callable[..., EpochChange]) -> Callable[..., i
     ) -> int:
         from bftkit.client.reconfigure import EXPIRES_AFTER, ChangeConditions
 
+        if dry_run and out is not None:
+            raise click.UsageError("--dry-run writes no request: leave out --out")
         change = function(**others)
         change.where = cluster.folder
         chosen: dict[str, Any] = {"allow_missing": allow_missing, "lasts": lasts or EXPIRES_AFTER, **change.conditions}

@@ -21,6 +21,7 @@ from bftkit.cli.bench.options import (
 from bftkit.cli.bench.output import Output, output_options
 from bftkit.cli.bench.own_load import LoadChoice, own_load_options
 from bftkit.cli.cluster.location import ClusterLocation, optional_cluster
+from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import Integer, Number, print_progress, refuse_options, whole_numbers, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option
@@ -188,13 +189,12 @@ def run(
             runs = list(_measure(measurement, plans, machine, workers))
     finally:
         # Signals are handled again here, so a second Ctrl-C ends the wait for a cluster that has stopped.
-        if running is not None:
-            _undo(running, own[0])
+        is_clean = running is None or _undo(running, own[0])
     notes = experiment_notes(runs, settings["network"])
     result = Runs(
         mode=runs[0].mode, runs=runs, left_out=left_out, network=settings["network"], notes=notes, environment=machine
     )
-    return output.show(result)
+    return output.show(result) or (FINE if is_clean else CHECK_FAILED)
 
 
 def load_shapes(loads: list[int], callers: list[int], rates: list[float | None]) -> list[dict[str, Any]]:
@@ -228,11 +228,14 @@ def _announcement(load: "UserLoad", choice: LoadChoice, cluster: ClusterLocation
     ]
 
 
-def _undo(cluster: "RunningCluster", load: "UserLoad") -> None:
+def _undo(cluster: "RunningCluster", load: "UserLoad") -> bool:
+    """Delete the keys of the benchmark; return whether that succeeded."""
     try:
         cluster.undo(load)
     except ClientError as error:
         print_progress(f"the keys of the benchmark could not all be deleted: {error}")
+        return False
+    return True
 
 
 def _measure(

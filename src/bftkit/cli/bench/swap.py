@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from bftkit.cli.bench.options import directory_option, outstanding_option, payload_option, replicas_option
 from bftkit.cli.bench.output import Output, output_options
 from bftkit.cli.main import UNSAFE
-from bftkit.cli.options import print_progress
+from bftkit.cli.options import print_progress, refuse_options
 from bftkit.cli.signals import ends_on_signals
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 @click.command("swap")
 @click.option("--from", "engine", default="pbft", show_default=True, help="The first engine.")
 @click.option("--to", default="hotstuff", show_default=True, help="The engine to swap to, and back from.")
-@click.option("--all-pairs", is_flag=True, help="Swap from each engine to each engine, and ignore --from and --to.")
+@click.option("--all-pairs", is_flag=True, help="Swap from each engine to each engine, in place of --from and --to.")
 @click.option("--count", default=5, show_default=True, type=click.IntRange(1, 1000), help="Number of swaps.")
 @replicas_option
 @payload_option
@@ -47,6 +47,8 @@ def swap(
     from bftkit.bench.load.environment import environment
     from bftkit.plugins import load_engine
 
+    if all_pairs:
+        refuse_options(("--from", "--to"), "does not apply with --all-pairs")
     machine = environment(directory or Path(tempfile.gettempdir()))
     route = through_all_pairs(replicas) if all_pairs else [engine, to]
     for name in route:

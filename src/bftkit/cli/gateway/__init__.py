@@ -12,7 +12,7 @@ from click.core import ParameterSource
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option, cluster_or_observer
 from bftkit.cli.main import FINE, VerbGroup
-from bftkit.cli.options import SECONDS, Integer, Number, emit, json_option, print_progress, table
+from bftkit.cli.options import SECONDS, Integer, Number, emit, json_option, print_progress, refuse_options, table
 from bftkit.errors import BftkitError, TemporaryProblem
 
 if TYPE_CHECKING:
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 OPEN_FILES = 65_536
 """The gateway raises its limit of open files to this, if it may."""
 
+_ALL_GROUPS = "does not apply: a token is valid in all groups"
 _FILE = click.Path(path_type=Path, dir_okay=False)
 _tokens_option = click.option(
     "--tokens", "file", type=_FILE, show_default="tokens.json in the client's folder", help="The file of the tokens."
@@ -69,7 +70,7 @@ def gateway(
     Commands need a token. Reading needs one too, unless the gateway listens on loopback.
     """
     if context.invoked_subcommand is not None:
-        sources = map(context.get_parameter_source, (*context.params, "client"))
+        sources = map(context.get_parameter_source, (*context.params, "client", "group"))
         if ParameterSource.COMMANDLINE in sources:
             raise click.UsageError("write the options behind the last verb, such as: gateway token list --cluster DIR")
         return FINE
@@ -143,6 +144,7 @@ def add(*, name: str, rights: tuple[str, ...], cluster: ClusterLocation, file: P
     """Make a token with a key of its own, and print it. It cannot be shown again."""
     from bftkit.web import Right
 
+    refuse_options(("--group",), _ALL_GROUPS)
     tokens = _tokens(cluster, file)
     text = tokens.add(name, map(Right, rights))
     emit(_documents(tokens)[name] | {"token": text}, text, as_json=as_json)
@@ -166,6 +168,7 @@ def list_all(*, cluster: ClusterLocation, file: Path | None, as_json: bool) -> N
 @json_option
 def withdraw(*, name: str, cluster: ClusterLocation, file: Path | None, as_json: bool) -> None:
     """Remove a token and its key for good, and end its streams."""
+    refuse_options(("--group",), _ALL_GROUPS)
     _tokens(cluster, file).withdraw(name)
     emit({"withdrawn": name}, f"the token {name} is withdrawn", as_json=as_json)
 

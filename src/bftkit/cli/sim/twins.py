@@ -10,7 +10,7 @@ import msgspec
 import rich_click as click
 
 from bftkit.cli.main import FINE, UNSAFE
-from bftkit.cli.options import EXISTING_FILE, Integer, emit, json_option, print_progress, wrapped
+from bftkit.cli.options import EXISTING_FILE, Integer, emit, json_option, print_progress, refuse_options, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option, number_range, settings_option
 
@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 
 MOST_AT_ONCE = 10_000_000
 """More scenarios than this need an explicit `--range`."""
+
+FOR_NUMBERED = ("--views", "--members", "--twins", "--lose", "--aimed", "--restarts", "--seed", "--range")
+"""The options that select numbered scenarios."""
 
 SHOWN = 10
 """The most violations in the text; `--json` contains all."""
@@ -85,9 +88,11 @@ def twins(
 
     options = _options(engine, settings)
     if files:
+        refuse_options((*FOR_NUMBERED, "--jobs", "--dask"), "does not apply with --scenario")
         if change and trace:
             raise click.UsageError("--trace does not work with --change: leave out one of them")
         return _play_files(engine, files, options, change=change, trace=trace, as_json=as_json)
+    refuse_options(("--trace",), "needs --scenario")
     if twins is None:
         twins = _most_twins(engine, members)
     losses = ("", *dict.fromkeys(lose))
