@@ -161,7 +161,7 @@ def test_a_result_holds_the_command_that_repeats_it_exactly(capsys, command):
     ],
 )
 def test_what_cannot_be_simulated_is_explained(capsys, options, code, words):
-    assert run([*PRICED, *options.split()]) == code
+    assert run([*(COMMAND if "--prices" in options else PRICED), *options.split()]) == code
     assert words in capsys.readouterr().err
 
 

@@ -169,9 +169,8 @@ def outcome(line: list[str]) -> int | str | None:
         return run(line)
     except Started:
         return None
-    except (Exception, SystemExit) as error:
-        # rich-click exits by itself after the help of a group.
-        return USAGE if error.args == (USAGE,) and " ".join(line) in VERBS else traceback.format_exc(limit=-3)
+    except (Exception, SystemExit):
+        return traceback.format_exc(limit=-3)
 
 
 @pytest.mark.full

@@ -139,3 +139,11 @@ def test_engines_are_listed(capsys):
 def test_help_explains_that_a_cluster_is_a_folder_or_an_address(capsys, verb):
     assert run([*verb, "--help"]) == 0
     assert "DIR|ADDRESS" in " ".join(capsys.readouterr().out.replace("│", " ").split())
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("line", ["--help >/dev/full", "engine list --json >/dev/full", "--version >&-"])
+def test_a_result_that_cannot_be_written_is_an_error(line):
+    command = ["/bin/sh", "-c", f'"$0" -m bftkit {line}', sys.executable]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, len(done.stderr.splitlines())) == (USAGE, 1), done.stderr

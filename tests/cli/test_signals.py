@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import signal
 
 import anyio
 import pytest
 
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.cli.main import CHECK_FAILED, UNREACHABLE, run
+from bftkit.cli.main import UNREACHABLE, run
+from bftkit.cli.signals import ends_on_signals
 
 
 @pytest.mark.parametrize(
@@ -31,5 +33,34 @@ def test_an_interrupted_request_may_still_take_effect(words, outcome, tmp_path, 
     told = json.loads(capsys.readouterr().out)
     assert (told["kind"], outcome in told["error"]) == ("Interrupted", True)
     if words[1] in ("swap", "remove"):
-        assert run([*words, *where, "--dry-run"]) == CHECK_FAILED
+        assert run([*words, *where, "--dry-run"]) == 130
         assert capsys.readouterr().err.endswith("stopped\n")
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize(
+    ("line", "is_endless"),
+    [
+        ("blocks", False),
+        ("watch --events 2", False),
+        ("watch get a --seconds 9", False),
+        ("up --detach", False),
+        ("blocks --follow", True),
+        ("up", True),
+    ],
+)
+def test_a_signal_is_a_success_only_for_an_endless_verb(line, is_endless, number, tmp_path, monkeypatch):
+    write_testnet(tmp_path / "net", NewCluster(base_port=0))
+    monkeypatch.chdir(tmp_path)
+    for name in ("anyio.run", "bftkit.bench.load.cluster.NodeProcess.start"):
+        monkeypatch.setattr(name, lambda *_: signal.raise_signal(number))
+    assert run(line.split()) == (0 if is_endless else 128 + number)
+
+
+def test_a_hangup_stays_ignored_under_nohup():
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        with ends_on_signals():
+            assert signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+    finally:
+        signal.signal(signal.SIGHUP, before)

@@ -263,7 +263,7 @@ def test_ctrl_c_leaves_no_process_and_no_file(tmp_path):
         wait_until(lambda: len(children_of(demo.pid)) == 5)
         children = children_of(demo.pid)
         demo.send_signal(signal.SIGINT)
-        assert demo.wait(60) == 1
+        assert demo.wait(60) == -signal.SIGINT
     wait_until(lambda: not any(Path(f"/proc/{child}").exists() for child in children))
     assert list(tmp_path.iterdir()) == []
 

@@ -2,11 +2,15 @@
 
 import errno
 import json
+import os
+import signal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from difflib import get_close_matches
 from importlib import import_module
 from importlib.metadata import version
+from itertools import takewhile
 from typing import Any, ClassVar
 
 import rich_click as click
@@ -33,6 +37,8 @@ UNREACHABLE = 3
 """The cluster did not reply, or not in time."""
 UNSAFE = 4
 """Commands were lost or executed twice, or replicas have different states."""
+SIGNALLED = 128
+"""A signal stopped the verb before it had finished. The number of the signal is added, as in a shell."""
 
 _CODES: tuple[tuple[type[BftkitError], int], ...] = (
     (StateDiverged, UNSAFE),
@@ -48,16 +54,26 @@ _CODES: tuple[tuple[type[BftkitError], int], ...] = (
 
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 """Errors of a disk. They name no file if it was open already."""
+_LITERAL_HINT = "Write -- before arguments that begin with a hyphen."
 
 
 class VerbGroup(click.RichGroup):
-    """A group that suggests a verb in place of one that it does not have."""
+    """A group that checks the arguments of its verbs, and suggests a verb in place of one that it does not have."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Treat a missing verb as a usage error, and print the help to standard error."""
+        if not args and self.no_args_is_help and not ctx.resilient_parsing:
+            click.echo(ctx.get_help(), err=True)
+            ctx.exit(USAGE)
+        return super().parse_args(ctx, args)
 
     def resolve_command(self, ctx: click.Context, args: list[str]) -> tuple[str | None, Any, list[str]]:
         """Find the verb that the arguments begin with."""
         word = args[0]
-        if ctx.resilient_parsing or word.startswith("-") or self.get_command(ctx, word) is not None:
+        if ctx.resilient_parsing:
             return super().resolve_command(ctx, args)
+        if (verb := self.get_command(ctx, word)) is not None:
+            return word, verb, _checked_arguments(verb.context_class(verb, parent=ctx, info_name=word), args[1:])
         root = ctx.find_root()
         own = [(name, f"{ctx.command_path} {name}") for name in self.list_commands(ctx)]
         every = list(_verbs_below(root.command, root, root.command_path))
@@ -66,6 +82,65 @@ class VerbGroup(click.RichGroup):
         found = found or _nearest(word, every, 0.7)
         hint = f"Did you mean {' or '.join(map(repr, found))}?" if found else f"There are: {', '.join(dict(own))}."
         raise click.UsageError(f"No such command {word!r}. {hint}", ctx)
+
+
+def _checked_arguments(context: click.Context, arguments: Sequence[str]) -> list[str]:
+    """Return the arguments of the context's verb in an unambiguous order: options, `--`, operands.
+
+    Raises:
+        UsageError: An option is unknown, repeated or lacks its value, or a path is empty or `-`.
+    """
+    options, operands = _split(context, arguments)
+    if context.ignore_unknown_options and operands and set(options) & set(context.help_option_names):
+        # The word may be a value for the application, and the help would exit with 0 without sending it.
+        context.fail(f"-h and --help cannot be combined with arguments. {_LITERAL_HINT}")
+    ordered = [*options, "--", *operands] if operands else options
+    values, _, given = context.command.make_parser(context).parse_args(list(ordered))
+    for parameter in given:
+        if _takes_value(parameter) and not parameter.multiple and given.count(parameter) > 1:
+            context.fail(f"{parameter.opts[0]} may be given only once.")
+        if isinstance(parameter.type, click.Path):
+            value = values.get(parameter.name or "")
+            paths = value if isinstance(value, list | tuple) else [value]
+            if "" in paths:  # Path("") is the current directory
+                raise click.BadParameter("the path is empty", context, parameter)
+            if "-" in paths:
+                raise click.BadParameter("- for a standard stream is not supported: name a file", context, parameter)
+    return ordered
+
+
+def _split(context: click.Context, arguments: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the options, each joined to its value by `=`, and the operands."""
+    known = {
+        name: parameter
+        for parameter in context.command.get_params(context)
+        if isinstance(parameter, click.Option)
+        for name in (*parameter.opts, *parameter.secondary_opts)
+    }
+    prefix = "--" if context.ignore_unknown_options else "-"
+    options, operands, remaining = list[str](), list[str](), iter(arguments)
+    for word in remaining:
+        name, equals, value = word.partition("=")
+        if word == "--":
+            operands += remaining
+        elif name in known and _takes_value(known[name]):
+            value = value if equals else next(remaining, "")
+            # An unset shell variable must neither select the default nor consume an option such as --dry-run.
+            if not value or (not equals and value.partition("=")[0] in known):
+                context.fail(f"{name} needs a value.")
+            options.append(f"{name}={value}")
+        elif name in known:
+            options.append(word)
+        elif word.startswith(prefix) and word != "-":
+            near = "".join(f" Did you mean {each!r}?" for each in get_close_matches(name, known, n=1))
+            raise click.NoSuchOption(name, f"No such option {name!r}.{near} {_LITERAL_HINT}", ctx=context)
+        else:
+            operands += [word] if context.allow_interspersed_args else [word, *remaining]
+    return options, operands
+
+
+def _takes_value(parameter: click.Parameter) -> bool:
+    return isinstance(parameter, click.Option) and not parameter.is_flag
 
 
 def _verbs_below(command: Any, ctx: click.Context, line: str) -> Iterator[tuple[str, str]]:
@@ -170,11 +245,15 @@ def run(arguments: Sequence[str]) -> int:
 def run_command(command: click.Command, program: str, arguments: Sequence[str]) -> int:
     """Run a command under the name of a program, print its error if it fails, and return the exit code."""
     # An error may occur before click has parsed this option.
-    as_json = "--json" in arguments
+    as_json = "--json" in takewhile("--".__ne__, arguments)
+    color = False if os.environ.get("NO_COLOR") else None
     try:
         _require_text(arguments)
         # In its standalone mode, click would print errors and exit by itself. Benchmarks record `obj`.
-        code: Any = command.main(list(arguments), prog_name=program, standalone_mode=False, obj=tuple(arguments))
+        code: Any = command.main(
+            list(arguments), prog_name=program, standalone_mode=False, obj=tuple(arguments), color=color
+        )
+        sys.stdout.flush()
     except click.ClickException as error:
         error.show()
         _emit_error(error.format_message(), error, as_json=as_json)
@@ -182,6 +261,11 @@ def run_command(command: click.Command, program: str, arguments: Sequence[str]) 
     except (click.Abort, KeyboardInterrupt) as error:
         click.echo("stopped", err=True)
         _emit_error("stopped", error, as_json=as_json)
+        cause = error.__context__ if isinstance(error, click.Abort) else error
+        if not isinstance(cause, KeyboardInterrupt):
+            return CHECK_FAILED  # a prompt was not confirmed
+        return SIGNALLED + int(cause.args[0] if cause.args else signal.SIGINT)
+    except BrokenPipeError:
         return CHECK_FAILED
     except BftkitError as error:
         return _fail(error, as_json=as_json)
@@ -219,7 +303,8 @@ def exit_code_of(error: BftkitError) -> int:
 def _emit_error(text: str, error: BaseException, *, as_json: bool) -> None:
     """Print an error as the one JSON document that `--json` promises, also for errors."""
     if as_json:
-        click.echo(json.dumps({"error": text, "kind": type(error).__name__}))
+        with suppress(OSError):  # the error may be that standard output is full
+            click.echo(json.dumps({"error": text, "kind": type(error).__name__}))
 
 
 def main() -> None:
@@ -227,4 +312,17 @@ def main() -> None:
     if sys.flags.optimize:
         sys.stderr.write("bftkit: python -O removes checks that keep replicas safe: run Python without it\n")
         sys.exit(USAGE)
-    sys.exit(run(sys.argv[1:]))
+    if not sys.stdout:  # click would discard the result without an error
+        sys.stderr.write("bftkit: standard output is closed: redirect it to /dev/null instead\n")
+        sys.exit(USAGE)
+    code = run(sys.argv[1:])
+    try:
+        sys.stdout.flush()
+    except OSError:
+        # The verb has failed already. Python would flush again at its exit, and replace the exit code.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    if code == SIGNALLED + signal.SIGINT:
+        # A shell stops its script only if the child ends by SIGINT, as Python does after this exception.
+        sys.excepthook = lambda *_: None
+        raise KeyboardInterrupt
+    sys.exit(code)

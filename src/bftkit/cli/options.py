@@ -11,8 +11,7 @@ import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from difflib import get_close_matches
-from itertools import product, takewhile
+from itertools import product
 from pathlib import Path
 from types import NoneType
 from typing import Any, Protocol, TypeVar
@@ -69,10 +68,7 @@ def _genesis_arguments(context: click.Context, parameter: click.Parameter, texts
     import tomllib
 
     arguments: dict[str, Any] = {}
-    for text in texts:
-        name, has_value, value = text.partition("=")
-        if not (name and has_value) or name in arguments:
-            raise click.BadParameter(f"{text}: write NAME=VALUE, once for each name")
+    for name, value in named_values(context, parameter, texts):
         try:
             arguments[name] = tomllib.loads(f"value = {value}")["value"]
         except tomllib.TOMLDecodeError:
@@ -140,16 +136,6 @@ class WordsCommand(click.RichCommand):
 
     ignore_unknown_options: bool = True
 
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Refuse a mistyped option, which would otherwise become part of the command; none stands behind `--`."""
-        known = [name for parameter in self.get_params(ctx) for name in parameter.opts]
-        for word in takewhile("--".__ne__, args):
-            name = word.partition("=")[0]
-            if name.startswith("--") and name not in known:
-                hint = "".join(f" Did you mean {near!r}?" for near in get_close_matches(name, known, n=1))
-                raise click.UsageError(f"No such option {name!r}.{hint} Write -- before words that begin with --.", ctx)
-        return super().parse_args(ctx, args)
-
 
 def json_option(function: F) -> F:
     """Add `--json`."""
@@ -191,7 +177,9 @@ def named_values(_: click.Context, __: click.Parameter, values: Sequence[str]) -
     """Parse NAME=VALUE; a callback for click."""
     pairs = [value.partition("=") for value in values]
     if not all(name and equals for name, equals, _ in pairs):
-        raise click.BadParameter("give NAME=VALUE, such as view_timeout_ms=900")
+        raise click.BadParameter("give NAME=VALUE")
+    if len({name for name, _, _ in pairs}) < len(pairs):
+        raise click.BadParameter("give each name only once")
     return tuple((name, value) for name, _, value in pairs)
 
 
@@ -374,7 +362,7 @@ def _to_bytes(application: Any, method: str, words: Sequence[str]) -> bytes:
 def lines_of(file: Path) -> list[tuple[str, str]]:
     """Return the lines of a text file that are not empty, each behind its place; ConfigurationError for other files."""
     try:
-        lines = file.read_text(encoding="utf-8").splitlines()
+        lines = file.read_text(encoding="utf-8").split("\n")
     except UnicodeDecodeError as error:
         raise ConfigurationError(f"{file} is no text in UTF-8: {error.reason}") from error
     return [(f"{file}, line {number}", line) for number, line in enumerate(lines, 1) if line.strip()]

@@ -2,7 +2,7 @@
 
 import signal
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import FrameType
 
 from bftkit.errors import BftkitError
@@ -28,12 +28,24 @@ def explain_interruption(outcome: str) -> Iterator[None]:
 @contextmanager
 def ends_on_signals() -> Iterator[None]:
     """Raise `KeyboardInterrupt` on the first signal to stop, and ignore later ones, so that cleaning up completes."""
-    before = [signal.signal(number, _interrupt) for number in SIGNALS]
+    before = {number: signal.signal(number, _interrupt) for number in _handled_signals()}
     try:
         yield
     finally:
-        for number, handler in zip(SIGNALS, before, strict=True):
+        for number, handler in before.items():
             signal.signal(number, handler)
+
+
+def _handled_signals() -> list[signal.Signals]:
+    """Return `SIGNALS`, without SIGHUP if the process runs under `nohup`."""
+    return [each for each in SIGNALS if each != signal.SIGHUP or signal.getsignal(each) != signal.SIG_IGN]
+
+
+@contextmanager
+def until_signal() -> Iterator[None]:
+    """Like `ends_on_signals`, for a verb without an end of its own: the signal ends the block without an error."""
+    with ends_on_signals(), suppress(KeyboardInterrupt):
+        yield
 
 
 def run_until_signal(function: Callable[[], Awaitable[None]]) -> None:
@@ -50,7 +62,7 @@ def run_until_signal(function: Callable[[], Awaitable[None]]) -> None:
             received.append(await anext(signals))
             tasks.cancel_scope.cancel()
 
-        with anyio.open_signal_receiver(*SIGNALS) as signals:
+        with anyio.open_signal_receiver(*_handled_signals()) as signals:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(cancel_on_signal)
                 await function()
@@ -70,4 +82,4 @@ def run_until_signal(function: Callable[[], Awaitable[None]]) -> None:
 def _interrupt(number: int, frame: FrameType | None) -> None:
     for stopping in SIGNALS:
         signal.signal(stopping, signal.SIG_IGN)
-    raise KeyboardInterrupt
+    raise KeyboardInterrupt(number)

@@ -109,7 +109,9 @@ def _run(directory: Path, nodes: "list[NodeProcess]", page_port: int | None, *, 
             watch = partial(_watch, directory, nodes, genesis_file)
             run_until_signal(watch if page_port is None else partial(_serve, directory, nodes, page_port, watch))
     except KeyboardInterrupt:
-        detach = False
+        if detach:
+            detach = False
+            raise
         return FINE
     finally:
         if not detach:

@@ -11,8 +11,8 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_or_observer
 from bftkit.cli.main import FINE, UNREACHABLE
-from bftkit.cli.options import Integer, Number, WordsCommand, emit, json_option, print_progress, to_query, to_text
-from bftkit.cli.signals import ends_on_signals
+from bftkit.cli.options import Integer, Number, WordsCommand, emit, json_option, to_query, to_text
+from bftkit.cli.signals import ends_on_signals, until_signal
 from bftkit.observability.node_status import NodeStatus, SilentNode
 
 POLL_S = 0.5
@@ -42,11 +42,8 @@ def watch(
         raise click.UsageError("--observer needs a query: without one, this watches the members")
     groups, seen = cluster.each_group(), list[dict[str, Any]]()
     watchers = [Watcher(quiet=as_json, group=each.group, events=seen) for each in groups]
-    with ends_on_signals():
-        try:
-            anyio.run(_follow, watchers, cluster, seconds, events)
-        except KeyboardInterrupt:
-            print_progress("stopped")
+    with ends_on_signals() if seconds or events else until_signal():
+        anyio.run(_follow, watchers, cluster, seconds, events)
     if as_json:
         replicas = [
             msgspec.to_builtins(status) | group.in_json()
@@ -101,11 +98,8 @@ def _watch_query(
                     else:
                         click.echo(text)
 
-    with ends_on_signals(), cluster.pointing_to_explain():
-        try:
-            anyio.run(follow)
-        except KeyboardInterrupt:
-            print_progress("stopped")
+    with ends_on_signals() if seconds or most else until_signal(), cluster.pointing_to_explain():
+        anyio.run(follow)
     if as_json:
         emit({"answers": answers}, "", as_json=True)
     return FINE if count else UNREACHABLE

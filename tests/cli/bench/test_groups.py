@@ -30,8 +30,8 @@ class LosesSecondLane(Tally):
 
 @pytest.fixture
 def measure(capsys, monkeypatch):
-    def measure(*arguments, code=FINE):
-        assert run(["bench", "run", "--seconds", "1", *arguments, "--json"]) == code, capsys.readouterr()
+    def measure(*arguments, code=FINE, seconds="1"):
+        assert run(["bench", "run", "--seconds", seconds, *arguments, "--json"]) == code, capsys.readouterr()
         document = json.loads(capsys.readouterr().out)
         return document["error"] if code == USAGE else document["runs"][0]
 
@@ -56,7 +56,7 @@ def test_one_caller_reaches_all_groups_and_a_loss_in_one_is_found(measure, monke
 @pytest.mark.network
 def test_the_processor_time_of_the_workers_counts(measure, monkeypatch):
     monkeypatch.setattr(bench, "APPLICATION", "benchmarks.groups:BusyTally")
-    found = measure(*TWO_GROUPS, "--outstanding", "10", "--seconds", "3")
+    found = measure(*TWO_GROUPS, "--outstanding", "10", seconds="3")
     assert (found["groups"], found["lost"], found["equal_state"]) == (2, 0, True)
     assert found["cpu_s_per_1000_tx"] > 0.8
 

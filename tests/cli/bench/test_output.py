@@ -28,8 +28,9 @@ def plans(monkeypatch, tmp_path):
     return found
 
 
-def test_the_command_of_a_result_repeats_it_and_overwrites_nothing(plans, capsys):
-    assert run(["bench", "run", "--csv", "a", "--rate", "10, 20", "--csv=b", "--json"]) == FINE
+@pytest.mark.parametrize("csv", [["--csv", "a"], ["--csv=a"]])
+def test_the_command_of_a_result_repeats_it_and_overwrites_nothing(csv, plans, capsys):
+    assert run(["bench", "run", *csv, "--rate", "10, 20", "--json"]) == FINE
     command = json.loads(capsys.readouterr().out)["command"]
     assert command == "bftkit bench run --rate '10, 20'"
     assert run(shlex.split(command)[1:]) == FINE

@@ -174,7 +174,7 @@ def test_the_environment_does_not_choose_a_cluster_to_write_to(monkeypatch, caps
         ([*BANK, "--payload", "64"], "--payload does not apply"),
         ([*BANK, "--command", "deposit eve"], "--command: write: deposit NAME AMOUNT"),
         ([*BANK, "--command", "balance eve"], "balance is a query"),
-        (["--application", "own_bank:Deaf", "--command", ""], "at least one command"),
+        (["--application", "own_bank:Deaf", "--command", " "], "at least one command"),
         (["--keys", "5"], "--keys needs"),
         (["--application", "own_bank:Wordy"], "has returned 70000 bytes; the limit is 65536"),
         (["--application", "own_bank:Deaf", "--keys", "100000", "--payload", "1024"], "use --keys 65536 or fewer"),

@@ -248,7 +248,7 @@ def test_ctrl_c_ends_a_campaign_in_order(scheduler):
         assert "of 1,000,000 schedules" in process.stderr.readline()
         process.send_signal(signal.SIGINT)
         *progress, last = process.stderr.read().splitlines()
-    assert (last, process.returncode) == ("stopped", 1)
+    assert (last, process.returncode) == ("stopped", -signal.SIGINT)
     assert all("schedules" in line for line in progress if line), progress  # click ends the line of the terminal's ^C
     with Client(scheduler, set_as_default=False) as client:
         while any(client.processing().values()):

@@ -7,8 +7,8 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_or_observer
-from bftkit.cli.options import Integer, emit, json_option, print_progress, timeout_option
-from bftkit.cli.signals import ends_on_signals
+from bftkit.cli.options import Integer, emit, json_option, timeout_option
+from bftkit.cli.signals import ends_on_signals, until_signal
 from bftkit.errors import HistoryTrimmed, NotReady
 
 if TYPE_CHECKING:
@@ -42,11 +42,8 @@ def blocks(*, after: int | None, follow: bool, cluster: ClusterLocation, timeout
     def keep(block: "Block") -> None:
         documents.append(_document(block))
 
-    with ends_on_signals():
-        try:
-            anyio.run(read)
-        except KeyboardInterrupt:
-            print_progress("stopped")
+    with until_signal() if follow else ends_on_signals():
+        anyio.run(read)
     if as_json:
         emit({"blocks": documents}, "", as_json=True)
 

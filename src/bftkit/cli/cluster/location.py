@@ -193,8 +193,6 @@ def chosen_group() -> int | None:
 
 
 def _keep_client(context: click.Context, _: click.Parameter, value: str | None) -> None:
-    if value == "":
-        raise click.BadParameter("the name of the folder is empty")
     context.meta[_CLIENT] = None if value is None else Path(value)
 
 
@@ -218,8 +216,6 @@ def _find(context: click.Context, value: str | None) -> ClusterLocation | None:
 
 def _is_address(value: str) -> bool:
     """Return whether a text is an address, and not a folder; raise BadParameter if it is neither."""
-    if not value:
-        raise click.BadParameter("name a folder, or a member as HOST:PORT")
     if ":" not in value or os.path.exists(value) or ("/" in value and "://" not in value):  # noqa: PTH110 - never raises
         return False
     from bftkit.config.schema import address_rule

@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import anyio
 import rich_click as click
 
-from bftkit.cli.options import add_options, emit, genesis_argument_option, json_option, table, timeout_option
+from bftkit.cli.options import (
+    add_options,
+    emit,
+    genesis_argument_option,
+    json_option,
+    named_values,
+    table,
+    timeout_option,
+)
 from bftkit.errors import HandshakeRefused, NotReady
 
 if TYPE_CHECKING:
@@ -46,7 +54,7 @@ def new_cluster_options(function: F) -> F:
             "failure_domains",
             multiple=True,
             metavar="NAME=DOMAIN",
-            callback=lambda context, parameter, values: dict(value.partition("=")[::2] for value in values),
+            callback=lambda context, parameter, values: dict(named_values(context, parameter, values)),
             help="The rack or zone of a machine. The members of a group are in as many as possible.",
         ),
         genesis_argument_option,

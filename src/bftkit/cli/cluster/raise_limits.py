@@ -4,23 +4,22 @@ import re
 
 import rich_click as click
 
+from bftkit.cli.options import Pairs, named_values
 from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster
 
 
 @click.command("raise-limits")
-@click.argument("settings", nargs=-1, required=True, metavar="NAME=VALUE...")
+@click.argument("settings", nargs=-1, required=True, metavar="NAME=VALUE...", callback=named_values)
 @changes_the_cluster
-def raise_limits(settings: tuple[str, ...]) -> EpochChange:
+def raise_limits(settings: Pairs) -> EpochChange:
     """Raise limits of the cluster, such as max_answer_bytes=33554432.
 
     The names are those of the section "limits" in genesis.toml, which stays as it is. No limit can be lowered again.
     """
     from bftkit.client.reconfigure import with_limits
 
-    limits = {}
-    for setting in settings:
-        found = re.fullmatch(r"(\w+)=([0-9]{1,18})", setting)
-        if found is None:
-            raise click.UsageError(f"{setting!r} is not the name of a limit, `=`, and a whole number")
-        limits[found[1]] = int(found[2])
-    return EpochChange(" ".join(settings), lambda config: with_limits(config, limits))
+    for name, value in settings:
+        if not re.fullmatch(r"[0-9]{1,18}", value):
+            raise click.UsageError(f"{name} must be a whole number, not {value!r}")
+    limits = {name: int(value) for name, value in settings}
+    return EpochChange(" ".join(map("=".join, settings)), lambda config: with_limits(config, limits))
