@@ -182,3 +182,13 @@ def test_a_member_that_catches_up_is_not_healthy():
 def test_one_member_cannot_improve_the_reported_tolerance(lie):
     true = Tolerance(1, 1, 0, ("n3",), 30_000, 1)
     assert tolerance_in([replica(f"n{each}", tolerance=true if each else lie) for each in range(4)]) == true
+
+
+def test_one_member_can_neither_fake_nor_hide_an_agreed_time_that_is_ahead():
+    def diagnosis(*seconds):
+        return diagnose([replica(name, time_ahead_ms=1_000 * each) for name, each in zip(NAMES, seconds, strict=True)])
+
+    assert not diagnosis(900, 1, 1, 1).causes
+    for lie in (0, 900):
+        assert diagnosis(lie, 60, 60, 60).summary.startswith("the agreed time is 60 s ahead")
+        assert diagnosis(lie, 60, 60, 60).can_decide

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     )
     from bftkit.network.hsm import TokenKey
     from bftkit.node.events import (
+        AgreedTimeAhead,
         CertificateExpires,
         CertificateRefused,
         CertificateRenewed,
@@ -79,6 +80,7 @@ else:
     __getattr__, __dir__ = lazy_exports()
 
 __all__ = [
+    "AgreedTimeAhead",
     "AuditHead",
     "Authority",
     "CancelChange",

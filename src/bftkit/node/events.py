@@ -242,6 +242,19 @@ class StallEnded(_Event, frozen=True):
         return "no longer stalled: the node continues"
 
 
+class AgreedTimeAhead(_Event, frozen=True):
+    """The agreed time is ahead of the node's clock: this clock is slow, or several clocks were ahead."""
+
+    level: ClassVar[int] = logging.WARNING
+    ahead_ms: int
+
+    def __str__(self) -> str:
+        return (
+            f"the agreed time is {self.ahead_ms // 1_000:,} s ahead of this node's clock; if the clock is right, "
+            "timers and leases stand still for that long: see `bftkit doctor`"
+        )
+
+
 class PeerSilent(_Event, frozen=True):
     """A member is connected, but has not answered for seconds."""
 
@@ -363,6 +376,7 @@ NodeEvent = (
     | DiskHasSpace
     | Stalled
     | StallEnded
+    | AgreedTimeAhead
     | PeerSilent
     | QuorumLost
     | DiskScarce

@@ -6,7 +6,7 @@ from typing import NamedTuple, TypeVar
 
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ActivityCode
-from bftkit.observability.node_status import NodeStatus, Silence, SilentNode
+from bftkit.observability.node_status import TIME_AHEAD_MS, NodeStatus, Silence, SilentNode
 from bftkit.reconfig.tolerance import Tolerance
 
 K = TypeVar("K")
@@ -233,6 +233,16 @@ def _catching_up(survey: Survey) -> Iterator[Cause]:
             yield Cause(f"{name} is still catching up ({status.activity.text})", ())
 
 
+def agreed_time_ahead(survey: Survey) -> Iterator[Cause]:
+    """Yield a cause if the agreed time is ahead of more clocks than may be faulty."""
+    reports = sorted((status.time_ahead_ms for status in survey.answering), reverse=True)
+    # The f highest reports may be lies, or come from slow clocks.
+    ahead_ms = max(reports[max(0, len(survey.names) - survey.quorum) :], default=0)
+    if ahead_ms > TIME_AHEAD_MS:
+        detail = "timers and leases stand still: see snapshot restore --reset-time"
+        yield Cause(f"the agreed time is {ahead_ms // 1_000:,} s ahead of the clocks ({detail})", ())
+
+
 def _hidden(survey: Survey) -> Iterator[Cause]:
     for status in survey.silent:
         if status.id in survey.hidden:
@@ -273,6 +283,7 @@ FINDERS: tuple[Callable[[Survey], Iterator[Cause]], ...] = (
     _silent,
     _hidden,
     _catching_up,
+    agreed_time_ahead,
 )
 """One function for each kind of cause. A kind that can lead to others stands before them."""
 

@@ -14,6 +14,9 @@ from bftkit.reconfig.tolerance import Tolerance
 
 _ENTRIES = Meta(max_length=4_096)
 
+TIME_AHEAD_MS = 10_000
+"""An agreed time that is further ahead of a clock is reported as a problem."""
+
 Sentences = Annotated[tuple[LongText, ...], _ENTRIES]
 """Lines of a diagnosis."""
 
@@ -214,6 +217,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Why the signer is not ready."""
     signer_refusals: Integer = 0
     """Statements that the signer's guard has refused since the node's start."""
+    time_ahead_ms: Integer = 0
+    """How far the agreed time is ahead of the node's clock; 0 if it is not ahead."""
 
 
 class Silence(StrEnum):

@@ -205,7 +205,10 @@ def _keyed_response(calls: JsonCalls, outcome: KeyedOutcome, group: Client) -> R
         case KeyState.NO_ROOM:
             raise HttpProblem(ProblemCode.TOO_MANY, "the group keeps no further keys for now", retry_after=NO_ROOM_S)
         case KeyState.LATE:
-            detail = f"the call was ordered over {DELAY_MS // 1000} s after it was sent: is the gateway's clock right?"
+            detail = (
+                f"the call was ordered over {DELAY_MS // 1000} s after it was sent: is the gateway's clock right, "
+                "or is the agreed time ahead?"
+            )
             raise HttpProblem(ProblemCode.UNAVAILABLE, detail, retry_after=1)
     if outcome.result is None:
         raise HttpProblem(ProblemCode.RESULT_NOT_KEPT, "the command was executed before", height=outcome.height)

@@ -63,6 +63,7 @@ def site_of(net, changes: dict[str, dict | None]) -> Site:
         ("versions", {"n1": {"versions": replace(OWN, protocol=99, oldest_protocol=98)}}, "FAIL", "98 to 99"),
         ("settings", {"n1": {"max_log_bytes": 1 << 25}}, "WARN", "n1: 32 MiB"),
         ("settings", {"n0": {"unconnected": REFUSAL}}, "FAIL", "max_sessions"),
+        ("agreed-time", {name: {"time_ahead_ms": 60_000} for name in NAMES}, "FAIL", "is 60 s ahead"),
         ("clock-skew", {"n1": {"time_ms": 10**6 + 5_100}}, "WARN", "n1: its clock is 5 s ahead"),
         ("clock-skew", {name: {"time_ms": 2 * 10**6} for name in NAMES}, "FAIL", "this machine: its clock is 1,000 s"),
         ("failure-domains", {"n1": {"host": "n0"}}, "WARN", "n0 and n1 are on one machine"),

@@ -76,6 +76,7 @@ CHECKS = (
     DoctorCheck("versions", members.versions),
     DoctorCheck("settings", members.settings),
     DoctorCheck("clock-skew", members.clock_skew, per_group=True),
+    DoctorCheck("agreed-time", members.agreed_time, per_group=True),
     DoctorCheck("failure-domains", members.failure_domains, per_group=True),
     DoctorCheck("member-disks", members.member_disks),
     DoctorCheck("member-tls", members.member_tls),

@@ -12,7 +12,7 @@ from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judg
 from bftkit.admin.doctor.site import Site
 from bftkit.config.comparison import KEPT_SETTINGS
 from bftkit.node.monitoring.versions import own_versions
-from bftkit.observability.causes import Survey, diagnose, grouped, listed, refused_connections
+from bftkit.observability.causes import Survey, agreed_time_ahead, diagnose, grouped, listed, refused_connections
 from bftkit.observability.machine_report import MachineReport
 from bftkit.observability.node_status import SilentNode
 from bftkit.plugins import load_engines
@@ -205,6 +205,14 @@ def clock_skew(site: Site) -> Iterator[Observation]:
             status: Verdict = "FAIL" if skew_s > WRONG_CLOCK_S else "WARN"
             yield Observation(status, evidence, "Run a time service such as chrony on that machine.", name)
     yield Observation("PASS", f"all clocks are within {SKEW_S + (after - before) / 1000:.1f} s")
+
+
+def agreed_time(site: Site) -> Iterator[Observation]:
+    """The agreed time is not ahead of the members' clocks."""
+    way_out = "Check the clocks. If they are right, wait that long, or save a backup and restore it with --reset-time."
+    for cause in agreed_time_ahead(Survey(site.running().statuses)):
+        yield Observation("FAIL", cause.text, way_out)
+    yield Observation("PASS", "the agreed time is not ahead of the clocks")
 
 
 def failure_domains(site: Site) -> Iterator[Observation]:

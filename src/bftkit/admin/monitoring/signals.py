@@ -280,6 +280,22 @@ _PEERS = (
         ),
     ),
     Signal(
+        "Agreed time ahead of the clock",
+        "bftkit_agreed_time_ahead_seconds",
+        "s",
+        alerts=(
+            AlertRule(
+                "BftkitAgreedTimeAhead",
+                "> 10",
+                60,
+                "warning",
+                "The agreed time is more than 10 s ahead of the clock of {member}.",
+                "If that clock is right, timers and leases stand still: `bftkit doctor` says how to reset the time.",
+                {"bftkit_agreed_time_ahead_seconds": ("0+0", "3600+0")},
+            ),
+        ),
+    ),
+    Signal(
         "Time until the certificate expires",
         "bftkit_certificate_expiry_timestamp_seconds - time()",
         "s",

@@ -248,6 +248,7 @@ async def status_of(node: NodeView) -> NodeStatus:
         silent_peers=node.member.health.silent_peers,
         decided_batches=node.driver.finality_delays_ms.count,
         deciding_ms=node.driver.finality_delays_ms.total,
+        time_ahead_ms=node.health.time_ahead_ms(),
     )
     if node.member.signing is not None:
         signer = node.member.signing.status()

@@ -6,16 +6,18 @@ from contextlib import nullcontext
 import anyio
 
 from bftkit.embedding.ticks import to_next_tick_s
+from bftkit.execution.blocks import milliseconds_of
 from bftkit.member.effects import Sampled
 from bftkit.member.health import CHECK_MS
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.components import NodeComponents
 from bftkit.node.driver import MemberDriver
-from bftkit.node.events import Stalled, StallEnded
+from bftkit.node.events import AgreedTimeAhead, Stalled, StallEnded
 from bftkit.node.health.stalls import StallSampler
 from bftkit.node.health.stand_in import StandIn
 from bftkit.node.monitoring.event_stream import NodeEvents
 from bftkit.observability.histograms import Histogram
+from bftkit.observability.node_status import TIME_AHEAD_MS
 
 CHECK_S = CHECK_MS / 1_000
 
@@ -36,6 +38,7 @@ class HealthMonitor:
         self.loop_pauses_ms: Histogram = Histogram(PAUSE_BUCKETS_MS)
         """How late the event loop has begun each check."""
         self._is_reported = False
+        self._is_time_reported = False
 
     async def run(self) -> None:
         """Sample until cancelled."""
@@ -50,9 +53,23 @@ class HealthMonitor:
                     self._is_reported = bool(stall)
                     self._events.publish(Stalled(stall) if stall else StallEnded())
                 self._driver.done(Sampled(stall, self.stalls.disk_hangs))
+                self._check_time()
                 due_s = anyio.current_time() + to_next_tick_s(CHECK_S)
                 await anyio.sleep_until(due_s)
                 self.loop_pauses_ms.record(max(0, round(1_000 * (anyio.current_time() - due_s))))
+
+    def time_ahead_ms(self) -> int:
+        """Return how far the agreed time is ahead of this node's clock; 0 if it is not ahead."""
+        return max(0, self._driver.member.replica.readings.agreed_ms - milliseconds_of(self._parts.clock.wall_time()))
+
+    def _check_time(self) -> None:
+        """Report an agreed time that is ahead, once until the clock has caught up."""
+        ahead_ms = self.time_ahead_ms()
+        if not ahead_ms:
+            self._is_time_reported = False
+        elif ahead_ms > TIME_AHEAD_MS and not self._is_time_reported:
+            self._is_time_reported = True
+            self._events.publish(AgreedTimeAhead(ahead_ms))
 
     def explain(self) -> list[str]:
         """Return sentences about the problems that the last check has found."""

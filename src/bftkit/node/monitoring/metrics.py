@@ -199,6 +199,11 @@ _CONSENSUS = (
     _gauge("bftkit_height", "Height of the last decided batch.", lambda node: node.replica.commits.height),
     _gauge("bftkit_applied_height", "Height of the last executed batch.", lambda node: node.apply_loop.executor.height),
     _gauge(
+        "bftkit_agreed_time_ahead_seconds",
+        "How far the agreed time is ahead of this node's clock; 0 if it is not ahead.",
+        lambda node: node.health.time_ahead_ms() / _MS,
+    ),
+    _gauge(
         "bftkit_leads",
         "1 if the node names itself as the leader.",
         lambda node: node.member.leadership.leader == node.replica.settings.name,
