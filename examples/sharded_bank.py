@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Any
 
-from bftkit import NotProved, Rejected, Replicated, RowProof, Table, command, genesis, query, shard
+from bftkit import NotProved, Rejected, Replicated, RowProof, Table, command, genesis, next_number, query, shard
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ class Bank(Replicated, name="transfers"):
         if len(receiver) > 100:  # a key that is too long would make `receive` fail for good
             raise Rejected("a name has at most 100 characters")
         self.balances[sender] -= amount
-        self.last_number += 1
+        self.last_number = next_number(self.last_number)
         transfer = Transfer(sender, self.last_number, receiver, amount)
         if shard().owns(receiver):  # as always in a cluster of one group: there is nothing to deliver
             self.balances[receiver] = self.balance(receiver) + amount

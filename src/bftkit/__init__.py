@@ -29,6 +29,7 @@ if TYPE_CHECKING:
         ClientError,
         CommandFailed,
         ConfigurationError,
+        HistoryLost,
         HistoryTrimmed,
         KeyUnavailable,
         NotReady,
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
         StateDamaged,
         StorageError,
     )
-    from bftkit.execution.blocks import BlockHeader, block, now
+    from bftkit.execution.blocks import BlockHeader, block, generation, next_number, now
     from bftkit.execution.command_proof import NotProved
     from bftkit.execution.context import application_version, caller
     from bftkit.execution.events import BlockEvent
@@ -118,6 +119,7 @@ __all__ = [
     "Frozen",
     "GroupState",
     "HasResult",
+    "HistoryLost",
     "HistoryTrimmed",
     "KeyUnavailable",
     "LeaderChanged",
@@ -171,12 +173,14 @@ __all__ = [
     "emit",
     "encode_call",
     "end_of_block",
+    "generation",
     "genesis",
     "hookimpl",
     "installed_engines",
     "load_engine",
     "load_engines",
     "members",
+    "next_number",
     "now",
     "on_change",
     "on_evidence",

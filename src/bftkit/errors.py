@@ -208,6 +208,19 @@ class HistoryTrimmed(ClientError):
         )
 
 
+class HistoryLost(HistoryTrimmed):
+    """A reader has asked for a block of an earlier generation: the cluster was restored from a backup since.
+
+    The restore may have undone blocks that the reader has already processed.
+    """
+
+    def __str__(self) -> str:
+        return (
+            f"the history at height {self.height} was lost when the cluster was restored from a backup, and blocks "
+            f"after the backup were undone: read the state again, or continue after height {self.oldest - 1}"
+        )
+
+
 class Overloaded(ClientError):
     """The cluster has more work than it accepts. The command was not accepted, and may be submitted again."""
 

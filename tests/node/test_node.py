@@ -49,7 +49,7 @@ STATUS_KEYS = {
     "application", "application_version", "activity",
     "versions", "unconnected", "awaits_confirmation", "disk_full", "different_states", "address", "client_address",
     "peer_addresses", "stall", "stalled_command", "silent_peers", "fault_model", "view_for_each_position",
-    "decided_batches", "deciding_ms", "signer", "signer_problem", "signer_refusals", "time_ahead_ms",
+    "decided_batches", "deciding_ms", "signer", "signer_problem", "signer_refusals", "generation", "time_ahead_ms",
 }  # fmt: skip
 
 

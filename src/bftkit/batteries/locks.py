@@ -4,7 +4,7 @@ from datetime import datetime
 
 import msgspec
 
-from bftkit import Replicated, Table, command, now, query, schedule, unschedule
+from bftkit import Replicated, Table, command, next_number, now, query, schedule, unschedule
 from bftkit.batteries.ttl import end_of
 
 
@@ -32,7 +32,7 @@ class Locks(Replicated):
         until, lease = end_of(ttl), self.lease(name)
         if lease is not None:
             return self.renew(name, lease.token, ttl) if lease.holder == holder else None
-        self.last_token += 1
+        self.last_token = next_number(self.last_token)
         return self._grant(name, Lease(holder, self.last_token, until))
 
     @command(shard_by="name")

@@ -15,6 +15,7 @@ from bftkit import (
     Replicated,
     Table,
     command,
+    next_number,
     now,
     query,
     schedule,
@@ -47,7 +48,7 @@ class Queue(Replicated):
 
     jobs: Table[int, Job]
     order: Table[tuple[str, int, int], int]
-    """The number of each job, by queue, time and number."""
+    """The number of each job, by queue, time and number. The time is 0 until the first delivery."""
     timers: Table[int, int]
     """The scheduled command at the end of each worker's time, by the number of its job."""
     last_number: int = 0
@@ -55,7 +56,7 @@ class Queue(Replicated):
     @command(shard_by="queue")
     def push(self, queue: str, payload: str) -> int:
         """Add a job to a queue; return its number."""
-        self.last_number += 1
+        self.last_number = next_number(self.last_number)
         # Only numbers of this group: `ack` finds the job by its number, and no other group gives the same one.
         while not shard().owns(self.last_number):
             self.last_number += 1
@@ -93,8 +94,11 @@ class Queue(Replicated):
     @query(shard_by="queue")
     def peek(self, queue: str) -> Job | None:
         """Return the job that a queue delivers next, which may not be due yet; None if all are acknowledged."""
-        number = next(self.order.values(prefix=(queue,), limit=1), None)
-        return None if number is None else self.jobs[number]
+        new = [self.jobs[number] for number in self.order.values(prefix=(queue, 0), limit=1)]
+        taken = [self.jobs[number] for number in self.order.values(prefix=(queue,), start=(queue, 1, 0), limit=1)]
+        # A new job is always due, even if a restore has reset the agreed time to before its push.
+        new = [msgspec.structs.replace(job, due=min(job.due, now())) for job in new]
+        return min(new + taken, key=lambda job: (job.due, job.number), default=None)
 
     @query
     def unfinished(self) -> int:
@@ -130,4 +134,6 @@ async def pop(client: "bftkit.Client | bftkit.Node | bftkit.Cluster", queue: str
 
 
 def _place_of(job: Job) -> tuple[str, int, int]:
+    if not job.deliveries:
+        return job.queue, 0, job.number
     return job.queue, (job.due - datetime.min.replace(tzinfo=UTC)) // timedelta(microseconds=1), job.number

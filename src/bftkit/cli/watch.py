@@ -13,6 +13,7 @@ from bftkit.cli.cluster.location import ClusterLocation, cluster_or_observer
 from bftkit.cli.main import FINE, UNREACHABLE
 from bftkit.cli.options import Integer, Number, WordsCommand, emit, json_option, to_query, to_text
 from bftkit.cli.signals import ends_on_signals, until_signal
+from bftkit.core.checkpoint import block_count
 from bftkit.observability.node_status import NodeStatus, SilentNode
 
 POLL_S = 0.5
@@ -136,7 +137,8 @@ class Watcher:
         highest = max(answering, key=lambda status: status.height, default=None)
         if highest is not None and highest.height > self.height:
             height, root = highest.height, highest.state_root[:ROOT_DIGITS]
-            self._record("committed", "", f"height {height} (+{height - self.height}), state {root}", height=height)
+            added = block_count(height - self.height)
+            self._record("committed", "", f"height {height} (+{added}), state {root}", height=height)
             self.height = height
 
     def _compare(self, before: NodeStatus | SilentNode | None, after: NodeStatus | SilentNode) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 
 from bftkit.client.receipt import CommandId, Receipt
 from bftkit.client.session import ClientSession, CommandRun, NoAnswer, Transmit
+from bftkit.core.checkpoint import block_count
 from bftkit.core.epoch import Genesis
 from bftkit.errors import OutcomeUnknown, Rejected
 from bftkit.execution.requests import Reason, SessionId
@@ -21,8 +22,7 @@ def require_session_in_backup(first: Genesis | None, command_id: CommandId) -> N
         raise Rejected("only a cluster that was restored from a backup repeats commands, by the ids that they had")
     if not opened_at:
         raise OutcomeUnknown(command_id, "its session was not open yet, so its id is not known", is_final=True)
-    # The restored cluster gives such ids to other sessions, perhaps of the same key.
-    if opened_at > first.start.height:
+    if block_count(opened_at) > block_count(first.start.height):
         raise Rejected("the command is younger than the backup, so it has no effect in this cluster: submit it anew")
 
 

@@ -298,7 +298,7 @@ _NO_DIGEST = ZERO_DIGEST.hex()
 class StartSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[start]`: the state that the cluster begins with. Only `bftkit snapshot restore` writes this table."""
 
-    height: Annotated[int, key("Height of the backup; the cluster continues there.", CLUSTER_CHANGE, ge=0)] = 0
+    height: Annotated[int, key("Height of the backup, in the new generation.", CLUSTER_CHANGE, ge=0)] = 0
     position: Annotated[int, key("Log position of the backup.", CLUSTER_CHANGE, ge=0)] = 0
     state_root: Annotated[str, key("Digest of the application's state.", CLUSTER_CHANGE, _digest_rule)] = _NO_DIGEST
     sessions_root: Annotated[str, key("Digest of the client sessions.", CLUSTER_CHANGE, _digest_rule)] = _NO_DIGEST

@@ -10,6 +10,21 @@ from bftkit.core.statement import Statement
 CHECKPOINT_KIND = "checkpoint"
 """Statement kind of a checkpoint vote."""
 
+GENERATION_SPAN = 10**12
+"""How many heights belong to one generation. Each restore from a backup starts a later generation (decision 0102)."""
+LAST_GENERATION = 900
+"""The highest generation. Reconfigurations name heights up to 10**15, which JavaScript still represents exactly."""
+
+
+def generation_of(height: int) -> int:
+    """Return the generation that a height belongs to; 0 in a cluster that was not restored."""
+    return height // GENERATION_SPAN
+
+
+def block_count(height: int) -> int:
+    """Return the number of blocks up to a height, through all generations."""
+    return height % GENERATION_SPAN
+
 
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """Digests of the replicated state after every position up to `position` was executed."""
@@ -18,7 +33,7 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """Position in the log. Positions continue across epochs: a new epoch starts behind the last position of the
     previous one."""
     height: Number
-    """Number of batches executed so far, in all epochs."""
+    """Number of batches executed so far, in all epochs, plus `GENERATION_SPAN` times the generation."""
     log_root: Digest
     """Hash chain over the digests of all executed batches, see `bftkit.core.log.extend_log_root`."""
     state_root: Digest

@@ -12,6 +12,7 @@ from msgspec import Meta
 
 from bftkit.core.batch import MAX_TIME_MS, CommittedBatch, TimeMs
 from bftkit.core.bounds import Digest, Name, Number, OptionalDigest, Payload, PublicKey
+from bftkit.core.checkpoint import GENERATION_SPAN, generation_of
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.errors import Rejected
@@ -138,6 +139,35 @@ def block() -> BlockHeader:
     Raises RuntimeError in code that no node has called.
     """
     return _current()[0]
+
+
+def generation() -> int:
+    """Return the generation of the cluster, which rises with each restore from a backup.
+
+    Returns:
+        0 in a cluster that was not restored. All groups of a sharded cluster have the same generation.
+
+    Raises:
+        RuntimeError: no node has called this code.
+    """
+    return generation_of(block().height)
+
+
+def next_number(last: int) -> int:
+    """Advance a counter so that a restored cluster repeats no number.
+
+    Call it in a command or a hook: ``self.last = next_number(self.last)``.
+
+    Args:
+        last: The previous value of the counter. A counter starts at 0, and has 10**12 values in each generation.
+
+    Returns:
+        ``last + 1``, or ``generation() * 10**12 + 1`` if that is greater.
+
+    Raises:
+        RuntimeError: no node has called this code.
+    """
+    return max(last, generation() * GENERATION_SPAN) + 1
 
 
 def note_block_use() -> None:

@@ -26,11 +26,11 @@ _PLACE, _BLOCK = b"place", b"block"
 
 
 def library_changes(
-    height: int, changes: ChangeState, sessions: Mapping[RowKey, bytes | None], last_block: LastBlock | None
+    height: int, changes: ChangeState, sessions: Mapping[RowKey, bytes | None], last_block: LastBlock
 ) -> dict[bytes, bytes | None]:
-    """Return the rows to write for a height, given the sessions that have changed, and the block if it has."""
+    """Return the rows to write for a height, given the sessions that have changed, and the last block."""
     rows = {_PLACE: canonical((height, changes)), **{canonical(id): data for id, data in sessions.items()}}
-    return rows if last_block is None else rows | {_BLOCK: canonical(last_block)}
+    return rows | {_BLOCK: canonical(last_block)}
 
 
 class LibraryRows(NamedTuple):

@@ -217,6 +217,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Why the signer is not ready."""
     signer_refusals: Integer = 0
     """Statements that the signer's guard has refused since the node's start."""
+    generation: Integer = 0
+    """Rises with each restore from a backup; 0 in a cluster that was not restored."""
     time_ahead_ms: Integer = 0
     """How far the agreed time is ahead of the node's clock; 0 if it is not ahead."""
 

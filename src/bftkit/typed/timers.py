@@ -6,7 +6,7 @@ from typing import Any, Concatenate, ParamSpec
 
 import msgspec
 
-from bftkit.execution.blocks import current_block, milliseconds_of, require_time
+from bftkit.execution.blocks import current_block, milliseconds_of, next_number, require_time
 from bftkit.execution.context import command_context
 from bftkit.typed.keys import KeyCodec, field_key
 from bftkit.typed.procedures import Procedure, procedure_of
@@ -84,7 +84,7 @@ class Timers:
             raise TypeError(f"{procedure.name} is no command of the application in the version that is in force")
         known.require_own(arguments)
         require_time(context.limits)
-        number: int = self.state.load(field_key(_COUNT), _NUMBER, _ZERO) + 1
+        number: int = next_number(self.state.load(field_key(_COUNT), _NUMBER, _ZERO))
         self._looked_at = None
         # The largest row first: a command may catch the error of a limit, and must not keep half a timer then.
         self._by_number[number] = Timer(due_ms, context.client, call)

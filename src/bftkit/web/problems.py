@@ -9,7 +9,16 @@ import msgspec
 from starlette.requests import HTTPConnection
 from starlette.responses import Response
 
-from bftkit.errors import BftkitError, CommandFailed, HistoryTrimmed, NotReady, OutcomeUnknown, Overloaded, Rejected
+from bftkit.errors import (
+    BftkitError,
+    CommandFailed,
+    HistoryLost,
+    HistoryTrimmed,
+    NotReady,
+    OutcomeUnknown,
+    Overloaded,
+    Rejected,
+)
 
 PROBLEM_JSON = "application/problem+json"
 EVENT_STREAM = "text/event-stream"
@@ -26,6 +35,7 @@ class ProblemCode(Enum):
     TOO_SLOW = 408, "The body has not arrived in time, or the reader of a stream does not keep up."
     REJECTED = 409, "The application has refused the call, which has changed nothing."
     TRIMMED = 410, "The members no longer keep this block; `oldest` is the next one that they have."
+    HISTORY_LOST = 410, "The cluster was restored from a backup since this block; its history continues at `oldest`."
     RESULT_NOT_KEPT = 410, "The command with this key was executed, but its result was too long to keep."
     TOO_LARGE = 413, "The body, or the encoded call, is too long."
     NOT_JSON = 415, "The body is not declared as `application/json`."
@@ -89,6 +99,8 @@ def problem_of(error: HttpProblem | BftkitError) -> HttpProblem:
             return HttpProblem(ProblemCode.REJECTED, error.reason)
         case CommandFailed():
             return HttpProblem(ProblemCode.FAILED, str(error), exception=error.kind)
+        case HistoryLost():
+            return HttpProblem(ProblemCode.HISTORY_LOST, str(error), oldest=error.oldest)
         case HistoryTrimmed():
             return HttpProblem(ProblemCode.TRIMMED, str(error), oldest=error.oldest)
         case Overloaded():

@@ -1,4 +1,4 @@
-"""A restored cluster continues the state, the heights and the sessions of its backup, and none of its signatures."""
+"""A restored cluster continues the state and the sessions of its backup, and none of its signatures."""
 
 from __future__ import annotations
 
@@ -90,6 +90,7 @@ async def test_a_restored_cluster_continues_and_can_be_changed_and_saved(tmp_pat
     assert verify_chain_file(chain, net.folder / "genesis.toml").ok
     async with running(restored_net(tmp_path / "second", tmp_path / "third")) as third:
         assert await counted(third) == 5
+        assert (await third.nodes["n0"].status()).generation == 2
 
 
 async def test_a_client_that_keeps_its_key_repeats_commands_exactly_once(tmp_path, origin):
@@ -104,8 +105,9 @@ async def test_a_client_that_keeps_its_key_repeats_commands_exactly_once(tmp_pat
             receipt = await client.repeating((session, sequence + 1)).submit(add(b"n", 1), timeout=60)
             assert result(receipt.result).value == b"4"
         own = await client.submit(add(b"other", 1), timeout=60)
-        with pytest.raises(Rejected, match="younger than the backup"):
-            await client.repeating(own.command_id).submit(add(b"n", 1))
+        for younger in (own.command_id, ((origin.height + 1, 0), 1)):
+            with pytest.raises(Rejected, match="younger than the backup"):
+                await client.repeating(younger).submit(add(b"n", 1))
         with pytest.raises(OutcomeUnknown, match="closed the session"):
             await client.repeating(((1, 99), 1)).submit(add(b"n", 1), timeout=60)
         assert await counted(net) == 4

@@ -43,7 +43,7 @@ MUTANTS = (
         "tokens do not rise",
         "A holder that was suspended cannot be told from its successor.",
         "locks:Locks.acquire",
-        "self.last_token += 1",
+        "self.last_token = next_number(self.last_token)",
         "self.last_token = 1",
         _SCHEDULES,
     ),

@@ -9,16 +9,20 @@ import msgspec
 from bftkit.admin.backup.backup_set import BackupSet
 from bftkit.admin.backup.writing import scratch_folder
 from bftkit.admin.testnet import CLIENTS_FOLDER
+from bftkit.clock import SystemClock
 from bftkit.config.chain_file import GENESIS_FILE
 from bftkit.config.genesis_schema import GenesisConfig, StartSection
 from bftkit.config.groups import group_folder, group_folders, group_genesis
 from bftkit.config.loader import NODE_FILE, load_genesis, load_node_config
 from bftkit.config.render import render_genesis, render_start
+from bftkit.core.checkpoint import GENERATION_SPAN, LAST_GENERATION, block_count, generation_of
 from bftkit.errors import ConfigurationError
+from bftkit.execution.blocks import LastBlock, milliseconds_of
 from bftkit.execution.state_machine import supported_version
 from bftkit.node.backup.file import BackupFile
 from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.load_application import DEFAULT_APPLICATION, load_application, name_at
+from bftkit.observability.node_status import TIME_AHEAD_MS
 from bftkit.plugins import load_engines
 from bftkit.reconfig.commands import ChangeState
 from bftkit.replica.settings import declare_name
@@ -31,6 +35,11 @@ class RestoredBackup(msgspec.Struct, frozen=True, kw_only=True):
 
     height: int
     """The first command of the new cluster gets a greater height."""
+    generation: int
+    backup_height: int
+    """Height of the backup in the old cluster; later blocks of that cluster are lost."""
+    time_ahead_ms: int
+    """How far the agreed time of the new cluster is ahead of this machine's clock; 0 if that is within tolerance."""
     state_root: str
     sessions: int
     """Number of client sessions."""
@@ -45,28 +54,54 @@ class RestoredBackup(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a reconfiguration was pending in the backup; it does not take place in the new cluster."""
 
 
-def restore_backup(path: Path, directory: Path, *, allow_uncertified: bool = False) -> RestoredBackup:
+def restore_backup(
+    path: Path,
+    directory: Path,
+    *,
+    allow_uncertified: bool = False,
+    generation: int | None = None,
+    reset_time: bool = False,
+) -> RestoredBackup:
     """Make a backup the start of the cluster that `testnet new` or `cluster new` has written into a folder.
 
-    A call that was interrupted can be repeated. Raises ConfigurationError, and changes nothing, if the file is no
-    intact backup, the cluster has run, has a key of the old one, another application or lower limits, or the disk has
-    no room.
+    A call that was interrupted can be repeated.
+
+    Args:
+        path: The backup.
+        directory: The new cluster.
+        allow_uncertified: Accept a backup that no quorum has signed.
+        generation: The generation of the new cluster; by default the backup's generation plus one.
+        reset_time: Set the agreed time back to the moment at which the backup was saved, if it is later.
+
+    Returns:
+        What the new cluster starts from.
+
+    Raises:
+        ConfigurationError: the file is not an intact backup; the cluster has run, or has a key of the old one, another
+            application or lower limits; the generation is out of range; the time cannot be reset; or the disk is full.
+            Nothing is changed then.
     """
     genesis, backup = _new_cluster(directory), BackupFile(path)
     if backup.manifest.first.groups:
         raise ConfigurationError(f"{path} holds only one group of a sharded cluster: name the folder with all of them")
     if genesis.groups:
         raise ConfigurationError(f"{path} is of a cluster with one group, and the new one has {len(genesis.groups)}")
-    return _restore([backup], genesis, directory, allow_uncertified)[0]
+    return _restore([backup], genesis, directory, allow_uncertified, generation, reset_time)[0]
 
 
 def restore_groups(
-    folder: Path, directory: Path, *, allow_uncertified: bool = False, allow_mixed: bool = False
+    folder: Path,
+    directory: Path,
+    *,
+    allow_uncertified: bool = False,
+    allow_mixed: bool = False,
+    generation: int | None = None,
+    reset_time: bool = False,
 ) -> list[RestoredBackup]:
     """Do as `restore_backup` for all groups of a sharded cluster; raises also as `BackupSet.verified`."""
     genesis = _new_cluster(directory)
     backups = BackupSet(folder).verified(len(genesis.groups) or 1, allow_mixed=allow_mixed)
-    return _restore(backups, genesis, directory, allow_uncertified)
+    return _restore(backups, genesis, directory, allow_uncertified, generation, reset_time)
 
 
 def _new_cluster(directory: Path) -> GenesisConfig:
@@ -76,7 +111,12 @@ def _new_cluster(directory: Path) -> GenesisConfig:
 
 
 def _restore(
-    backups: Sequence[BackupFile], genesis: GenesisConfig, directory: Path, allow_uncertified: bool
+    backups: Sequence[BackupFile],
+    genesis: GenesisConfig,
+    directory: Path,
+    allow_uncertified: bool,
+    generation: int | None,
+    reset_time: bool,
 ) -> list[RestoredBackup]:
     """Check the backups of all groups, and only then write."""
     genesis_files = {member.name: _genesis_of_unused(directory / member.name) for member in genesis.members}
@@ -89,7 +129,9 @@ def _restore(
         _require_new_keys(backup, genesis, directory)
         _require_application(backup, genesis, directory)
         _require_limits(backup, genesis, directory)
-    starts = [_start_of(backup) for backup in backups]
+    generation = new_generation([backup.manifest.checkpoint.height for backup in backups], generation)
+    blocks = [_start_block(backup, generation, reset_time) for backup in backups]
+    starts = [*map(_start_of, backups, blocks)]
     groups = [group_genesis(genesis, group) for group in range(len(genesis.groups))] or [genesis]
     # Clients and operators have copies, too. The one of the whole cluster comes last.
     others = (*directory.glob(f"*/{GENESIS_FILE}"), *directory.glob(f"{CLIENTS_FOLDER}/*/{GENESIS_FILE}"))
@@ -105,12 +147,44 @@ def _restore(
     for file, content in contents.items():
         if content is not None:
             replace_file(file, content)
-    return [*map(_restored, backups, starts, groups)]
+    return [*map(_restored, backups, blocks, starts, groups)]
 
 
-def _restored(backup: BackupFile, start: StartSection, genesis: GenesisConfig) -> RestoredBackup:
+def new_generation(heights: Sequence[int], requested: int | None) -> int:
+    """Return the generation for backups of these heights; raise ConfigurationError if it is out of range."""
+    old = generation_of(max(heights))
+    generation = old + 1 if requested is None else requested
+    if not old < generation <= LAST_GENERATION:
+        raise ConfigurationError(
+            f"the backup is of generation {old}, so --generation must be above {old} and at most {LAST_GENERATION}"
+        )
+    return generation
+
+
+def _start_block(backup: BackupFile, generation: int, reset_time: bool) -> LastBlock:
+    # The count of blocks continues, so that a client can tell whether a session is younger than the backup.
+    height = generation * GENERATION_SPAN + block_count(backup.manifest.checkpoint.height)
+    block = backup.start_block(height, reset_time=reset_time)
+    if reset_time and _time_ahead_ms(block):
+        raise ConfigurationError(
+            f"--reset-time returns to the moment at which {backup.path} was saved, and "
+            f"{backup.manifest.saved_at.isoformat(timespec='seconds')} is ahead of this machine's clock too: "
+            "correct the clocks, and save the backup again"
+        )
+    return block
+
+
+def _time_ahead_ms(block: LastBlock) -> int:
+    ahead_ms = block.header.time_ms - milliseconds_of(SystemClock().wall_time())
+    return ahead_ms if ahead_ms > TIME_AHEAD_MS else 0
+
+
+def _restored(backup: BackupFile, block: LastBlock, start: StartSection, genesis: GenesisConfig) -> RestoredBackup:
     return RestoredBackup(
         height=start.height,
+        generation=generation_of(start.height),
+        backup_height=backup.manifest.checkpoint.height,
+        time_ahead_ms=_time_ahead_ms(block),
         state_root=start.state_root,
         sessions=len(backup.sessions),
         application_version=start.application_version,
@@ -135,14 +209,14 @@ def _genesis_of_unused(folder: Path) -> Path:
     return Path(config.node.genesis)
 
 
-def _start_of(backup: BackupFile) -> StartSection:
+def _start_of(backup: BackupFile, block: LastBlock) -> StartSection:
     checkpoint, version = backup.manifest.checkpoint, backup.changes.application_version
     return StartSection(
-        height=checkpoint.height,
+        height=block.header.height,
         position=checkpoint.position,
         state_root=checkpoint.state_root.hex(),
         # This root also covers the epoch and pending reconfigurations. The new cluster has epoch 0, and none.
-        sessions_root=backup.sessions_root_with(ChangeState(application_version=version)).hex(),
+        sessions_root=backup.sessions_root_with(ChangeState(application_version=version), block).hex(),
         application_version=version,
         origin=backup.manifest.genesis.digest().hex(),
     )
@@ -204,7 +278,7 @@ def _with_starts(file: Path, starts: Sequence[StartSection]) -> bytes | None:
     for other in present:
         if other != StartSection():
             raise ConfigurationError(
-                f"{file} starts from another backup, of height {other.height}: write a new cluster"
+                f"{file} starts from another backup, generation or time, at height {other.height}: write a new cluster"
             )
     if not genesis.groups:
         return file.read_bytes() + render_start(starts[0]).encode()

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from statistics import median_low
 from typing import Any
 
 import anyio
@@ -53,6 +54,7 @@ def status(cluster: ClusterLocation, timeout: float, stages: bool, as_json: bool
     lines = [
         *_table(whole),
         *wrapped(tolerance.sentences() if tolerance else ()),
+        *_generation_lines(replicas),
         *wrapped(_version_lines(replicas)),
         *refused_connections(replicas),
     ]
@@ -71,6 +73,12 @@ def _report(
     # Members supply much of this text, and must neither control the terminal nor add lines.
     emit(document, "\n".join(map(printable, lines)), as_json=as_json)
     return FINE if diagnosis.can_decide else UNREACHABLE
+
+
+def _generation_lines(replicas: Sequence[NodeStatus | SilentNode]) -> list[str]:
+    """Return a line with the generation of a restored cluster. It is the median, which no single member sets."""
+    generation = median_low([replica.generation for replica in replicas if isinstance(replica, NodeStatus)] or [0])
+    return [f"Generation {generation}: the cluster was restored from a backup."] if generation else []
 
 
 def _version_lines(replicas: Sequence[NodeStatus | SilentNode]) -> list[str]:
@@ -165,6 +173,7 @@ def _report_groups(cluster: ClusterLocation, timeout: float, *, explains: bool, 
         lines += ["", _rows_table(rows, "group", "health", "engine", "epoch", "leader", "height", "members")]
         counts = [[each.id, *(str(len(part)) for part in (each.groups, each.answers, each.leads))] for each in machines]
         lines += ["", table(("machine", "groups", "answers in", "leads"), counts)]
+        lines += _generation_lines([each for statuses, _ in answers for each in statuses])
         lines += wrapped(map(printable, _version_lines([each for statuses, _ in answers for each in statuses])))
     document = {"summary": overall(rows), "can_decide": can_decide, "groups": groups, "machines": machines}
     emit(msgspec.to_builtins(document | {"replicas": every}), "\n".join(lines), as_json=as_json)

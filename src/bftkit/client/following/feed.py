@@ -15,7 +15,8 @@ import anyio
 from bftkit.client.admin_messages import BODIES_BYTES, MAX_SUMMARIES, AwaitChange, GetBlocks, GetBodies
 from bftkit.client.admin_queries import LONGEST_AGAIN_S, AdminQueries, SendQuery
 from bftkit.client.following.agreement import judge
-from bftkit.errors import HistoryTrimmed, Rejected
+from bftkit.core.checkpoint import generation_of
+from bftkit.errors import HistoryLost, HistoryTrimmed, Rejected
 from bftkit.execution.blocks import BlockSummary
 
 BODIES_S = 1.0
@@ -65,6 +66,8 @@ class Feed:
             if verdict.blocks:
                 return verdict.blocks
             if verdict.oldest is not None:
+                if generation_of(after) < generation_of(verdict.oldest):
+                    raise HistoryLost(after + 1, verdict.oldest)
                 raise HistoryTrimmed(after + 1, verdict.oldest)
             if verdict.refusal:
                 raise Rejected(verdict.refusal)

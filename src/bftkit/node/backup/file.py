@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from datetime import datetime
 from hashlib import sha256
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 
@@ -22,7 +23,7 @@ from bftkit.core.epoch import Genesis
 from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES, canonical
 from bftkit.core.merkle import MerkleRoot, MerkleTree
 from bftkit.errors import ConfigurationError, StorageError
-from bftkit.execution.blocks import LastBlock
+from bftkit.execution.blocks import LastBlock, milliseconds_of
 from bftkit.execution.executor import sessions_root_of
 from bftkit.execution.library_rows import LibraryRows
 from bftkit.execution.sessions import SessionTable
@@ -53,7 +54,7 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     certificate: CheckpointCertificate
     head: MerkleRoot
     """Identity of the state's bytes."""
-    saved_at: datetime
+    saved_at: Annotated[datetime, msgspec.Meta(tz=True)]
     is_certified: bool = True
     """False if the state comes from executing the log of one member: no quorum has signed its checkpoint then."""
 
@@ -144,13 +145,21 @@ class BackupFile:
         except StorageError as error:
             raise self._unusable(str(error)) from error
 
-    def sessions_root_with(self, changes: ChangeState) -> bytes:
-        """Return the sessions root that the state has with other pending reconfigurations."""
+    def start_block(self, height: int, *, reset_time: bool) -> LastBlock:
+        """Return the last block as a restored cluster has it, at the height that the cluster starts from.
+
+        With `reset_time`, its time is no later than the moment at which the backup was saved.
+        """
+        header = self._last_block.header
+        time_ms = min(header.time_ms, milliseconds_of(self.manifest.saved_at)) if reset_time else header.time_ms
+        return LastBlock(msgspec.structs.replace(header, height=height, time_ms=time_ms), self._last_block.hash)
+
+    def sessions_root_with(self, changes: ChangeState, last_block: LastBlock) -> bytes:
+        """Return the sessions root that the state has with other pending reconfigurations and another last block."""
         if not self.manifest.is_typed:
-            return sessions_root_of(self.sessions, changes, self._last_block)
-        return (
-            LibraryRows.from_stream(self.chunks(), self.manifest.checkpoint)._replace(changes=changes).sessions_root()
-        )
+            return sessions_root_of(self.sessions, changes, last_block)
+        library = LibraryRows.from_stream(self.chunks(), self.manifest.checkpoint)
+        return library._replace(height=last_block.header.height, changes=changes, last_block=last_block).sessions_root()
 
     def _read_manifest(self) -> tuple[BackupManifest, int]:
         """Return the manifest, and the offset of the state."""

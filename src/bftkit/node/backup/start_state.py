@@ -17,7 +17,7 @@ START_FILE = "start.backup"
 def install_start(executor: Executor, state: StateKeeper, genesis: Genesis, path: Path) -> Restored:
     """Restore the executor from the backup that a genesis names, and save that state as the first snapshot.
 
-    The state gets the epoch of the genesis, and loses the pending reconfigurations of its origin.
+    The state gets the epoch and the height of the genesis, and loses the pending reconfigurations of its origin.
 
     Raises:
         ConfigurationError: the file is missing or damaged, or holds another state. No snapshot is written then.
@@ -25,12 +25,14 @@ def install_start(executor: Executor, state: StateKeeper, genesis: Genesis, path
     """
     start = genesis.start
     if not path.is_file():
-        raise ConfigurationError(
-            f"this cluster starts from a backup of height {start.height}, and {path} is missing: copy the backup there"
-        )
+        raise ConfigurationError(f"this cluster starts from a backup, and {path} is missing: copy the backup there")
     backup, certificate = BackupFile(path), CheckpointCertificate(start, None)
     is_same_kind = backup.manifest.is_typed == (executor.rows is not None)
-    head = state.start_from(certificate, backup.chunks) if is_same_kind else None
+    # The sessions root in the genesis covers the time, so it shows whether the operator has reset the time.
+    last_block = backup.start_block(start.height, reset_time=False)
+    if backup.sessions_root_with(executor.changes.state, last_block) != start.sessions_root:
+        last_block = backup.start_block(start.height, reset_time=True)
+    head = state.start_from(certificate, last_block, backup.chunks) if is_same_kind else None
     if head is None:
         raise ConfigurationError(
             f"the state in {path} is not the one that [start] of the genesis file names: it is another backup, it was "

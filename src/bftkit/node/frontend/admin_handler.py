@@ -7,6 +7,7 @@ import anyio
 import msgspec
 
 from bftkit.client import admin_messages
+from bftkit.core.checkpoint import generation_of
 from bftkit.core.engine import EngineStatus
 from bftkit.errors import MalformedMessage, NotReady, Rejected
 from bftkit.execution.requests import STILL_READING, Reason
@@ -248,6 +249,7 @@ async def status_of(node: NodeView) -> NodeStatus:
         silent_peers=node.member.health.silent_peers,
         decided_batches=node.driver.finality_delays_ms.count,
         deciding_ms=node.driver.finality_delays_ms.total,
+        generation=generation_of(settings.genesis.start.height),
         time_ahead_ms=node.health.time_ahead_ms(),
     )
     if node.member.signing is not None:

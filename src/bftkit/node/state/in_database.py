@@ -15,6 +15,7 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import ConfigurationError, StateDamaged, StorageError, StorageFull
+from bftkit.execution.blocks import LastBlock
 from bftkit.execution.executor import Executor
 from bftkit.execution.library_rows import library_changes
 from bftkit.failpoints.failpoints import Hit, pass_by
@@ -157,10 +158,10 @@ class StateInDatabase:
         self._versions, self._base = versions, base
 
     def start_from(
-        self, certificate: CheckpointCertificate, stream: Callable[[], Iterable[bytes]]
+        self, certificate: CheckpointCertificate, last_block: LastBlock, stream: Callable[[], Iterable[bytes]]
     ) -> MerkleRoot | None:
         """Load a backup into a database, and make that the first snapshot."""
-        place = library_changes(certificate.checkpoint.height, self._executor.changes.state, {}, None)
+        place = library_changes(certificate.checkpoint.height, self._executor.changes.state, {}, last_block)
         try:
             return self._replace(stream(), SnapshotManifest(certificate), place)
         except StateDamaged:

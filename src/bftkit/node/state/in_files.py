@@ -9,6 +9,7 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError, StorageFull
+from bftkit.execution.blocks import LastBlock
 from bftkit.execution.executor import Executor
 from bftkit.execution.snapshot_codec import SnapshotStream, open_image
 from bftkit.failpoints.failpoints import Hit, pass_by
@@ -75,14 +76,15 @@ class StateInFiles:
         return found == (checkpoint.height, checkpoint.state_root, checkpoint.sessions_root)
 
     def start_from(
-        self, certificate: CheckpointCertificate, stream: Callable[[], Iterable[bytes]]
+        self, certificate: CheckpointCertificate, last_block: LastBlock, stream: Callable[[], Iterable[bytes]]
     ) -> MerkleRoot | None:
         """Restore the executor from a backup, and save that state."""
         executor, start, changes = self._executor, certificate.checkpoint, self._executor.changes.state
 
         def in_this_epoch() -> SnapshotStream:
             header, parts = open_image(stream())
-            return SnapshotStream(msgspec.structs.replace(header, changes=changes), parts)
+            header = msgspec.structs.replace(header, height=start.height, changes=changes, last_block=last_block)
+            return SnapshotStream(header, parts)
 
         executor.restore(in_this_epoch())
         if not self._is_at(start):

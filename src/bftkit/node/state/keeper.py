@@ -9,6 +9,7 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import StorageError
+from bftkit.execution.blocks import LastBlock
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
 from bftkit.replica.records import SnapshotManifest
@@ -71,9 +72,12 @@ class StateKeeper(Protocol):
         ...
 
     def start_from(
-        self, certificate: CheckpointCertificate, stream: Callable[[], Iterable[bytes]]
+        self, certificate: CheckpointCertificate, last_block: LastBlock, stream: Callable[[], Iterable[bytes]]
     ) -> MerkleRoot | None:
-        """Make the state of a backup the first snapshot, in the executor's epoch; None if it has other roots."""
+        """Make the state of a backup the first snapshot, in the executor's epoch; None if it has other roots.
+
+        The state gets the height of the certificate, and `last_block` in place of its own last block.
+        """
 
     def resume(self, commits: CommitLog, stable: Checkpoint, in_force: int, *, has_peers: bool) -> None:
         """Let the executor continue from the last commit, if that is ahead.
