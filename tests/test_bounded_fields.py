@@ -25,7 +25,7 @@ TRUSTED = {
         *("node.safety.", "node.signing.guard_log", "node.state.program_file", "state.versions", "web.tokens"),
     ),
     "types of the application, within the limits on commands and rows": (
-        *("batteries.", "typed.machine", "typed.procedures", "typed.program", "typed.samples", "typed.values"),
+        *("batteries.", "typed.machine", "typed.procedures", "typed.schema", "typed.samples", "typed.encoding"),
         *("core.genesis_arguments", "web.documents", "web.page.last_blocks"),
     ),
     "tools for tests and measurements": ("bench.", "testing."),

@@ -61,7 +61,7 @@ class Plotter(Replicated):
 
 
 @pytest.mark.parametrize("nanoseconds", [0, 999_999_999])
-def test_a_time_in_an_unknown_field_is_ignored_even_if_it_rounds_to_the_year_10000(nanoseconds):
+def test_a_time_in_an_unknown_field_is_refused_even_if_it_rounds_to_the_year_10000(nanoseconds):
     time = msgspec.msgpack.Ext(-1, struct.pack(">Iq", nanoseconds, 253_402_300_799))
     procedure, _ = Interface(Plotter).commands.decode(canonical(["move", {"x": 1, "unknown": time}]))
-    assert procedure is not None
+    assert procedure is None

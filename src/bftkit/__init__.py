@@ -79,6 +79,7 @@ if TYPE_CHECKING:
     from bftkit.typed.procedures import CommandMethod, command, encode_call, query, sample_command, sample_query
     from bftkit.typed.replicated import Replicated
     from bftkit.typed.row_proof import RowProof
+    from bftkit.typed.shapes import renamed_from, retired
     from bftkit.typed.table import Scan, Table
     from bftkit.typed.timers import schedule, unschedule
     from bftkit.wire.auth import SigningKey
@@ -185,6 +186,8 @@ __all__ = [
     "on_change",
     "on_evidence",
     "query",
+    "renamed_from",
+    "retired",
     "sample_command",
     "sample_query",
     "schedule",

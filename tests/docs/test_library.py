@@ -66,6 +66,7 @@ def test_the_retry_of_the_page_returns_the_result_of_the_first_attempt(page: Pag
     exec(blocks_of(page.text, "python")[-1], names)
     node = read_record(page.folder / "net" / "n0")
     with blocking.Client.open("net") as client:
+        client.call(Dict.get, "a")  # reads the schema
         node.signal(signal.SIGSTOP)
         Timer(1.5, node.signal, [signal.SIGCONT]).start()  # after the first attempt has timed out
         assert names["delete"](client, "a") == "red"

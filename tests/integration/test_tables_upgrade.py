@@ -63,7 +63,7 @@ async def test_a_mixed_cluster_has_equal_roots_until_the_upgrade(tmp_path, engin
 
         async def pass_checkpoints() -> None:
             await calls.call(Bank.open, 20, "note")
-            with pytest.raises(Rejected, match="version 1 of bank has no such command"):
+            with pytest.raises(Rejected, match="has no such command"):
                 await calls.call(NewBank.freeze, 0, "too early")
             await deposit(client, 2 * INTERVAL)
             await net.until_equal()
@@ -83,7 +83,7 @@ async def test_a_mixed_cluster_has_equal_roots_until_the_upgrade(tmp_path, engin
         await net.until_equal()
         await until(lambda: net.nodes["n3"].runtime.settings.epoch)
         await net.stop("n3")
-        with pytest.raises(ConfigurationError, match=r"version 1 of bank, not 2|version 2 of bank, and version 1 runs"):
+        with pytest.raises(ConfigurationError, match="the command freeze is missing"):
             await Node.open(net.folder / "n3", Bank(), adapt=net.adapt)
         await net.start("n3")
         await net.until_equal()

@@ -19,6 +19,7 @@ from bftkit.replica.batching.used_numbers import UsedNumbers
 from bftkit.testing.faults.profile import Profile
 from tests.house.sources import product
 from tests.mutants.hotstuff.schedules import UnderLoad
+from tests.mutants.library import generations
 from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.raft.groups import InGroup
 from tests.mutants.runner import (
@@ -223,6 +224,7 @@ def test_most_are_looked_for_in_simulated_groups():
     simulated = [
         one for one in KNOWN.values() if not (one.target.startswith(elsewhere) or one.name.startswith(fairness))
     ]
+    simulated = [one for one in simulated if one not in generations.MUTANTS]  # the simulator restores no backup
     alone = [each.name for each in simulated if all(isinstance(one, DirectCheck) for one in each.hunts)]
     assert len(alone) <= len(simulated) // 3, alone
 

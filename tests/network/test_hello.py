@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import anyio
 import msgspec
 import pytest
 
-from bftkit import Replicated, command
-from bftkit.execution.state_machine import describe_commands
 from bftkit.network.hello import HelloFactory
-from bftkit.typed.machine import TypedMachine
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.handshake import LocalIdentity
 from bftkit.wire.shared_settings import PROGRAM_SETTING, shown_settings
@@ -85,28 +80,12 @@ async def test_a_newer_key_is_shown_only_after_a_refusal(tmp_path, secure, name,
         assert sum(each.count for each in member.transport.refusals.latest() if "registered" in each.reason) == known
 
 
-def test_members_compare_their_programs_in_the_version_that_is_in_force():
-    class Bank(Replicated):
-        @command
-        def deposit(self, name: str, amount: int) -> None: ...
-
-    class Later(Bank):
-        @command(since=2)
-        def close(self, name: str) -> None: ...
-
-    class Unmarked(Bank):
-        @command
-        def close(self, name: str) -> None: ...
-
-    Later.__name__ = Unmarked.__name__ = "Bank"
-
-    def said(program: type[Bank], version: int) -> LocalIdentity:
+def test_founders_compare_the_schemas_that_they_began_with():
+    def said(schema: bytes, epoch: int) -> LocalIdentity:
         presence = HelloFactory(FIRST, {}, tuple)
-        presence.present(partial(describe_commands, TypedMachine(program())))
-        presence.enter(msgspec.structs.replace(FIRST_EPOCH, epoch=1, application_version=version), FIRST.key)
+        presence.present("Bank", schema)
+        presence.enter(msgspec.structs.replace(FIRST_EPOCH, epoch=epoch), FIRST.key)
         return presence()
 
-    assert said(Bank, 1) == said(Later, 1)
-    differing = set(said(Bank, 1).config) ^ set(said(Unmarked, 1).config)
-    assert {name for name, _ in differing} == {PROGRAM_SETTING}
-    assert said(Bank, 2) != said(Later, 2) == said(Unmarked, 2)
+    assert {name for name, _ in set(said(b"one", 0).config) ^ set(said(b"other", 0).config)} == {PROGRAM_SETTING}
+    assert said(b"one", 1) == said(b"other", 1)

@@ -295,5 +295,5 @@ async def test_members_with_other_commands_are_refused_with_advice(cluster):
         members = [cluster.transport(name, config=((PROGRAM_SETTING, name.encode() * 4),)) for name in ("n0", "n1")]
         async with running(*members) as (first, _):
             await first.seen.until(lambda: first.seen.refused)
-            assert "mark a new command with the version" in first.seen.refused[0][1]
+            assert "first start with the same schema" in first.seen.refused[0][1]
             assert first.seen.refused[0][1] in first.reasons()

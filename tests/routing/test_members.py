@@ -29,7 +29,7 @@ from bftkit.batteries.lock import Lock
 from bftkit.batteries.locks import Locks
 from bftkit.batteries.queue import Queue, pop
 from bftkit.batteries.store import Store
-from bftkit.execution.state_machine import describe_commands
+from bftkit.execution.shard import in_shard
 from bftkit.typed.machine import TypedMachine
 from tests.routing.clusters import KEYS, running, write_two_groups
 
@@ -82,9 +82,11 @@ def test_shard_by_names_a_parameter_with_the_type_of_a_key(name, text):
 
 
 def test_only_members_of_a_sharded_cluster_compare_shard_by():
-    machines = [TypedMachine(notes_by(name)()) for name in ("", "author", "title")]
-    assert len({describe_commands(each, 1, Shard(0, (b"0", b"1"))) for each in machines}) == 3
-    assert len({describe_commands(each, 1, Shard()) for each in machines}) == 1
+    old, new = (TypedMachine(notes_by(name)()) for name in ("author", "title"))
+    old.schema.begin()
+    new.schema.check(old.rows.get)
+    with in_shard(Shard(0, (b"0", b"1"))), pytest.raises(ConfigurationError, match="had shard_by='author'"):
+        new.schema.check(old.rows.get)
 
 
 @pytest.mark.anyio

@@ -28,6 +28,7 @@ from bftkit.testing.sim.codec import SimulatedCodec
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.world import World
 from bftkit.typed.row_proof import RowEvidence
+from bftkit.typed.schema import schema_row_of
 from tests.trust.connections import Connection, Connector, ServingNode
 from tests.trust.reference import Reference
 
@@ -84,7 +85,8 @@ class Attacker:
         signed, count = statement_bytes(genesis.domain(), checkpoint.statement()), len(genesis.config.members)
         votes = {member: self._sign(member, signed) for member in self.members if member < count}
         certificate = CheckpointCertificate(checkpoint, QuorumCertificate.of(checkpoint.statement(), votes, count))
-        return RowEvidence(row, first, links, certificate, tuple(prove_value(rows.nodes, rows.trees, row)))
+        steps, schema = (tuple(prove_value(rows.nodes, rows.trees, key)) for key in (row, schema_row_of(row)))
+        return RowEvidence(row, first, links, certificate, steps, schema)
 
     def answer(self, asked: Any) -> bytes | None:
         match asked:
@@ -100,7 +102,7 @@ class Attacker:
                 return canonical(self.old_proofs[-1])
             case admin.ProveRow():
                 evidence = self.row_proof(asked.row)
-                return canonical(admin.RowAnswer(evidence.checkpoint, evidence.steps))
+                return canonical(admin.RowAnswer(evidence.checkpoint, evidence.steps, evidence.schema_steps))
         return None
 
 

@@ -315,7 +315,7 @@ class Schedule:
     async def _prove_row(self, client: ClientRuntime) -> None:
         since = self.reference.known
         self.reference.row_proof(evidence := await client.prove_row(ROW, PATIENCE_S), since)
-        self._attacker.old_proofs.append(RowAnswer(evidence.checkpoint, evidence.steps))
+        self._attacker.old_proofs.append(RowAnswer(evidence.checkpoint, evidence.steps, evidence.schema_steps))
 
     async def _prove_command(self, client: ClientRuntime) -> None:
         receipt = await self._write(client)

@@ -23,7 +23,7 @@ from bftkit.cli.options import to_command, to_query, to_text
 from bftkit.errors import ConfigurationError
 from bftkit.execution.requests import CommandFailure
 from bftkit.typed.machine import TypedMachine, interface_of
-from bftkit.typed.program import differences
+from bftkit.typed.schema import differences
 from tests.node.state.clusters import PATIENCE_S
 from tests.typed.hosted import Hosted
 
@@ -152,7 +152,7 @@ def test_classes_that_do_not_combine_are_refused(owner):
         TypedMachine(owner())
 
 
-def test_the_program_has_the_fields_commands_and_code_of_its_parts():
+def test_the_program_has_the_fields_and_commands_of_its_parts():
     class Longer(Notes):
         pages: int = 0
 
@@ -163,10 +163,9 @@ def test_the_program_has_the_fields_commands_and_code_of_its_parts():
         return interface_of(type("App", (Replicated,), {"__annotations__": {"notes": part}})).program
 
     old, new = program(Notes), program(Longer)
-    assert old.code == program(Notes).code != new.code
-    field, gone = differences(new, old, 1, ["notes.pages", "notes.count"])
-    assert field.startswith("the field notes.pages is gone")
-    assert gone.startswith("the command tear is gone")
+    field, gone = differences(new.schema, old.schema)
+    assert field.startswith("the field notes.pages is missing")
+    assert gone.startswith("the command tear is missing")
 
 
 def test_the_hooks_and_scheduled_commands_of_a_part_run_on_its_rows():

@@ -46,7 +46,7 @@ def test_arguments_have_the_types_of_the_annotations():
         (("eve", "5"), r"Bank\.deposit: Expected `int`, got `str`"),
         (("eve",), "missing a required argument: 'amount'"),
         (("eve", 5, 6), "too many positional arguments"),
-        (("eve", 2**70), r"Bank\.deposit: can't serialize ints"),
+        (("eve", 2**256), r"Bank\.deposit: an integer has more than 256 bits"),
         (("eve", {5}), r"Bank\.deposit: Expected `int`, got `array`"),
     ],
 )
@@ -283,20 +283,12 @@ class Notes(Replicated):
         return {*self.shelves}  # type: ignore[return-value]  # the mistake that is tested
 
 
-def test_parts_of_arguments_that_the_types_ignore_may_not_be_nested_deeper_than_others():
-    def data(depth: int) -> bytes:
-        rest: object = 1
-        for _ in range(depth):
-            rest = [rest]
-        return msgspec.msgpack.encode(["put", "a", {"apples": 3, "unknown": rest}])
-
-    notes = Notes()
-    machine = TypedMachine(notes)
-    machine.apply(data(30))
+def test_members_refuse_an_unknown_attribute_in_an_argument():
+    machine = TypedMachine(notes := Notes())
+    with pytest.raises(Rejected, match="no such command"):
+        machine.apply(msgspec.msgpack.encode(["put", "a", {"apples": 3, "unknown": 1}]))
+    machine.apply(msgspec.msgpack.encode(["put", "a", {"apples": 3}]))
     assert notes.shelves == {"a": Shelf(3)}
-    for depth in (70, 300):
-        with pytest.raises(Rejected, match="no such command"):
-            machine.apply(data(depth))
 
 
 def test_a_set_that_is_returned_fails_the_command():

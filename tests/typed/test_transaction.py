@@ -207,7 +207,7 @@ def test_a_field_that_is_back_at_its_default_leaves_no_trace():
     ledger = started(OnNode)
     ledger.run(lambda self: self.accounts.clear() or self.left.clear() or setattr(self, "total", 0))
     assert ledger.hosted.machine.state_root() == TypedMachine(Ledger()).state_root()
-    assert ledger.hosted.machine.fields_in_use() == []
+    assert ledger.hosted.machine.rows.keys(b"", b"\x01", 1) == []
 
 
 def test_a_test_changes_its_own_object_in_place_and_a_node_starts_from_that():
@@ -423,4 +423,4 @@ def test_any_name_can_be_a_command_or_a_field(name):
         hosted.machine.restore(hosted.machine.snapshot())
         hosted.restart()
         assert hosted.call(getattr(owner, names[0])) == 2
-        assert (hosted.machine.interface.name, hosted.machine.program.version) == ("Named", 1)
+        assert (hosted.machine.interface.name, hosted.machine.application_version) == ("Named", 1)

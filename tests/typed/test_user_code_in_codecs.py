@@ -12,8 +12,8 @@ from bftkit.core.ids import canonical
 from bftkit.execution.requests import CommandFailure, Reason
 from bftkit.execution.user_code import failure_of
 from bftkit.member.requests import check_problem
+from bftkit.typed.encoding import MAX_DEPTH, _map_header, is_nested_too_deep
 from bftkit.typed.keys import encode_key
-from bftkit.typed.values import MAX_DEPTH, _map_header, is_nested_too_deep
 from tests.typed.hosted import Hosted
 
 RAISED: list[BaseException] = []

@@ -52,7 +52,7 @@ async def test_a_dataclass_shows_the_attributes_that_have_their_default(site, cl
         ("POST", "/commands/divide", '{"by": 0}', (500, "failed")),
         ("POST", "/commands/deposit", '{"name": "a"}', (400, "malformed")),
         ("POST", "/commands/deposit", '{"name": "a", "amount": 1, "more": 1}', (400, "malformed")),
-        ("POST", "/commands/deposit", '{"name": "a", "amount": 99999999999999999999}', (400, "malformed")),
+        ("POST", "/commands/deposit", '{"name": "a", "amount": 1e99}', (400, "malformed")),
         ("POST", "/commands/deposit", b'{"name": "\xff", "amount": 1}', (400, "malformed")),
         pytest.param(
             "POST", "/commands/deposit", '{"name": "' + "a" * 70_000 + '", "amount": 1}', (413, "too_large"), id="call"

@@ -122,11 +122,11 @@ async def test_many_readers_cost_the_members_and_the_encoder_as_much_as_one(site
         for reader in readers:
             await reader.recv()
         counted(new.gateway._streams._documents, "event")
-        counted(upstream, "value_in")
+        counted(upstream, "result_json")
         await site.deposit("many")
         assert [json.loads(await reader.recv())["type"] for reader in readers] == ["event", "answer"] * 10
         assert len(new.gateway._streams._shared) == 2
-    assert sorted(calls) == ["blocks", "event", "value_in"]
+    assert sorted(calls) == ["blocks", "event", "result_json"]
 
 
 async def test_an_idle_websocket_is_written_to_directly_unless_it_is_full(site, monkeypatch):

@@ -65,7 +65,7 @@ from bftkit.observability.causes import Survey, tolerance_in
 from bftkit.observability.machine_report import MachineReport
 from bftkit.observability.node_status import NodeStatus, SilentNode
 from bftkit.plugins import load_engine
-from bftkit.reconfig.change import Change, change_problem
+from bftkit.reconfig.change import Change, change_problem, unpack_schema
 from bftkit.reconfig.commands import CancelChange, ProposeChange, unready_problem
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
 from bftkit.reconfig.lease import LEASE_MS
@@ -263,17 +263,30 @@ class Operator:
         height = self._confirmed([history.height for history in histories.values()])
         config = next_config(self.genesis.config)
         change = change_to(config, conditions, height, milliseconds(SystemClock().wall_time()))
+        if config.application_version > self.genesis.config.application_version:
+            change = msgspec.structs.replace(change, schema=await self._next_schema(change))
         problem = change_problem(self.genesis, change) or engine_problem(config)
         if problem is not None:
             raise Rejected(problem)
         return change
+
+    async def _next_schema(self, upgrade: Change) -> bytes:
+        """Return the new schema that most replicas run. Each member compares it with its own before it gets ready."""
+        offers: dict[bytes, list[bytes]] = {}
+        for answer in (await self._replicas.ask(TryChange(upgrade), timeout=ANSWER_S)).values():
+            if (result := read_answer(answer, DryRun)[0]) is not None and result.schema:
+                offers.setdefault(unpack_schema(result.schema), []).append(result.schema)
+        most = max(offers.values(), key=len, default=[])
+        return min(most, key=len) if len(most) >= self.genesis.config.quorum.weak else b""
 
     async def dry_run(self, change: Change) -> dict[str, dict[str, Any]]:
         """Let every replica try a change without making it; return `DryRun` as a dict, or `problem` alone, by name."""
         answers = await self._replicas.ask(TryChange(change), timeout=ANSWER_S)
         results = {name: read_answer(answer, DryRun) for name, answer in answers.items()}
         return {
-            name: {"problem": problem} if result is None else msgspec.to_builtins(result)
+            name: {"problem": problem}
+            if result is None
+            else msgspec.to_builtins(msgspec.structs.replace(result, schema=msgspec.UNSET))
             for name, (result, problem) in results.items()
         }
 

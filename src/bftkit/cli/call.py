@@ -21,7 +21,8 @@ from bftkit.errors import ConfigurationError
 def call(words: tuple[str, ...], cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
     """Call a METHOD of the cluster's application, such as: deposit eve 5.
 
-    It is a command or a query of a class derived from `bftkit.Replicated`. Lists and objects are written as JSON.
+    It is a command or a query of a class derived from `bftkit.Replicated`. Lists and objects are written as JSON,
+    and None as null.
     Without a METHOD, the error lists all of them. In a sharded cluster, a query without a key goes to all groups.
     """
     from bftkit.typed.calls import value_in
@@ -36,7 +37,8 @@ def call(words: tuple[str, ...], cluster: ClusterLocation, timeout: float, as_js
 
     def shown(result: bytes, height: int | None) -> tuple[dict[str, Any], str]:
         text = to_text(application, result, data)
-        return {"result": as_plain(value_in(procedure, result)), "height": height} | cluster.in_json(), text
+        value = as_plain(value_in(procedure, result), procedure.results.layout)
+        return {"result": value, "height": height} | cluster.in_json(), text
 
     if procedure.is_query:
         print_answers(cluster, data, lambda found: shown(found.answer, found.height), timeout, as_json=as_json)

@@ -8,8 +8,10 @@ import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import Integer, emit, encode_lines, genesis_argument_option, json_option, lines_of
+from bftkit.wire.sanitize import printable
 
 if TYPE_CHECKING:
+    from bftkit.admin.backup.compare_program import ProgramComparison
     from bftkit.testing.determinism.check import ApplicationFinding, ApplicationVerdict
 
 KEYS_SHOWN = 10
@@ -51,23 +53,58 @@ UNCHANGED = (
     type=Integer(0),
     help="Seed for the generated commands.",
 )
+@click.option(
+    "--cluster",
+    type=click.Path(path_type=Path, exists=True, file_okay=False),
+    help="First compare the class with the schema of this running cluster: its directory, or a client's.",
+)
+@click.option(
+    "--backup",
+    type=click.Path(path_type=Path, exists=True),
+    help="First compare the class with the schema of a backup.",
+)
 @genesis_argument_option
 @json_option
 def check_app(
-    application: str, source: Path | None, count: int, seed: int, genesis_arguments: dict[str, Any], as_json: bool
+    *,
+    application: str,
+    source: Path | None,
+    count: int,
+    seed: int,
+    cluster: Path | None,
+    backup: Path | None,
+    genesis_arguments: dict[str, Any],
+    as_json: bool,
 ) -> int:
     """Check that the state machine MODULE:CLASS does the same on all members.
 
     It executes the same commands with several hash seeds, clocks, time zones and locales, with snapshots and restarts
     in between.
     """
+    from bftkit.admin.backup.compare_program import compare_program
     from bftkit.node.load_application import load_application
     from bftkit.testing.determinism.check import check_application
 
+    compared, lines = dict[str, Any](), list[str]()
+    if cluster is not None or backup is not None:
+        found = compare_program(load_application(application), cluster, backup)
+        compared, lines = {"schema": msgspec.to_builtins(found)}, _comparison_lines(application, found)
+        if found.differences:
+            emit({"ok": False} | compared, "\n".join(lines), as_json=as_json)
+            return CHECK_FAILED
     commands = _commands(load_application(application), source) if source is not None else []
     verdict = check_application(application, commands, count=count, seed=seed, genesis_arguments=genesis_arguments)
-    emit(_document(verdict), _text(verdict), as_json=as_json)
+    emit(_document(verdict) | compared, "\n".join([*lines, _text(verdict)]), as_json=as_json)
     return FINE if verdict.ok else CHECK_FAILED
+
+
+def _comparison_lines(name: str, found: "ProgramComparison") -> list[str]:
+    if found.differences:
+        return [f"{name} does not match the schema in force:", *(f"  {printable(each)}" for each in found.differences)]
+    if not found.changes:
+        return [f"{name} has the schema in force"]
+    lines = [f"{name} extends the schema in force. An upgrade", *(f"  {printable(each)}" for each in found.changes)]
+    return [*lines, f"The new schema has the digest {found.digest}."]
 
 
 def _commands(machine: Any, source: Path) -> list[bytes]:

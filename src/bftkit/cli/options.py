@@ -16,7 +16,6 @@ from pathlib import Path
 from types import NoneType
 from typing import Any, Protocol, TypeVar
 
-import msgspec
 import rich_click as click
 from click import get_current_context
 from click.core import ParameterSource
@@ -24,9 +23,11 @@ from click.core import ParameterSource
 from bftkit.errors import BftkitError, ConfigurationError, Rejected
 from bftkit.extras import missing_extra
 from bftkit.typed.calls import value_in
+from bftkit.typed.encoding import decode_plain
+from bftkit.typed.json_values import with_encoded_names
 from bftkit.typed.machine import TypedMachine
 from bftkit.typed.samples import call_from_words
-from bftkit.typed.values import decode_plain, with_defaults
+from bftkit.typed.values import Layout
 
 F = TypeVar("F", bound=Callable[..., Any])
 Pairs = tuple[tuple[str, str], ...]
@@ -391,9 +392,9 @@ def _as_text(value: Any) -> str:
     return value.hex() if isinstance(value, bytes) else str(value)
 
 
-def as_plain(value: Any) -> Any:
+def as_plain(value: Any, layout: Layout | None = None) -> Any:
     """Return a value of a typed class in lists and dictionaries, with all attributes of its objects."""
-    return msgspec.to_builtins(with_defaults(value), builtin_types=(bytes,))
+    return with_encoded_names(value, layout, builtin_types=(bytes,))
 
 
 def value_as_text(value: Any) -> str:
@@ -407,7 +408,9 @@ def to_text(application: Any, data: bytes, call: bytes = b"") -> str:
         procedure = application.interface.procedure_in(call)
         if procedure is not None and procedure.result is NoneType:
             return "ok"
-        return value_as_text(decode_plain(data) if procedure is None else value_in(procedure, data))
+        if procedure is None:
+            return value_as_text(decode_plain(data))
+        return value_as_text(as_plain(value_in(procedure, data), procedure.results.layout))
     decode = getattr(application, "result_to_text", None)
     return decode(data) if decode is not None else data.decode("utf-8", "backslashreplace")
 

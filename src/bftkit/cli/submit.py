@@ -47,6 +47,7 @@ def submit(command: tuple[str, ...], cluster: ClusterLocation, timeout: float, a
 async def submit_once(cluster: ClusterLocation, command: bytes, timeout: float) -> "Receipt":
     """Submit a command with a client of its own; raises as `Client.submit`."""
     async with cluster.group_client(open_timeout_s=timeout) as client:
+        await cluster.require_schema(client, command, timeout)
         try:
             return await client.submit(command, timeout=timeout)
         except OutcomeUnknown as error:

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Sequence
 from contextlib import aclosing
+from functools import partial
 from typing import Any
 
 import anyio
@@ -83,6 +84,8 @@ async def _follow(
 def _watch_query(
     words: Sequence[str], cluster: ClusterLocation, seconds: float | None, most: int | None, *, as_json: bool
 ) -> int:
+    from bftkit.client.following.read_timeout import ReadTimeout
+
     application = cluster.application()
     request, answers, count = to_query(application, words), list[dict[str, str]](), 0
     cluster = cluster.for_call(application, request)
@@ -91,6 +94,7 @@ def _watch_query(
         nonlocal count
         async with cluster.group_client(sessions=0) as client, aclosing(client.watch_query(request)) as stream:
             with anyio.move_on_after(seconds):
+                await ReadTimeout().repeat(partial(cluster.require_schema, client, request), client._feed)
                 while count != most:
                     answer, count = await anext(stream), count + 1
                     text = to_text(application, answer, request)

@@ -310,6 +310,7 @@ class RowAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
     checkpoint: CheckpointCertificate
     steps: ProofSteps
+    schema_steps: ProofSteps
 
 
 class BlockList(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

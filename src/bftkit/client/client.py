@@ -27,6 +27,7 @@ from bftkit.client.ordered_reads import QueryResult
 from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt
 from bftkit.client.repeated import RepeatedCommand
 from bftkit.client.runtime import ClientRuntime, reach_any
+from bftkit.client.schema_check import SchemaCheck
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import Quorum
 from bftkit.embedding.background import BackgroundTask
@@ -34,6 +35,7 @@ from bftkit.embedding.lifetime import Openable
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.observability.tracing import find_spans
 from bftkit.typed.calls import RowProofs, TypedCalls
+from bftkit.typed.procedures import Procedure
 from bftkit.typed.routing import GroupAccess, in_all
 from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
@@ -72,6 +74,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         self._runtime = ClientRuntime(key, domain, quorum, connector, settings or ClientSettings())
         self._task: BackgroundTask | None = None
         self._spans: Spans | None = None
+        self._schema = SchemaCheck(self._query_untraced, lambda: self._runtime.application_version)
         if settings is not None and settings.group is not None:
             self._number = settings.group
             self._count = len(settings.genesis.groups or ()) if settings.genesis else 1
@@ -256,7 +259,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             with self._spans.call("bftkit.submit") as trace:
                 return await self._runtime.commands.repeat(((height, index), sequence), command, timeout, trace)
 
-        return RepeatedCommand(repeat)
+        return RepeatedCommand(repeat, self)
 
     async def query(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> bytes:
         """Query the state machine, linearizably: the answer reflects every command acknowledged before the call.
@@ -294,6 +297,15 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
     def _feed(self) -> Feed:
         self._runtime.require_open()
         return self._runtime.feed
+
+    async def _query_untraced(self, request: bytes, *, timeout: float, stale_ok: bool) -> bytes:
+        self._runtime.require_open()
+        if self._runtime.opening is not None:
+            timeout = await self._runtime.await_group(timeout)
+        return (await self._runtime.read(request, timeout, stale_ok)).answer
+
+    async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float, stale_ok: bool = False) -> None:
+        await self._schema.require(procedure, call, timeout, stale_ok=stale_ok)
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         self._runtime.require_open()

@@ -74,8 +74,11 @@ class ClientProofs:
             if answer.checkpoint.checkpoint.height < height:
                 raise NotProved("the proof is of an older state")
             self._require_newest_epoch(answer.checkpoint)
-            evidence = RowEvidence(row, genesis, tuple(self._epochs.links), answer.checkpoint, answer.steps)
+            evidence = RowEvidence(
+                row, genesis, tuple(self._epochs.links), answer.checkpoint, answer.steps, answer.schema_steps
+            )
             evidence.value()
+            evidence.table_schema()
             return evidence
 
         return await self._first_valid(ProveRow(row, height), verified, timeout)

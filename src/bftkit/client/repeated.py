@@ -13,6 +13,7 @@ from bftkit.core.epoch import Genesis
 from bftkit.errors import OutcomeUnknown, Rejected
 from bftkit.execution.requests import Reason, SessionId
 from bftkit.typed.calls import TypedCalls
+from bftkit.typed.procedures import Procedure
 
 
 def require_session_in_backup(first: Genesis | None, command_id: CommandId) -> None:
@@ -60,8 +61,12 @@ class EarlierSession(ClientSession):
 class RepeatedCommand(TypedCalls):
     """Submits or calls one command under the id that it had in the cluster of a backup: `Client.repeating`."""
 
-    def __init__(self, repeat: Callable[[bytes, float], Awaitable[Receipt]]) -> None:
+    def __init__(self, repeat: Callable[[bytes, float], Awaitable[Receipt]], client: TypedCalls) -> None:
         self._repeat = repeat
+        self._client = client
+
+    async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
+        await self._client._require_schema(procedure, call, timeout)
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
         """Return the result that the backup holds for the command; if it holds none, execute the command now.

@@ -487,6 +487,13 @@ class ClientRuntime:
         """The epoch transitions that the client has verified."""
         return self._epochs.links
 
+    @property
+    def application_version(self) -> int:
+        """Return the version of the application in the newest known epoch."""
+        if self._epochs.links:
+            return self._epochs.links[-1].config.application_version
+        return 1 if self._epochs.genesis is None else self._epochs.genesis.config.application_version
+
     def _follow_limits(self) -> None:
         if self._epochs.links:
             self.use_limits(self._epochs.links[-1].config.limits)

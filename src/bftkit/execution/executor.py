@@ -45,18 +45,21 @@ from bftkit.execution.requests import (
     request_claims,
 )
 from bftkit.execution.sessions import TAG_BYTES, Session, SessionTable
-from bftkit.execution.shard import Shard
+from bftkit.execution.shard import Shard, in_shard
 from bftkit.execution.snapshot_codec import SnapshotHeader, SnapshotStream, checked_parts, open_image
 from bftkit.execution.state_machine import (
     DurableStateMachine,
     LargeStateMachine,
     StateMachine,
     application_name,
+    schema_of,
     supported_version,
 )
 from bftkit.execution.user_code import ClientRun, CommandRunner, ReportFailure, call
+from bftkit.reconfig.change import unpack_schema
 from bftkit.reconfig.commands import AnyControl, ChangeState, ChangeStateMachine, ReportEvidence, decode_control
 from bftkit.reconfig.governance import Agenda, Governance
+from bftkit.state import tree
 from bftkit.state.rows import Rows
 from bftkit.state.stream import Trees
 
@@ -245,6 +248,9 @@ class Executor:
         pending = self.changes.state.open
         if self.changes.take(height, command) and pending is not None:
             self.sessions.evict_all(pending.change.config.newly_revoked(), height)
+            if pending.change.schema and (schema := schema_of(self.application)) is not None:
+                with in_shard(self.shard):
+                    schema.upgrade(unpack_schema(pending.change.schema))
         if governed is not None:
             self.changes.restart(governed.finish(self.changes.state, self.runner.group_calls))
         self.height = height  # last, so that a thread which reads this height also finds its sessions
@@ -453,8 +459,11 @@ class Executor:
 
     def read_library(self, trees: Trees) -> None:
         """Take height, sessions and pending reconfigurations from a version of a typed state; raises as `restore`."""
-        library = LibraryRows.read(self._typed_rows().nodes, trees.library)
-        self.require_version(library.changes)
+        nodes = self._typed_rows().nodes
+        library = LibraryRows.read(nodes, trees.library)
+        if (schema := schema_of(self.application)) is not None:
+            with in_shard(self.shard):
+                schema.check(lambda key: tree.read(nodes, trees.application, key))
         self.sessions.load_each(library.sessions.values())
         self.sessions.watch()  # the tree has them already
         self.last_block = library.last_block
@@ -475,7 +484,7 @@ class Executor:
         """Replace the state by a snapshot, which may be cut into chunks anywhere. A typed state goes into memory.
 
         Raise StorageError if the stream is malformed, ApplicationError if the state machine rejects its part, and
-        ConfigurationError if the state is of a later version of the application.
+        ConfigurationError if the state has a later version of the application, or another schema.
         """
         if self.rows is not None:
             self.rows.restore(stream)

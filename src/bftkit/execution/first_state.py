@@ -7,7 +7,7 @@ from bftkit.errors import ConfigurationError, Rejected
 from bftkit.execution.context import CommandContext
 from bftkit.execution.governing import in_group
 from bftkit.execution.shard import Shard, in_shard
-from bftkit.execution.state_machine import StateMachine, application_name
+from bftkit.execution.state_machine import StateMachine, application_name, schema_of
 from bftkit.execution.user_code import call_in, shown
 
 
@@ -36,6 +36,8 @@ def run_genesis(
     """
     hook, name = getattr(machine, "genesis", None), application_name(machine)
     values = decode_arguments(arguments)
+    if (schema := schema_of(machine)) is not None:
+        schema.begin()
     if not callable(hook):
         if values:
             raise ConfigurationError(f"there are genesis arguments ({', '.join(values)}), but {name} has no genesis")

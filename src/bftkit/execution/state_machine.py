@@ -5,12 +5,10 @@ Most applications are a typed class, see `bftkit.Replicated`. The protocols here
 database that the application owns.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol, runtime_checkable
 
-from bftkit.core.ids import canonical
 from bftkit.errors import ConfigurationError
-from bftkit.execution.shard import Shard, in_shard
 
 
 @runtime_checkable
@@ -178,8 +176,23 @@ def supported_version(application: StateMachine) -> int:
     return version
 
 
-def describe_commands(application: StateMachine, version: int, shard: Shard | None = None) -> bytes:
-    """Return what must be equal on all members while a version is in force: the name, and its commands if known."""
-    describe = getattr(application, "describe_commands", None)
-    with in_shard(shard):
-        return canonical((application_name(application), () if describe is None else describe(version)))
+SCHEMA_QUERY = b"\xc1bftkit/schema"
+"""The query for the encoded schema in force. The answer is empty unless the application is typed."""
+
+
+class ReplicatedSchema(Protocol):
+    """The schema in the state of a typed application. The methods raise ConfigurationError if the program differs."""
+
+    def begin(self) -> None:
+        """Write the schema of the first state."""
+
+    def upgrade(self, data: bytes) -> None:
+        """Put an encoded schema in force."""
+
+    def check(self, read: Callable[[bytes], bytes | None]) -> object:
+        """Compare the program with the schema of a state, whose rows `read` returns."""
+
+
+def schema_of(application: StateMachine) -> ReplicatedSchema | None:
+    """Return the schema of a typed application; None for a state machine of bytes."""
+    return getattr(application, "__bftkit_schema__", None)

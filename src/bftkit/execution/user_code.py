@@ -29,6 +29,7 @@ from bftkit.execution.hooks import BlockHooks, BytesHooks, Hook, group_hooks
 from bftkit.execution.requests import CommandFailure, Result
 from bftkit.execution.sessions import RESULT_OVERHEAD_BYTES
 from bftkit.execution.shard import Shard, in_shard
+from bftkit.execution.state_machine import SCHEMA_QUERY, schema_of
 from bftkit.state.rows import StateFailure
 
 P = ParamSpec("P")
@@ -315,6 +316,8 @@ class CommandRunner:
             return at_fixed_depth(partial(self._query, height, check), request)
 
     def _query(self, height: int, check: Callable[[bytes], bytes] | None, request: bytes) -> Result:
+        if check is None and request == SCHEMA_QUERY and schema_of(self._machine) is None:
+            return b""
         query = check or getattr(self._machine, "query", None)
         if query is None:
             return CommandFailure("", NO_QUERIES)

@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from bftkit.core.epoch import EpochConfig
+from bftkit.core.ids import canonical
 from bftkit.core.statement import PrivateKey
 from bftkit.wire.handshake import LocalIdentity
 from bftkit.wire.shared_settings import PROGRAM_SETTING, shown_settings
@@ -32,16 +33,17 @@ class HelloFactory:
         self._lasting = dict(lasting)
         self.rotated_keys = later_keys
         """Returns the keys that the node has besides its first, the newest last."""
-        self._describe: Callable[[int], bytes] = lambda version: b""
-        self._without_program, self._version = first.config, 1
+        self._application, self._first_schema = "", b""
+        self._without_program = first.config
 
-    def present(self, describe: Callable[[int], bytes]) -> None:
-        """Let members compare their programs; `describe` returns what one does in a version of the application."""
-        self._describe = describe
+    def present(self, application: str, first_schema: bytes) -> None:
+        """Let members compare the name of their application, and in the first epoch the schema that they began with."""
+        self._application, self._first_schema = application, first_schema
         self._publish()
 
     def _publish(self) -> None:
-        program = shown_settings({PROGRAM_SETTING: self._describe(self._version)})
+        schema = b"" if self._identity.epoch else self._first_schema
+        program = shown_settings({PROGRAM_SETTING: canonical((self._application, schema))})
         config = tuple(sorted((*self._without_program, *program)))
         self._identity = msgspec.structs.replace(self._identity, config=config)
 
@@ -72,5 +74,4 @@ class HelloFactory:
             revoked=config.revoked,
         )
         self._without_program = shown_settings({**self._lasting, **included})
-        self._version = config.application_version
         self._publish()

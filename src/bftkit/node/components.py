@@ -101,8 +101,8 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     """Called with each later epoch and the node's key in it, so that handshakes present them."""
     on_offer: Callable[[OfferEpochs], None] = lambda offer: None
     """Called with an operator's chain, which may show that the group has moved away; raises Rejected or NotReady."""
-    present_program: Callable[[Callable[[int], bytes]], None] = lambda describe: None
-    """Called once, before any connection, with a function that describes the application in a version."""
+    present_program: Callable[[str, bytes], None] = lambda name, first_schema: None
+    """Called once, before any connection, with the name of the application and the schema of its first state."""
     audit: AuditParts = msgspec.field(default_factory=AuditParts)
     hit: Hit = pass_by
     """Called at each failpoint; storages have their own, see `FailpointStorage`."""

@@ -1,10 +1,11 @@
 """Recover executor and replica after a restart, from the kept state and the log."""
 
 from collections.abc import Callable, Iterable
+from hashlib import sha256
 from pathlib import Path
 
 from bftkit.clock import Clock
-from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import Genesis
 from bftkit.core.statement import VerifySignature
@@ -46,7 +47,7 @@ def open_state(
     snapshots, machine = SnapshotStore(storage, SNAPSHOT_DIRECTORY, chunk_bytes), typed_machine_in(executor.application)
     if machine is None:
         return StateInFiles(executor, snapshots, hit)
-    program = ProgramCheck(machine, storage, executor.runner.skip, accepts_other_results, executor.shard.groups)
+    program = ProgramCheck(machine, storage, executor.runner.skip, accepts_other_results)
     return StateInDatabase(executor, machine.rows, storage, snapshots, clock, program, hit)
 
 
@@ -70,7 +71,7 @@ def recover_replica(  # noqa: PLR0913  # all that a node has found on its disk
     """
     application = executor.application
     try:
-        settings = settings.running(_installed(executor))
+        settings = settings.running(_installed(executor, settings.genesis))
     except ValueError as error:
         raise ConfigurationError(str(error)) from error
     restored = state.restore_newest()
@@ -97,8 +98,7 @@ def recover_replica(  # noqa: PLR0913  # all that a node has found on its disk
     problem = start_problem(settings.genesis, replica.context, replica.commits, snapshot, decided, executor)
     if problem is not None:
         raise ConfigurationError(f"the data of this node does not fit together: {problem}")
-    stable, version = replica.checkpoints.stable.checkpoint, replica.settings.genesis.config.application_version
-    state.resume(replica.commits, stable, version, has_peers=bool(replica.settings.others))
+    state.resume(replica.commits, replica.checkpoints.stable.checkpoint, has_peers=bool(replica.settings.others))
     replica.alarm.recovered(executor.time_ms, executor.next_due_ms)
     replica.governing.agenda = executor.agenda
     lost = lost_height(replica.settings, replica.commits, replica.bodies, executor.height)
@@ -125,7 +125,7 @@ def recover_observer(
 
     def settings_in(genesis: Genesis) -> ReplicaSettings:
         spec = find_engine(genesis.config.engine)
-        return ReplicaSettings.of(genesis.config.members[0].name, genesis, spec, tuning, _installed(executor))
+        return ReplicaSettings.of(genesis.config.members[0].name, genesis, spec, tuning, _installed(executor, first))
 
     restored = disk.state.restore_newest()
     if restored is None and disk.state.is_empty and not has_begun:
@@ -138,17 +138,19 @@ def recover_observer(
     chain.recover(certificate, head, executor.changes.state, records, disk.log.next_index)
     for digest, body in chain.bodies.items():
         disk.bodies.recovered(digest, body.record)
-    version = chain.settings.genesis.config.application_version
-    disk.state.resume(chain.commits, chain.stable.checkpoint, version, has_peers=True)
+    disk.state.resume(chain.commits, chain.stable.checkpoint, has_peers=True)
     return chain
 
 
-def _installed(executor: Executor) -> InstalledApplication:
+def _installed(executor: Executor, genesis: Genesis) -> InstalledApplication:
     application, is_typed = executor.application, executor.rows is not None
+    typed = typed_machine_in(application)
     return InstalledApplication(
         application_name(application),
         supported_version(application),
         is_typed,
         executor.runner.skip,
         not (is_typed or executor.certifies_snapshots),
+        typed.schema.program.encoded if typed else b"",
+        sha256(typed.schema.first).digest() if typed and genesis.start == EMPTY_CHECKPOINT else b"",
     )

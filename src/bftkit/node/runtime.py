@@ -25,8 +25,7 @@ from bftkit.errors import Activity, ActivityCode, ApplicationError, NotReady
 from bftkit.execution.executor import Executor
 from bftkit.execution.first_state import begin
 from bftkit.execution.requests import Reason
-from bftkit.execution.shard import Shard
-from bftkit.execution.state_machine import DurableStateMachine, StateMachine, describe_commands
+from bftkit.execution.state_machine import DurableStateMachine, StateMachine, application_name
 from bftkit.member import effects
 from bftkit.member.context import Environment
 from bftkit.member.handover import STOPPING
@@ -201,7 +200,6 @@ class NodeRuntime(NodeTasks):
         self.is_removed: bool = False
         """Whether the node has stopped because it is no member any more."""
         self._application = application
-        parts.present_program(partial(describe_commands, application, shard=Shard.of(parts.first_genesis)))
         self._parts = parts
         self.metrics: MetricsSource = MetricsSource(parts.settings)
         self._state: StateKeeper | None = None
@@ -323,6 +321,9 @@ class NodeRuntime(NodeTasks):
             has_begun=self._has_begun,
         )
         refuse_rolled_back(self.replica)
+        parts.present_program(application_name(self._application), typed.schema.first if typed else b"")
+        if typed is not None and (pending := typed.schema.pending()):
+            failures.note_pending_upgrade(pending, executor.application_version + 1)
         for digest, index in self.replica.bodies.indices():
             payloads.recovered(digest, index)
         self.damage = damage_found(log, state)

@@ -20,7 +20,7 @@ from bftkit.observer.checkpoints import ComparedCheckpoints
 from bftkit.observer.evidence import KnownEpochs
 from bftkit.reconfig.change import keeps_final_state
 from bftkit.reconfig.commands import AnyControl, ChangeState, ChangeStateMachine, decode_control
-from bftkit.reconfig.epoch_chain import EpochTransition
+from bftkit.reconfig.epoch_chain import EpochTransition, through_last_upgrade
 from bftkit.reconfig.trust import last_true_height, needs_certified_log
 from bftkit.replica import reports
 from bftkit.replica.inputs import Executed, SnapshotInstalled, SnapshotSaved
@@ -320,7 +320,9 @@ class ObservedChain:
         while not (self.halted or commits.lacks_state):
             epoch = self.settings.epoch
             end = self.transitions[epoch].start if epoch < len(self.transitions) else None
-            if end is not None and (self._is_sealed or commits.executing >= end.position):
+            if not commits.position and (upgrades := through_last_upgrade(self.transitions)):
+                commits.skip_to_checkpoint(upgrades[-1].start)
+            elif end is not None and (self._is_sealed or commits.executing >= end.position):
                 self._end_epoch(end)
             elif self._certified is not None and self._certified.is_contradicted:
                 self._discard_false_log()

@@ -72,7 +72,7 @@ class Fetcher:
         if chain.reached.epoch > request.after.epoch:
             for other in self._sources.placed:
                 other.offer = None  # its certificate was judged without the later epochs
-        if not self._lease.is_valid:  # the gate: all but the transitions is fetched again under the next lease
+        if not self._may_accept:  # the gate: all but the transitions is fetched again under the next lease
             return NOT_SUPPLIED if chain.reached.epoch == request.after.epoch < source.announced_epoch else None
         if problem := chain.take(supply):
             return problem
@@ -112,10 +112,14 @@ class Fetcher:
         )
         return is_begun or (self._lease.is_valid and (is_certified or self._lease.confirms_snapshot(certificate, head)))
 
+    @property
+    def _may_accept(self) -> bool:
+        return self._lease.is_valid and not self._lease.has_other_schema
+
     def _can_supply(self, has: Reached, request: FetchSupply) -> bool:
         if has.epoch > request.after.epoch:
             return True
-        return has.exceeds(request.after) and has.position >= request.through and self._lease.is_valid
+        return has.exceeds(request.after) and has.position >= request.through and self._may_accept
 
     def ask(self) -> None:
         """Send the next requests."""

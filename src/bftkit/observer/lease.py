@@ -38,6 +38,7 @@ class ObserverLease:
         self._config = self._chain.newest.config
         self._lease.enter_epoch(self._config.epoch, self._config.quorum.quorum)
         self._snapshots: dict[ReplicaIndex, tuple[bytes, ...]] = {}
+        self._other_schema: set[ReplicaIndex] = set()
         self._asked: list[Neighbour] = []
         self._asked_at, self._attempts = self._context.now - VISIT_MS, 0
 
@@ -45,6 +46,11 @@ class ObserverLease:
     def is_valid(self) -> bool:
         """Return whether a quorum has recently confirmed the newest known epoch."""
         return self._config is self._chain.newest.config and self._lease.is_valid(self._context.now)
+
+    @property
+    def has_other_schema(self) -> bool:
+        """Return whether the observer has only its own first state, and a correct member began with another schema."""
+        return not self._chain.commits.position and len(self._other_schema) >= self._config.quorum.weak
 
     def confirms_snapshot(self, certificate: CheckpointCertificate, head: MerkleRoot) -> bool:
         """Return whether f + 1 members have listed a snapshot; if not, request their present lists."""
@@ -69,6 +75,8 @@ class ObserverLease:
                 self._lease.add(message.signer, message.nonce)
                 if self._lease.confirmed[message.signer] != known:
                     self._snapshots[message.signer] = message.snapshots
+                if message.first_schema not in (b"", self._chain.settings.first_schema):
+                    self._other_schema.add(message.signer)
             else:
                 relayed += [(name, message) for name in self._relay.take_requesters(message.nonce, message.signer)]
         if self._lease.renew_at > before:

@@ -69,6 +69,11 @@ class ObserverMachine:
             return self.why_unavailable() or "it reaches no member and no observer"
         if not self.lease.is_valid:
             return self.why_unavailable() or NO_LEASE
+        if self.lease.has_other_schema:
+            return (
+                "its program has another schema than the group, so it waits for `bftkit cluster upgrade`; "
+                "`bftkit check-app --cluster` names the difference"
+            )
         is_behind = sources.is_behind or self._is_busy or not sources.was_in_step
         return self.why_unavailable() or ("it catches up" if is_behind else "")
 

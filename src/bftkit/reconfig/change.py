@@ -4,12 +4,13 @@ Engine, options, members, keys and weights are parts of one configuration, and o
 The same request is in the log, in the signed transition to the next epoch, and in proofs for light clients.
 """
 
+import zlib
 from typing import Any
 
 import msgspec
 
 from bftkit.core.batch import MAX_READINGS, TimeMs
-from bftkit.core.bounds import Number, bounds_problem
+from bftkit.core.bounds import Number, Payload, bounds_problem
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Fallback, Genesis, Operators, fallback_config
@@ -35,6 +36,9 @@ LEAST_PATIENCE_MS = 1_000
 MAX_CHANGE_BYTES = 48 * 1024
 """Longest change with its certificates, since the transition to its epoch must fit into one message."""
 
+MAX_SCHEMA_BYTES = 1 << 20
+"""Longest encoded schema of a typed application."""
+
 _AROUND_CHANGE_BYTES = 1_024
 """More than what surrounds a change in a batch or a transition, without the signatures."""
 
@@ -55,6 +59,8 @@ class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     """Whether a group that tolerates Byzantine faults may become one that tolerates crashes only."""
     not_before_ms: TimeMs = 0
     """Milliseconds since 1970 (UTC): the end of the epoch counts only in a batch of this time or a later one."""
+    schema: Payload = b""
+    """The schema that an upgrade of a typed application puts in force, compressed with zlib; empty if it stays."""
 
     def digest(self) -> bytes:
         """Return the digest that identifies this change."""
@@ -63,6 +69,14 @@ class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     def statement(self) -> Statement:
         """Return what operators sign to request this change."""
         return Statement(CHANGE_KIND, 0, 0, self.digest())
+
+
+def unpack_schema(packed: bytes) -> bytes:
+    """Return the encoded schema of a change, cut off at `MAX_SCHEMA_BYTES`; empty if it is malformed."""
+    try:
+        return zlib.decompressobj().decompress(packed, MAX_SCHEMA_BYTES)
+    except zlib.error:
+        return b""
 
 
 def cancel_statement(change: bytes) -> Statement:
@@ -144,6 +158,8 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
     # The state may hold what only the present version understands.
     if new.application_version < old.application_version:
         return f"the group runs version {old.application_version} of its application, and cannot return to an older one"
+    if change.schema and new.application_version == old.application_version:
+        return "the schema changes only with the version of the application"
     if change.not_before_ms and Quorum.of(old.fault_model, len(old.members)).clocks > MAX_READINGS:
         return "a group of this size has no agreed time for which a change could wait"
     # Such a change would interrupt the group without an effect.
@@ -184,10 +200,13 @@ def keeps_final_state(old: EpochConfig, new: EpochConfig) -> bool:
     """Return whether members keep the state at the end of an epoch as a snapshot, because others have to fetch it.
 
     New members and learners have no log. And once more Byzantine members are tolerated, a replica that they have
-    deceived needs a certified state, possibly before the group can certify another one.
+    deceived needs a certified state, possibly before the group can certify another one. After an upgrade, a program
+    may be unable to execute the earlier log.
     """
-    return new.quorum.weak > old.quorum.weak or (
-        not keys_of(new.members + new.learners).items() <= keys_of(old.members + old.learners).items()
+    return (
+        new.quorum.weak > old.quorum.weak
+        or new.application_version > old.application_version
+        or (not keys_of(new.members + new.learners).items() <= keys_of(old.members + old.learners).items())
     )
 
 

@@ -267,3 +267,13 @@ def weakest_fault_model(genesis: Genesis, links: Sequence[EpochTransition]) -> F
     """Return the weakest fault model among the epochs of a chain: its history is no more trustworthy than that."""
     models = [genesis.config.fault_model, *(link.config.fault_model for link in links)]
     return FaultModel.CRASH if FaultModel.CRASH in models else FaultModel.BYZANTINE
+
+
+def through_last_upgrade(links: Sequence[EpochTransition]) -> Sequence[EpochTransition]:
+    """Return the transitions up to the last one that changes the schema; none if it has never changed.
+
+    A node builds its first state with the schema of its own program. If it first starts after an upgrade, that is not
+    the schema with which the log was executed, so it fetches the state after the upgrade.
+    """
+    upgrades = (count for count, link in enumerate(links, 1) if link.request.change.schema and not link.fell_back)
+    return links[: max(upgrades, default=0)]

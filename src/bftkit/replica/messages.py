@@ -7,7 +7,7 @@ import msgspec
 from msgspec import Meta
 
 from bftkit.core.batch import BatchBody, BatchRef, ReadingMs, SignedReading, reading_statement, ref_problem
-from bftkit.core.bounds import Digest, Integer, Number, Payload, Positive, RunSignature, Signature
+from bftkit.core.bounds import Digest, Integer, Number, OptionalDigest, Payload, Positive, RunSignature, Signature
 from bftkit.core.certificate import certificate_problem
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec
@@ -192,10 +192,12 @@ class EpochConfirmation(ReplicaMessage, frozen=True, tag="confirmation"):
     snapshots: RecentSnapshots = ()
     """An observer counts these snapshots as offers of the member."""
     signature: RunSignature = b""
+    first_schema: OptionalDigest = b""
+    """See `InstalledApplication`. An observer with another one must not execute the log from its start."""
 
     def covered(self, domain: bytes) -> bytes:
         """Return the bytes that the member signs in the domain of the epoch."""
-        return b"bftkit/epoch\x00" + domain + canonical((self.epoch, self.nonce, self.snapshots))
+        return b"bftkit/epoch\x00" + domain + canonical((self.epoch, self.nonce, self.snapshots, self.first_schema))
 
     def is_signed(self, members: Membership, domain: bytes, verify: VerifySignature) -> bool:
         """Return whether the signer is a member of an epoch, and has signed this message in that epoch's domain."""

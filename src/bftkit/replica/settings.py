@@ -15,6 +15,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.membership import Membership
 from bftkit.core.quorum import FaultModel
 from bftkit.core.skip import BATCH
+from bftkit.reconfig.change import Change, unpack_schema
 from bftkit.reconfig.lease import LEASE_MS
 from bftkit.replica.epochs.learner import LearnerEngine
 from bftkit.replica.messages import LEARNER_MESSAGES
@@ -67,6 +68,10 @@ class InstalledApplication(NamedTuple):
     """The log entries that it does not execute, see `bftkit.core.skip`."""
     needs_equal_offers: bool = False
     """Whether no checkpoint certifies the bytes of its snapshots, so that f + 1 members must offer the same one."""
+    schema: bytes = b""
+    """The encoded schema of a typed program."""
+    first_schema: bytes = b""
+    """Digest of the schema in the first state; empty if this node has not built that state itself."""
 
 
 def declare_name(name: str) -> str:
@@ -150,6 +155,11 @@ class ReplicaSettings:
         """Return whether a state transfer needs f + 1 equal offers; see `InstalledApplication`."""
         return self.application is not None and self.application.needs_equal_offers
 
+    @property
+    def first_schema(self) -> bytes:
+        """Return the digest of the schema that this node began with; see `InstalledApplication`."""
+        return b"" if self.application is None else self.application.first_schema
+
     def skips_batch(self, height: int) -> bool:
         """Return whether the operators have voided the batch at a height, and with it any control command there."""
         return self.application is not None and (height, BATCH) in self.application.skip
@@ -164,9 +174,21 @@ class ReplicaSettings:
                 f"this cluster runs {config.application}, not {installed.name}: start {self.name} with the cluster's "
                 f"application. {declare_name(config.application)}"
             )
-        if installed.version < config.application_version:
+        # The executor compares a typed program with the schema instead.
+        if installed.version < config.application_version and not installed.schema:
             return f"{self.name} runs version {installed.version} of {installed.name}, not {config.application_version}"
         return None
+
+    def upgrade_problem(self, change: Change) -> str | None:
+        """Return why the installed program is not the one that a change upgrades to, or None."""
+        installed, present = self.application, self.genesis.config.application_version
+        if installed is None or (wanted := change.config.application_version) == present:
+            return None
+        if change.schema and unpack_schema(change.schema) != (installed.schema or None):
+            return f"{self.name} does not run version {wanted} of {installed.name}: its program has another schema"
+        # A program with a new schema is the next version, even if it declares none.
+        version = max(installed.version, present + bool(change.schema))
+        return f"{self.name} runs version {version} of {installed.name}, not {wanted}" if version < wanted else None
 
     def audience(self, message: Any) -> tuple[ReplicaIndex, ...]:
         """Return the receivers of a broadcast. Learners receive only what they need to follow the log."""

@@ -211,6 +211,22 @@ def verify_stream(stream: Iterable[bytes], checkpoint: Checkpoint) -> None:
     reader.require_end()
 
 
+def row_in_stream(stream: Iterable[bytes], key: bytes) -> bytes | None:
+    """Return a row of the application in a stream, or None, with bounded memory. Raises StateDamaged."""
+    reader, pieces = StreamReader(stream), dict[int, bytes]()
+    for root in reader.top():  # the application's tree is the last one
+        pieces, waiting = {}, [root]
+        while waiting:
+            if (ref := waiting.pop())[1] and not ref[2]:
+                waiting += reversed(list(children_of(reader.node(ref))))
+            elif ref[1]:
+                _, records, keys = reader.leaf(ref)
+                pieces.update(
+                    open_record(record)[1:] for record, each in zip(records, keys, strict=True) if each == key
+                )
+    return b"".join(pieces[number] for number in sorted(pieces)) if pieces else None
+
+
 class Loader:
     """Writes the trees of a stream into an empty database, in many commits and with bounded memory."""
 

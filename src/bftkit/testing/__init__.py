@@ -50,6 +50,7 @@ if TYPE_CHECKING:
         check_history,
         history_problem,
     )
+    from bftkit.testing.sandbox import Sandbox
     from bftkit.testing.sim.client import SimulatedClient
     from bftkit.testing.sim.clock import EventHeap
     from bftkit.testing.sim.network import Network
@@ -108,6 +109,7 @@ __all__ = [
     "RecordedCase",
     "RemembersRecords",
     "Said",
+    "Sandbox",
     "Scenario",
     "ScenarioError",
     "ScenarioSpace",

@@ -48,13 +48,14 @@ class TypedCalls(Routed, ABC):
         Raises:
             ConfigurationError: the cluster is sharded, and the method has no `shard_by`; nothing was sent.
             TypeError: the arguments do not fit the method; nothing was sent.
-            Rejected: the method has refused the call, with its reason.
+            Rejected: the method has refused the call, with its reason, or it does not match the cluster's schema.
             CommandFailed: the method has raised another exception.
             OutcomeUnknown, Overloaded, NotReady: as `submit` and `query`.
         """
         procedure = procedure_of(method)
         data = procedure.encode(args, kwargs)
         group = self._for_call(procedure, data)
+        await group._require_schema(procedure, data, 5.0 if procedure.is_query else 10.0)
         result = await group.query(data) if procedure.is_query else (await group.submit(data)).result
         return cast(R, value_in(procedure, result))
 
@@ -109,6 +110,9 @@ class _Within(TypedCalls):
         self._seconds = seconds
         self._count = target._count
         self._groups = [type(self)(group, seconds) for group in target._groups]
+
+    async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
+        await self._target._require_schema(procedure, call, self._seconds)
 
     async def submit(self, command: bytes, *, timeout: float | None = None) -> HasResult:
         """Submit one command within the seconds of this object."""

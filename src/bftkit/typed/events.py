@@ -39,17 +39,18 @@ def emit(event: object) -> None:
     # A replica that has the codec already nests fewer calls. A recursion must end at the same place on all of them.
     nest(CODEC_CALLS)
     kind: type = type(event)
-    events.add(kind.__name__, _codec_of(kind).encode(event))
+    events.add(kind.__name__, event_codec(kind).encode(event))
 
 
 def require_event_class(kind: type) -> None:
     """Raise TypeError unless `emit` takes objects of this class."""
     if kind is not bytes:
-        _codec_of(kind)
+        event_codec(kind)
 
 
 @cache
-def _codec_of(kind: Any) -> ValueCodec:
+def event_codec(kind: Any) -> ValueCodec:
+    """Return the codec of a class of events; raise TypeError if `emit` does not take it."""
     if not (isinstance(kind, type) and (issubclass(kind, msgspec.Struct) or is_dataclass(kind))):
         raise TypeError(f"an event is a msgspec.Struct, a dataclass or bytes, not {kind!r}")
     try:
@@ -62,7 +63,7 @@ def events_of(kind: type[E], events: Iterable[BlockEvent]) -> list[E]:
     """Decode the events of one class; raise TypeError as `emit`, and ApplicationError if one does not fit it."""
     cls: Any = kind
     name = "" if kind is bytes else kind.__name__
-    decode: Callable[[bytes], Any] = _codec_of(cls).decode if name else bytes
+    decode: Callable[[bytes], Any] = event_codec(cls).decode_newer if name else bytes
     try:
         return [decode(event.data) for event in events if event.kind == name]
     except DECODE_ERRORS as error:

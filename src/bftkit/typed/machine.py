@@ -1,7 +1,7 @@
 """The state machine of a typed application: what the node, the simulator and the tools call in its place."""
 
 from collections.abc import Callable, Iterable, Iterator
-from functools import cache, cached_property, partial
+from functools import cache, partial
 from hashlib import sha256
 from random import Random
 from typing import Any
@@ -12,56 +12,25 @@ from bftkit.core.shard_router import group_of
 from bftkit.errors import ApplicationError, ConfigurationError, Rejected
 from bftkit.execution.context import command_context, current_context
 from bftkit.execution.hooks import Hook
-from bftkit.execution.shard import shard
-from bftkit.execution.state_machine import StateMachine, application_class, application_name
-from bftkit.execution.user_code import is_local
+from bftkit.execution.state_machine import SCHEMA_QUERY, StateMachine, application_class, application_name
 from bftkit.state.rows import LAST_KEY, Rows, StateFailure
+from bftkit.typed.active_schema import ActiveSchema, Calls, Program
 from bftkit.typed.checks import Check, checks_of, run_check
 from bftkit.typed.first_state import GenesisMethod, call_genesis, genesis_methods
 from bftkit.typed.hooks import END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE, marked_hooks
 from bftkit.typed.idempotency import IdempotencyKeys, keyed_call_in
-from bftkit.typed.keys import FIELD_ROWS, decode_key, shown_key
+from bftkit.typed.keys import shown_key
 from bftkit.typed.procedures import Procedure, procedures_of, sampler_of
-from bftkit.typed.program import Program, describe_program
 from bftkit.typed.replicated import PART, Part, Replicated, StateField
 from bftkit.typed.samples import random_call
+from bftkit.typed.schema import SCHEMA_ROW
 from bftkit.typed.timers import LIBRARY_FIELDS, Timers
 from bftkit.typed.transaction import STATE, ObjectState, ReportLargeField
-from bftkit.typed.values import is_nested_too_deep
 
 Application = StateMachine | Replicated
 """What a node runs: an object of a typed class, or a state machine that works with bytes."""
 
 _KEYS_AT_ONCE = 1_024
-
-
-class _Calls:
-    """Decodes calls of some procedures of a class."""
-
-    def __init__(self, name: str, procedures: list[Procedure], kind: str) -> None:
-        self.procedures = procedures
-        self.problem: str = f"{name} has no such {kind}, or it takes other arguments"
-        """Why a call is refused. Every replica gives the same reason, with any version of Python and msgspec."""
-        self._by_arguments = {procedure.arguments: procedure for procedure in procedures}
-        union: Any = None
-        for arguments in self._by_arguments:
-            union = arguments if union is None else union | arguments
-        self._decode = None if union is None else msgspec.msgpack.Decoder(union).decode
-
-    def decode(self, data: bytes) -> tuple[Procedure | None, Any]:
-        """Return the procedure that is called, and its arguments; None if the call is malformed."""
-        if self._decode is None:
-            return None, None
-        try:
-            arguments = self._decode(data)
-        except Exception as error:
-            if is_local(error):
-                raise
-            return None, None
-        procedure = self._by_arguments[type(arguments)]
-        if procedure.may_hide_parts and is_nested_too_deep(data):
-            return None, None
-        return procedure, arguments
 
 
 class Interface:
@@ -72,7 +41,11 @@ class Interface:
         self.name: str = application_name(owner)
         self.parts: list[Part] = list(Part(owner).walk())
         """The class itself, and then its parts."""
-        fields = (field for part in self.parts for field in part.fields.values())
+        fields = [field for part in self.parts for field in part.fields.values()]
+        if len({field.name for field in fields}) < len(fields):
+            raise ConfigurationError(
+                f"{owner.__name__} has a field with a name that `renamed_from` declares: rename it"
+            )
         self.fields: dict[str, StateField] = {field.name: field for field in fields if field.part is None}
         if any(name.startswith(LIBRARY_FIELDS) for name in self.fields):
             raise ConfigurationError(f"{owner.__name__} has a part named bftkit, where the library has rows: rename it")
@@ -81,7 +54,7 @@ class Interface:
         self.part_of: dict[Procedure, Part] = _place_procedures(self.parts)
         """The part on whose object each command and query runs."""
         procedures = list(self.part_of)
-        self.procedures: dict[str, Procedure] = {each.name: each for each in procedures if not each.is_internal}
+        self.procedures: dict[str, Procedure] = {each.name: each for each in procedures if not each.schema.is_internal}
         """The commands and queries that clients can call, by name."""
         self.checks: dict[str, list[tuple[Part, Check]]] = {}
         """By the name of their command, which may be that of another part."""
@@ -92,8 +65,9 @@ class Interface:
         self._public = [procedure for procedure in commands if not procedure.is_internal]
         if not self._public:
             raise ConfigurationError(f"{owner.__name__} has no @command for clients, so its state could never change")
-        self.commands: _Calls = _Calls(self.name, commands, "command")
-        self.queries: _Calls = _Calls(self.name, [each for each in procedures if each.is_query], "query")
+        self.program: Program = Program(self.name, self.fields, procedures, (part.prefix for part in self.parts))
+        self.commands: Calls = self.program.own.commands
+        self.queries: Calls = self.program.own.queries
         self.hooks: dict[str, list[tuple[Part, Callable[..., None]]]] = {
             mark: [(part, hook) for part in self.parts for hook in marked_hooks(part.owner, mark)]
             for mark in (END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE)
@@ -106,11 +80,6 @@ class Interface:
         self.own_commands: Callable[[Random], bytes] | None = sampler_of(owner, "command")
         """The function of the class that makes commands for tests, if it has one."""
         self.own_queries: Callable[[Random], bytes] | None = sampler_of(owner, "query")
-
-    @cached_property
-    def program(self) -> Program:
-        """Return the description that a node compares with the program that has written its disk."""
-        return describe_program([part.owner for part in self.parts], self.fields.values(), self.commands.procedures)
 
     def table(self, name: str) -> StateField:
         """Return a table by name; raise Rejected, with the tables that there are, if there is none."""
@@ -150,7 +119,7 @@ def _place_procedures(parts: list[Part]) -> dict[Procedure, Part]:
     for part in parts:
         for procedure in procedures_of(part.owner):
             first = by_name.setdefault(procedure.name, part)
-            if first is not part:
+            if first is not part or any(each.name == procedure.name and each is not procedure for each in placed):
                 application, name = parts[0].owner.__name__, procedure.name
                 raise ConfigurationError(
                     f"{application}.{first.prefix}{name} and {application}.{part.prefix}{name} have one name, so a "
@@ -193,15 +162,14 @@ class TypedMachine:
         self._state: ObjectState = ObjectState()
         application.__dict__[STATE] = self._state
         self._state.initial = initial
-        self._objects = {procedure: part.of(application) for procedure, part in self.interface.part_of.items()}
+        self._objects = {procedure.name: part.of(application) for procedure, part in self.interface.part_of.items()}
         self.rows: Rows = self._state.rows
         """The state. The executor adds its own rows, and the node moves all of them into its database."""
         self.__bftkit_rows__: Rows = self.rows
-        self.timers: Timers = Timers(self._state, self.interface.commands.decode)
+        self.timers: Timers = Timers(self._state, lambda: self.schema.binding().commands)
+        self.schema: ActiveSchema = ActiveSchema(self.interface.program, self._state, self.timers.names)
+        self.__bftkit_schema__: ActiveSchema = self.schema
         self._keys = IdempotencyKeys(self._state)
-        self.at_end: list[Hook] = [Hook(call) for call in self._hooks(END_OF_BLOCK)]
-        self.on_change: list[Callable[..., None]] = self._hooks(ON_CHANGE)
-        self.on_evidence: list[Callable[..., None]] = self._hooks(ON_EVIDENCE)
         self.__bftkit_hooks__: TypedMachine = self
         self.next_due_ms: Callable[[], int | None] = self.timers.next_due_ms
         self._fill(initial.items())
@@ -211,9 +179,19 @@ class TypedMachine:
             self.check_state: Callable[[bytes], None] = self._check
 
     @property
-    def program(self) -> Program:
-        """Return the description of the class."""
-        return self.interface.program
+    def at_end(self) -> list[Hook]:
+        """Return the calls after the commands of a block."""
+        return list(map(Hook, self._hooks(END_OF_BLOCK))) if self.interface.hooks[END_OF_BLOCK] else []
+
+    @property
+    def on_change(self) -> list[Callable[..., None]]:
+        """Return the calls with the outcome of a request to change the group."""
+        return self._hooks(ON_CHANGE)
+
+    @property
+    def on_evidence(self) -> list[Callable[..., None]]:
+        """Return the calls with evidence."""
+        return self._hooks(ON_EVIDENCE)
 
     def report_large_fields(self, report: ReportLargeField) -> None:
         """Name the function that is called, in the thread of the commands, when a plain field has become large."""
@@ -221,7 +199,7 @@ class TypedMachine:
 
     def apply(self, command: bytes) -> bytes:
         """Execute an encoded call of a command; return its encoded result."""
-        commands = self.interface.commands
+        commands = self.schema.binding().commands
         procedure, arguments = commands.decode(command)
         keyed = None
         if procedure is None and (keyed := keyed_call_in(command)) is not None:
@@ -238,22 +216,29 @@ class TypedMachine:
 
     def query(self, request: bytes) -> bytes:
         """Answer an encoded call of a query."""
-        procedure, arguments = self.interface.queries.decode(request)
-        if procedure is None:
+        binding = self.schema.binding()
+        if request == SCHEMA_QUERY:
+            return self.schema.encoded()
+        procedure, arguments = binding.queries.decode(request)
+        if procedure is None or procedure.is_internal:
             raise Rejected(self.interface.queries.problem)
         return self._run(procedure, arguments)
 
+    def _find_command(self, call: bytes) -> tuple[Procedure | None, Any]:
+        return self.schema.binding().commands.decode(call)
+
     def _genesis(self, arguments: dict[str, Any]) -> None:
-        methods = [(part.of(self.application), method) for part, method in self.interface.genesis]
+        parts = self.schema.binding().schema.parts
+        methods = [(part.of(self.application), each) for part, each in self.interface.genesis if part.prefix in parts]
         self._run_hook(partial(call_genesis, methods, values=arguments), self.application)
 
     def _check(self, command: bytes) -> None:
         """Run the checks of an encoded call. `apply` refuses one that is malformed, internal, or of a later version."""
-        procedure, arguments = self.interface.commands.decode(command)
+        procedure, arguments = self._find_command(command)
         # A repeat gets the outcome of the first call, whose effect may be the reason for a check to refuse it.
         if procedure is None and (keyed := keyed_call_in(command)) is not None and not self._keys.knows(keyed):
             command = keyed.call
-            procedure, arguments = self.interface.commands.decode(command)
+            procedure, arguments = self._find_command(command)
         version = command_context().application_version
         if procedure is not None and not procedure.is_internal and procedure.since <= version:
             procedure.require_own(arguments)
@@ -268,14 +253,19 @@ class TypedMachine:
         return (Hook(partial(self._run_scheduled, each.call), each.client) for each in self.timers.take_due(time_ms))
 
     def _run_scheduled(self, call: bytes) -> None:
-        procedure, arguments = self.interface.commands.decode(call)
+        procedure, arguments = self._find_command(call)
         if procedure is None:
             raise Rejected(self.interface.commands.problem)
         self._state.limits = command_context().limits
         self._run(procedure, arguments)
 
     def _hooks(self, mark: str) -> list[Callable[..., None]]:
-        return [partial(self._run_hook, hook, part.of(self.application)) for part, hook in self.interface.hooks[mark]]
+        hooks = (
+            (part, hook)
+            for part, hook in self.interface.hooks[mark]
+            if part.prefix in self.schema.binding().schema.parts
+        )
+        return [partial(self._run_hook, hook, part.of(self.application)) for part, hook in hooks]
 
     def _run_hook(self, hook: Callable[..., None], target: Replicated, *arguments: Any) -> None:
         self._state.limits = command_context().limits
@@ -285,20 +275,8 @@ class TypedMachine:
         state: ObjectState = self.application.__dict__[STATE]
         if state is not self._state:
             raise StateFailure(ApplicationError("another node has got the same object: each needs one of its own"))
-        target = self._objects[procedure]
+        target = self._objects[procedure.name]
         return state.run(procedure.execute, target, arguments, state.limits, may_write=not procedure.is_query)
-
-    def describe_commands(self, version: int) -> list[Any]:
-        """Return what members compare when they connect: the commands that exist in a version, with their arguments."""
-        commands = [(name, each) for name, each in self.program.commands.items() if each.since <= version]
-        return [
-            (name, each.shape, each.shard_by) if shard().groups > 1 else (name, each.shape) for name, each in commands
-        ]
-
-    def fields_in_use(self) -> list[str]:
-        """Return the fields that hold data in the present state, also those that this program does not have."""
-        names = (decode_key(key)[0] for key, _ in _all_rows(self.rows, FIELD_ROWS + LAST_KEY))
-        return [name for name in names if not name.startswith(LIBRARY_FIELDS)]
 
     # -- for tests and tools: the node uses `rows` ------------------------------------------------
 
@@ -325,13 +303,13 @@ class TypedMachine:
         fields = self.interface.fields
         lengths = [field.row for field in fields.values() if field.keys is not None]
         for key, value in _all_rows(self.rows):
-            if key not in lengths:
+            if key not in lengths and not key.startswith(SCHEMA_ROW + b"."):
                 yield shown_key(key).encode(errors="backslashreplace"), sha256(value or b"").digest()
 
 
-def _all_rows(rows: Rows, stop: bytes = LAST_KEY) -> Iterator[tuple[bytes, bytes | None]]:
+def _all_rows(rows: Rows) -> Iterator[tuple[bytes, bytes | None]]:
     start = b""
-    while keys := rows.keys(start, stop, _KEYS_AT_ONCE):
+    while keys := rows.keys(start, LAST_KEY, _KEYS_AT_ONCE):
         yield from ((key, rows.get(key)) for key in keys)
         start = keys[-1] + b"\x00"
 

@@ -7,7 +7,8 @@ annotations, so no bytes from a client or a peer can create an object that the a
 import inspect
 import re
 from collections.abc import Callable, Iterator
-from functools import cache, partial, wraps
+from copy import copy
+from functools import cache, cached_property, partial, wraps
 from random import Random
 from threading import get_ident
 from typing import Any, Concatenate, Literal, ParamSpec, Protocol, Self, TypeVar, cast, overload
@@ -20,8 +21,10 @@ from bftkit.core.limits import excess
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.execution.shard import current_shard
 from bftkit.state.rows import StateFailure
+from bftkit.typed.encoding import dump
+from bftkit.typed.schema import MethodSchema
 from bftkit.typed.transaction import STATE, ObjectState
-from bftkit.typed.values import ValueCodec, may_hide_parts, require_encodable, type_hints
+from bftkit.typed.values import Layout, ValueCodec, require_encodable, require_unchanged, type_hints
 
 P = ParamSpec("P")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -29,7 +32,6 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 S = TypeVar("S", bound=Callable[[Random], bytes])
 
-_encode = msgspec.msgpack.Encoder().encode
 _MARK = "__bftkit_operation__"
 _SAMPLES = "__bftkit_samples__"
 CHECKS = "__bftkit_checks__"
@@ -43,6 +45,8 @@ class _Mark(msgspec.Struct, frozen=True):
     since: int
     is_internal: bool = False
     shard_by: str = ""
+    former_name: str = ""
+    is_retired: bool = False
 
 
 class CommandMethod(Protocol[P, R_co]):
@@ -76,34 +80,53 @@ class CommandMethod(Protocol[P, R_co]):
 def command(method: Callable[Concatenate[Any, P], R], /) -> CommandMethod[P, R]: ...
 @overload
 def command(
-    *, since: int = 1, internal: bool = False, shard_by: str = ""
+    *, since: int = 1, internal: bool = False, shard_by: str = "", renamed_from: str = "", retired: bool = False
 ) -> Callable[[Callable[Concatenate[Any, P], R]], CommandMethod[P, R]]: ...
 def command(
-    method: Callable[..., Any] | None = None, /, *, since: int = 1, internal: bool = False, shard_by: str = ""
+    method: Callable[..., Any] | None = None,
+    /,
+    *,
+    since: int = 1,
+    internal: bool = False,
+    shard_by: str = "",
+    renamed_from: str = "",
+    retired: bool = False,
 ) -> Any:
     """Make a method of a `Replicated` class a command: it is ordered, and every replica executes it.
 
     It must be deterministic: no clock, no randomness, no I/O. If it raises, it has changed nothing, and its caller
-    gets `Rejected` or `CommandFailed`. With `since=2` it exists from version 2 of the application on, see `bftkit
-    cluster upgrade`. With `internal=True` no client can call it: it is for `schedule`.
+    gets `Rejected` or `CommandFailed`.
 
-    `shard_by` names the parameter whose value decides the group in a sharded cluster. Clients send the call there, and
-    every other group rejects it. Without `shard_by`, the caller names a group.
+    Args:
+        method: The method, if the decorator has no arguments.
+        since: The first version of the application in which it exists. A command that is added to a running cluster
+            needs no version: it begins with the next `bftkit cluster upgrade`.
+        internal: No client can call it: it is for `schedule`.
+        shard_by: The parameter whose value decides the group in a sharded cluster. Clients send the call there, and
+            every other group rejects it. Without it, the caller names a group.
+        renamed_from: Its first name, which encoded calls and HTTP keep.
+        retired: From the next upgrade on, it can be neither called nor scheduled. A later program may delete it.
+
+    Returns:
+        The marked method, or a decorator that marks one.
     """
-    mark = _Mark("command", since, internal, shard_by)
+    mark = _Mark("command", since, internal, shard_by, renamed_from, retired)
     return partial(_marked, mark) if method is None else _marked(mark, method)
 
 
 @overload
 def query(method: F, /) -> F: ...
 @overload
-def query(*, shard_by: str = "") -> Callable[[F], F]: ...
-def query(method: Callable[..., Any] | None = None, /, *, shard_by: str = "") -> Any:
+def query(*, shard_by: str = "", renamed_from: str = "", retired: bool = False) -> Callable[[F], F]: ...
+def query(
+    method: Callable[..., Any] | None = None, /, *, shard_by: str = "", renamed_from: str = "", retired: bool = False
+) -> Any:
     """Make a method of a `Replicated` class a query: a linearizable read, which cannot change the state.
 
-    `shard_by` is as in `command`. Without it, the caller in a sharded cluster names a group, or uses `query_all`.
+    The options are those of `command`. Without `shard_by`, the caller in a sharded cluster names a group, or uses
+    `query_all`.
     """
-    mark = _Mark("query", 1, shard_by=shard_by)
+    mark = _Mark("query", 1, False, shard_by, renamed_from, retired)
     return partial(_marked, mark) if method is None else _marked(mark, method)
 
 
@@ -133,7 +156,7 @@ def _marked(mark: _Mark, method: F) -> F:
 
     setattr(call, _MARK, mark)
     if is_command:
-        vars(call)["check"] = partial(_marked_as_check, method.__name__)
+        vars(call)["check"] = partial(_marked_as_check, mark.former_name or method.__name__)
     return cast(F, call)
 
 
@@ -168,10 +191,9 @@ class Procedure:
     def __init__(self, method: Callable[..., Any], mark: _Mark) -> None:
         """Raise ConfigurationError if arguments or result cannot travel."""
         self.method = method
-        self.name: str = method.__name__
+        self.name: str = mark.former_name or method.__name__
+        """The name in encoded calls."""
         self.is_query: bool = mark.kind == "query"
-        self.since: int = mark.since
-        self.is_internal: bool = mark.is_internal
         self._title = method.__qualname__
         if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
             raise ConfigurationError(f"{self._title} must be an ordinary method: no `async def`, no `yield`")
@@ -182,7 +204,7 @@ class Procedure:
         """The parameter that decides the group; empty if there is none."""
         if self.shard_by and self.shard_by not in [parameter.name for parameter in parameters]:
             raise ConfigurationError(f"{self._title} has no parameter {self.shard_by!r}, which shard_by names")
-        self._by_name = any(parameter.kind is parameter.KEYWORD_ONLY for parameter in parameters)
+        self._has_keywords = any(parameter.kind is parameter.KEYWORD_ONLY for parameter in parameters)
         fields: list[Any] = []
         for parameter in parameters:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
@@ -205,10 +227,42 @@ class Procedure:
             )
         except TypeError:
             raise ConfigurationError(f"{self._title}: a default list or dict must be empty; use None") from None
-        self._count = len(fields)
-        self.may_hide_parts: bool = any(may_hide_parts(field[1]) for field in fields)
-        """Whether arguments may have parts that their types ignore, or of any type."""
-        self.decode: Callable[[bytes], msgspec.Struct] = msgspec.msgpack.Decoder(self.arguments).decode
+        self._count, self._fields = len(fields), fields
+        self.layout: Layout = Layout(self.arguments, self._title, is_call=True)
+        self.decode: Callable[[bytes], msgspec.Struct] = self.layout.decode
+        shape = self.layout.shape
+        self._defaults = shape.trailing_defaults
+        key = shape.attributes[self.arguments.__struct_fields__.index(self.shard_by)].name if self.shard_by else ""
+        self._use(
+            MethodSchema(
+                mark.kind, shape, self.results.layout.shape, mark.since, key, mark.is_internal, mark.is_retired
+            )
+        )
+
+    def _use(self, schema: MethodSchema) -> None:
+        self.schema: MethodSchema = schema
+        self.since: int = schema.since
+        self.is_internal: bool = schema.is_internal or schema.is_retired
+        """Whether only timers can call it."""
+        self.has_maps: bool = any(each.kind in ("object", "dict") for each in schema.arguments.walk())
+        self.may_nest: bool = any(each.kind in ("Any", "Raw") for each in schema.arguments.walk())
+        """Whether the types of its arguments do not bound their depth."""
+
+    @cached_property
+    def by_name(self) -> Layout:
+        """Return the layout of the arguments as the attributes of one object, as JSON has them."""
+        return Layout(
+            msgspec.defstruct(f"{self.name}_arguments", self._fields, forbid_unknown_fields=True), self._title
+        )
+
+    def restricted(self, schema: MethodSchema) -> "Procedure":
+        """Return this procedure as an earlier schema defines it."""
+        if schema == self.schema:
+            return self
+        procedure = copy(self)
+        procedure._use(schema)
+        procedure.results = self.results.restricted(schema.result)
+        return procedure
 
     def key_in(self, call: bytes) -> Any:
         """Return the argument that `shard_by` names, as members decode it from a valid call."""
@@ -227,7 +281,7 @@ class Procedure:
     def execute(self, machine: Any, arguments: msgspec.Struct, limits: Limits) -> bytes:
         """Call the method with decoded arguments; return its encoded result. Rejected if a command's is too large."""
         self.require_own(arguments)
-        if self._by_name:
+        if self._has_keywords:
             value = self.method(machine, **msgspec.structs.asdict(arguments))
         else:
             value = self.method(machine, *msgspec.structs.astuple(arguments))
@@ -238,25 +292,45 @@ class Procedure:
 
     def decode_result(self, data: bytes) -> Any:
         """Decode the result of a call; raise `DECODE_ERRORS` if it does not fit the annotation."""
-        return self.results.decode(data)
+        return self.results.decode_newer(data)
 
     def encode(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> bytes:
-        """Encode a call; raise TypeError if the arguments do not fit the method."""
-        if options or len(arguments) != self._count or self._by_name:
+        """Encode a call; raise TypeError if the arguments do not fit the method, or would not arrive unchanged.
+
+        Defaults are omitted, so that a cluster which lacks a new attribute or argument accepts the call.
+        """
+        if options or len(arguments) != self._count or self._has_keywords:
             try:
                 bound = self.signature.bind(None, *arguments, **options)
             except TypeError as error:
                 raise TypeError(f"{self._title}: {error}") from None
             bound.apply_defaults()
             arguments = tuple(bound.arguments[name] for name in self.arguments.__struct_fields__)
+        return self.encode_fields(arguments)
+
+    def encode_fields(self, arguments: tuple[Any, ...]) -> bytes:
+        """Encode a call from a value for each field of `self.arguments`; raises as `encode`."""
         try:
-            data = _encode((self.name, *arguments))
-            self.decode(data)
-        except (msgspec.MsgspecError, OverflowError, RecursionError, TypeError, UnicodeError) as error:
+            data = self.layout.encode((self.name, *arguments))
+            if (arrived := msgspec.structs.astuple(self.decode(data))) != arguments:
+                require_unchanged(arguments, arrived)
+            if self._defaults or self.layout.has_objects:
+                data = without_defaults(self.name, self.layout.decode_wire(data), self._defaults)
+        except (msgspec.MsgspecError, ArithmeticError, RecursionError, TypeError, UnicodeError) as error:
             names = self.arguments.__struct_fields__
             problem = re.sub(r"`\$\[(\d+)\]", lambda place: f"`{names[int(place[1]) - 1]}", str(error))
             raise TypeError(f"{self._title}: {problem}") from None
         return data
+
+
+def without_defaults(name: str, wire: msgspec.Struct, defaults: list[bytes]) -> bytes:
+    """Encode a call from its wire form, without the last arguments that have their encoded `defaults`."""
+    arguments = list(msgspec.structs.astuple(wire))
+    for default in reversed(defaults):
+        if dump(arguments[-1]) != default:
+            break
+        arguments.pop()
+    return dump((name, *arguments))
 
 
 def _is_key(kind: types.Type) -> bool:

@@ -11,12 +11,14 @@ from collections.abc import Iterator, Mapping
 from functools import cached_property
 from threading import get_ident
 from types import NoneType
-from typing import Any, ClassVar, Self, get_args, get_origin
+from typing import Annotated, Any, ClassVar, Self, get_args, get_origin
 
 import msgspec
 
 from bftkit.errors import ConfigurationError
 from bftkit.typed.keys import KeyCodec, field_key
+from bftkit.typed.schema import FieldSchema
+from bftkit.typed.shapes import FORMER_NAME, RETIRED, shape_of
 from bftkit.typed.table import Table
 from bftkit.typed.transaction import MISSING, STATE, ObjectState
 from bftkit.typed.values import ValueCodec, type_hints
@@ -119,19 +121,33 @@ def _own_annotations(owner: type) -> dict[str, Any]:
 class StateField:
     """A field of a typed class: `Bank.accounts` is this descriptor, and `bank.accounts` the table or the value.
 
-    Its type is looked at on first use. All attributes but `name` then raise ConfigurationError if it is not usable.
+    Its type is looked at on first use. All attributes then raise ConfigurationError if it is not usable.
     """
 
     def __init__(self, owner: type, attribute: str, default: Any, within: "Part | None" = None) -> None:
-        self.name: str = attribute if within is None else within.prefix + attribute
-        """The name of its rows: "accounts", or "bank.accounts" in a part."""
         self._attribute = attribute
         self._owner = owner
         self._title = f"{owner.__name__}.{attribute}"
         self._default = default
         self._within = within
-        self.row: bytes = field_key(self.name)
-        """Key of its own row."""
+
+    @cached_property
+    def name(self) -> str:
+        """Return the name of its rows: "accounts", or "bank.accounts" in a part."""
+        return ("" if self._within is None else self._within.prefix) + str(
+            self._declaration[1].get(FORMER_NAME, self._attribute)
+        )
+
+    @cached_property
+    def row(self) -> bytes:
+        """Return the key of its own row."""
+        return field_key(self.name)
+
+    @cached_property
+    def schema(self) -> FieldSchema:
+        """Return its entry in the schema."""
+        keys = None if self.keys is None else shape_of(get_args(self.annotation)[0])
+        return FieldSchema(self.values.layout.shape, keys, self.default, RETIRED in self._declaration[1])
 
     def placed(self, within: "Part") -> "StateField":
         """Return this field with the rows that it has in a part."""
@@ -140,10 +156,19 @@ class StateField:
     @cached_property
     def annotation(self) -> Any:
         """Return its type."""
+        return self._declaration[0]
+
+    @cached_property
+    def _declaration(self) -> tuple[Any, dict[str, Any]]:
+        """Return its type, and the metadata of `renamed_from` and `retired`."""
         # Without methods and fields, so that a command named `list` does not hide that type.
         members = (member for base in reversed(self._owner.__mro__) for member in vars(base).items())
         names = {name: value for name, value in members if not hasattr(type(value), "__get__")}
-        return type_hints(self._owner, self._owner.__name__, names)[self._attribute]
+        hint = type_hints(self._owner, self._owner.__name__, names)[self._attribute]
+        kind, *metadata = get_args(hint) if get_origin(hint) is Annotated else (hint,)
+        marks = [getattr(each, "extra_json_schema", None) or {} for each in metadata]
+        is_bare = all(FORMER_NAME in each or RETIRED in each for each in marks)
+        return kind if is_bare else hint, {key: value for each in marks for key, value in each.items()}
 
     @cached_property
     def part(self) -> "Part | None":
@@ -154,6 +179,8 @@ class StateField:
         outer = (self._owner,) if self._within is None else self._within.classes
         if kind in outer:
             raise ConfigurationError(f"{self._title} makes {kind.__name__} a part of itself")
+        if RETIRED in self._declaration[1]:
+            raise ConfigurationError(f"{self._title} is a part: retire its fields and methods one by one")
         advice = "set its fields in the `__init__` of the application"
         if self._default is not MISSING:
             raise ConfigurationError(f"{self._title} is a part, which takes no default: {advice}")
@@ -253,7 +280,7 @@ class Part:
     def walk(self) -> Iterator["Part"]:
         """Yield this part and then all within it, by the names of their fields; raises as `StateField`."""
         yield self
-        for field in self.fields.values():
+        for field in sorted(self.fields.values(), key=lambda field: field.name):
             if field.part is not None:
                 yield from field.part.walk()
 

@@ -21,6 +21,9 @@ class Routed:
     _count: int = 1
     """Number of groups in the whole cluster."""
 
+    async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
+        """Compare a call with the schema of one group. A node has compared its whole program, so only clients do."""
+
     def _for_key(self, key: Any) -> Self:
         return self._groups[group_of(key, len(self._groups))] if self._groups else self
 

@@ -22,11 +22,13 @@ from bftkit.reconfig.epoch_chain import BrokenChain, WholeChain, verify_epoch_ch
 from bftkit.reconfig.inclusion_proof import certification_problem, genesis_for_checkpoint
 from bftkit.reconfig.trust import TrustAnchor
 from bftkit.state.proof import ProofSteps, proved_value
+from bftkit.typed.encoding import decode_plain
 from bftkit.typed.keys import KeyCodec, decode_key, encode_key
 from bftkit.typed.replicated import StateField
+from bftkit.typed.schema import FieldSchema, decode_field_schema, field_differences, schema_row_of
 from bftkit.typed.table import Table
 from bftkit.typed.timers import LIBRARY_FIELDS, executing_state
-from bftkit.typed.values import ValueCodec, decode_plain
+from bftkit.typed.values import ValueCodec
 from bftkit.wire.auth import verify
 
 V = TypeVar("V")
@@ -50,6 +52,8 @@ class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     checkpoint: CheckpointCertificate
     steps: ProofSteps
     """See `bftkit.state.proof`."""
+    schema_steps: ProofSteps = ()
+    """The same for the row with the schema of the table."""
     format: Literal["bftkit row proof 1"] = ROW_PROOF_FORMAT
 
     def value(self, anchor: TrustAnchor | None = None) -> bytes | None:
@@ -68,6 +72,23 @@ class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         except (BrokenChain, StateDamaged) as error:
             problem = str(error)
         raise NotProved(problem)
+
+    def table_schema(self) -> FieldSchema | None:
+        """Return the schema of the row's table at the checkpoint, or None; raise NotProved if its proof is wrong."""
+        try:
+            data = proved_value(self.checkpoint.checkpoint, schema_row_of(self.row), self.schema_steps)
+            return None if data is None else decode_field_schema(data)
+        except (StateDamaged, *DECODE_ERRORS) as error:
+            raise NotProved("the proof of the table's schema is not valid") from error
+
+    def schema_problem(self, table: StateField) -> str | None:
+        """Return why a program would misread the row, or None; raises as `table_schema`. Either may be newer."""
+        if (proved := self.table_schema()) is None:
+            return f"the schema of the cluster has no table {table.name}"
+        found = field_differences(table.name, proved, table.schema)
+        if found and field_differences(table.name, table.schema, proved):
+            return f"this program does not match the schema in the proof: {'; '.join(found)}"
+        return None
 
 
 def table_field(table: Table[Any, Any]) -> StateField:
@@ -110,7 +131,8 @@ class RowProof(Generic[V]):
             The row, or None if the key has no row.
 
         Raises:
-            NotProved: The proof is of another cluster or group, its signers are no longer trusted, or it is not valid.
+            NotProved: The proof is of another cluster or group, its signers are no longer trusted, it is not valid, or
+                the table has another schema.
             ConfigurationError: The anchor cannot be read.
         """
         evidence, trusted = self._evidence, None
@@ -131,13 +153,15 @@ class RowProof(Generic[V]):
         if self.group != expected:
             raise NotProved(f"the proof is of group {self.group}, and the row belongs to group {expected}")
         data = evidence.value(trusted)
+        if self._field is not None and (problem := evidence.schema_problem(self._field)):
+            raise NotProved(problem)
         if len(evidence.links) > (trusted.epoch if trusted else 0):
             stored[self.group] = TrustAnchor.of(evidence.genesis, evidence.links)
         try:
             # A key of another type has no row, but may look like one that has.
             if self._field is not None:
                 self._field.row_of(self.key)
-            decode = decode_plain if self._field is None else self._field.values.decode
+            decode = decode_plain if self._field is None else self._field.values.decode_newer
             return None if data is None else cast(V, decode(data))
         except (TypeError, *DECODE_ERRORS) as error:
             raise NotProved(f"the key or the row has another type: {error}") from error

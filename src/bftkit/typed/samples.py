@@ -1,5 +1,7 @@
 """Calls of a typed class from random values, for tests, and from words that a user has typed."""
 
+import re
+from base64 import b64encode
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -12,7 +14,9 @@ from msgspec import inspect as types
 
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import Rejected
+from bftkit.typed.json_values import call_from_json, parse_bare
 from bftkit.typed.procedures import Procedure
+from bftkit.typed.shapes import Attribute
 
 NAMES = ("eve", "bob", "ann", "")
 """Texts in random calls: few, so that calls meet the same entries."""
@@ -23,7 +27,7 @@ LARGEST = 3
 def random_call(procedure: Procedure, random: Random) -> bytes:
     """Return a call with random arguments of the right types."""
     described: Any = types.type_info(procedure.arguments)
-    return msgspec.msgpack.encode([procedure.name, *(random_value(field.type, random) for field in described.fields)])
+    return procedure.layout.encode([procedure.name, *(random_value(field.type, random) for field in described.fields)])
 
 
 _SIMPLE: dict[type[types.Type], Callable[[Random], Any]] = {
@@ -47,6 +51,8 @@ def random_value(kind: types.Type, random: Random) -> Any:
     if type(kind) in _SIMPLE:
         return _SIMPLE[type(kind)](random)
     match kind:
+        case types.Metadata():
+            return random_value(kind.type, random)
         case types.IntType():
             value = random.choice((random.randint(-3, 20), random.randint(0, 5), random.randint(-(1 << 63), 1 << 62)))
             return max(kind.ge or value, min(kind.le or value, value))
@@ -82,24 +88,40 @@ def _random_object(kind: Any, random: Random) -> Any:
 def call_from_words(procedures: Mapping[str, Procedure], words: Sequence[str]) -> tuple[Procedure, bytes]:
     """Return the procedure that a user has typed, "deposit eve 5" for example, and the encoded call.
 
-    Words become numbers where the method takes numbers; lists and dictionaries are written as JSON. Raise Rejected,
-    with the methods that there are, if the words fit none.
+    Words become numbers where the method takes numbers; lists and dictionaries are written as JSON, and None as
+    `null`. Raise Rejected, with the methods that there are, if the words fit none.
     """
-    procedure = procedures.get(words[0]) if words else None
+    procedure = (
+        ({each.method.__name__: each for each in procedures.values()} | dict(procedures)).get(words[0])
+        if words
+        else None
+    )
     if procedure is None:
         raise Rejected(f"write one of: {', '.join(map(usage, procedures.values()))}")
     parameters = list(procedure.signature.parameters.values())[1:]
     if len(words) - 1 > len(parameters):
         raise Rejected(f"write: {usage(procedure)}")
-    hints = dict(zip(procedure.arguments.__struct_fields__, _types_of(procedure), strict=True))
-    arguments = {
-        parameter.name: _value(word, hints[parameter.name], parameter.name)
-        for parameter, word in zip(parameters, words[1:], strict=False)
-    }
+    if any(each.default is each.empty for each in parameters[len(words) - 1 :]):
+        raise Rejected(f"write: {usage(procedure)}")
+    attributes = dict(zip(procedure.arguments.__struct_fields__, procedure.schema.arguments.attributes, strict=True))
+    given = zip((attributes[each.name] for each in parameters), words[1:], strict=False)
     try:
-        return procedure, procedure.encode((), arguments)
-    except TypeError:
-        raise Rejected(f"write: {usage(procedure)}") from None
+        return procedure, call_from_json(procedure, {each.name: _argument(word, each) for each, word in given})
+    except ValueError as error:
+        raise Rejected(f"{error}; write: {usage(procedure)}") from None
+
+
+def _argument(word: str, parameter: Attribute) -> Any:
+    """Return the JSON value that a word stands for."""
+    kinds = {each.kind for each in parameter.shape.alternatives}
+    # Where `null` is None, `"null"` is that text, and each further pair of quotes escapes the last one.
+    if kinds & {"NoneType", "Any"} and re.fullmatch(r'("*)null\1', word):
+        return None if word == "null" else word[1:-1]
+    if "bytes" in kinds:
+        return b64encode(_value(word, bytes, parameter.name)).decode()
+    if kinds <= {"bool", "NoneType"}:
+        return _value(word, bool, parameter.name)
+    return parse_bare(word, parameter.shape)
 
 
 def key_from_words(annotation: Any, words: Sequence[str]) -> Any:
@@ -122,10 +144,6 @@ def usage(procedure: Procedure) -> str:
             for parameter in parameters
         ]
     )
-
-
-def _types_of(procedure: Procedure) -> list[Any]:
-    return [field.type for field in msgspec.structs.fields(procedure.arguments)]
 
 
 def _value(word: str, annotation: Any, name: str) -> Any:

@@ -8,6 +8,8 @@ import msgspec
 
 from bftkit.execution.blocks import current_block, milliseconds_of, next_number, require_time
 from bftkit.execution.context import command_context
+from bftkit.typed.active_schema import Calls
+from bftkit.typed.encoding import decode_plain
 from bftkit.typed.keys import KeyCodec, field_key
 from bftkit.typed.procedures import Procedure, procedure_of
 from bftkit.typed.table import Table
@@ -42,10 +44,10 @@ _ZERO = _NUMBER.encode(0)
 class Timers:
     """The scheduled commands in one state, in the order of their times, and then of their numbers."""
 
-    def __init__(self, state: ObjectState, find: Callable[[bytes], tuple[Procedure | None, Any]]) -> None:
-        """`find` returns the application's command for an encoded call, and its arguments."""
+    def __init__(self, state: ObjectState, commands: Callable[[], Calls]) -> None:
+        """`commands` returns those of the schema in force."""
         self.state = state
-        self._find = find
+        self._commands = commands
         self._by_number: Table[int, Timer] = Table(state, *_BY_NUMBER)
         self._by_time: Table[tuple[int, int], int] = Table(state, *_BY_TIME)
         self._next_due_ms: int | None = None
@@ -79,8 +81,9 @@ class Timers:
 
     def add(self, due_ms: int, procedure: Procedure, call: bytes) -> int:
         """Store a timer in the running transaction, and return its number; raises as `schedule`."""
-        context, (known, arguments) = command_context(), self._find(call)
-        if procedure.is_query or known is None or known.since > context.application_version:
+        call = (commands := self._commands()).restrict(procedure, call)
+        context, (known, arguments) = command_context(), commands.decode(call)
+        if procedure.is_query or known is None or known.schema.is_retired or known.since > context.application_version:
             raise TypeError(f"{procedure.name} is no command of the application in the version that is in force")
         known.require_own(arguments)
         require_time(context.limits)
@@ -91,6 +94,10 @@ class Timers:
         self._by_time[due_ms, number] = 0
         self.state.store(field_key(_COUNT), _NUMBER, number, _ZERO)
         return number
+
+    def names(self) -> set[str]:
+        """Return the names of the commands that are scheduled; this reads all timers."""
+        return {decode_plain(timer.call)[0] for timer in self._by_number.values()}
 
     def remove(self, number: int) -> bool:
         """Delete a timer in the running transaction; return whether it was waiting."""

@@ -53,6 +53,10 @@ class ObjectState:
         self.report_large_field: ReportLargeField = lambda field, size: None
         self.limits: Limits = Limits()
         """Those of the command that runs, or has run last."""
+        self.restricted: dict[ValueCodec, tuple[ValueCodec, bytes | None]] = {}
+        """By the codec of each field that is newer than the schema in force: the codec and default to write with."""
+        self.absent_fields: dict[str, bool] = {}
+        """The fields that the schema in force lacks, and whether each is retired. Otherwise it is new."""
         self.thread: int | None = None
         """The thread in which a call runs."""
         self._may_write = False
@@ -114,9 +118,21 @@ class ObjectState:
     def _save(self, opened: dict[bytes, _Opened]) -> None:
         for key, (value, codec, default) in opened.items():
             if codec.is_mutable:
-                self._write(key, codec.encode(value), default)
+                writer, absent = self.restricted.get(codec, (codec, default)) if self.restricted else (codec, default)
+                self._write(key, writer.encode(value), absent)
+        if self.absent_fields:
+            self._drop_absent()
         self.rows.put(self._written)
         self._written, self._indexed, self._last_read = {}, [], _NOTHING_READ
+
+    def _drop_absent(self) -> None:
+        """Discard the writes to new fields, which the members with the old program do not make."""
+        for key in list(self._written):
+            if (field := decode_key(key)[0]) in self.absent_fields:
+                if self.absent_fields[field]:
+                    raise RuntimeError(f"the field {field} is retired, and cannot be written")
+                del self._written[key]
+                self.rows.index(key, False)
 
     def _undo(self) -> None:
         for key, is_added in reversed(self._indexed):
@@ -177,6 +193,8 @@ class ObjectState:
     def store(self, key: bytes, codec: ValueCodec, value: Any, default: bytes | None = None) -> bool:
         """Store a copy of a value; return whether the row is new. Raises TypeError if the value does not fit."""
         self._require_writable()
+        if codec in self.restricted:
+            codec, default = self.restricted[codec]
         data = codec.encode(value)
         # After `row = table[key]` and `table[key] = row`, further changes of `row` still count.
         if key in self._opened and self._opened[key][0] is not value:

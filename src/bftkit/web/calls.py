@@ -16,13 +16,13 @@ from bftkit.client.replies import value_of
 from bftkit.clock import SystemClock
 from bftkit.errors import ClientError, Rejected
 from bftkit.execution.blocks import milliseconds_of
-from bftkit.typed.calls import value_in
 from bftkit.typed.idempotency import DELAY_MS, KeyedCall, KeyedOutcome, KeyState, decode_outcome
+from bftkit.typed.json_values import value_as_json
 from bftkit.typed.machine import Interface
 from bftkit.typed.routing import in_all
 from bftkit.typed.samples import key_from_words
 from bftkit.web.clients import TokenClients
-from bftkit.web.documents import BlockDocuments, JsonCalls, to_json
+from bftkit.web.documents import BlockDocuments, JsonCalls, result_json
 from bftkit.web.groups import at_height, group_for, group_for_call
 from bftkit.web.guard import require
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
@@ -37,7 +37,7 @@ NO_ROOM_S = 60
 
 def json_response(document: Any) -> Response:
     """Return a response that no cache keeps."""
-    return Response(to_json(document), headers={"Cache-Control": "no-store"}, media_type="application/json")
+    return Response(msgspec.json.encode(document), headers={"Cache-Control": "no-store"}, media_type="application/json")
 
 
 def named_call(calls: Mapping[str, JsonCalls], request: HTTPConnection, *, is_query: bool) -> JsonCalls:
@@ -89,6 +89,7 @@ class CallRoutes:
             )
         call = calls.from_body(await self._body(request))
         group = group_for_call(self._client, request, calls.procedure, call)
+        await group._require_schema(calls.procedure, call, self._settings.timeout_s)
         if keys:
             call = msgspec.msgpack.encode(KeyedCall(keys[0].encode(), milliseconds_of(SystemClock().wall_time()), call))
         require_fitting(call, group)
@@ -96,7 +97,9 @@ class CallRoutes:
             receipt = await self.clients[group].submit(token, call)
         if keys:
             return _keyed_response(calls, decode_outcome(receipt.result), group)
-        return json_response({"result": value_in(calls.procedure, receipt.result)} | at_height(group, receipt.height))
+        return json_response(
+            {"result": result_json(calls.procedure, receipt.result)} | at_height(group, receipt.height)
+        )
 
     async def query(self, request: Request) -> Response:
         """Answer a query, linearizably."""
@@ -123,8 +126,9 @@ class CallRoutes:
 
     async def _answer(self, group: Client, calls: JsonCalls, call: bytes) -> dict[str, Any]:
         require_fitting(call, group)
+        await group._require_schema(calls.procedure, call, self._settings.timeout_s)
         found = await group.read(call, timeout=self._settings.timeout_s)
-        return {"result": value_in(calls.procedure, found.answer)} | at_height(group, found.height)
+        return {"result": result_json(calls.procedure, found.answer)} | at_height(group, found.height)
 
     async def block(self, request: Request) -> Response:
         """Return one block."""
@@ -161,7 +165,9 @@ class CallRoutes:
         except ClientError as error:
             raise block_problem(error) from None
         data, height = evidence.value(), evidence.checkpoint.checkpoint.height
-        value = None if data is None else field.values.decode(data)
+        if problem := evidence.schema_problem(field):
+            raise Rejected(problem)
+        value = None if data is None else value_as_json(field.values.decode_newer(data), field.values.layout)
         return json_response({"exists": data is not None, "row": value, **at_height(group, height), "proof": evidence})
 
     async def close(self) -> None:
@@ -213,7 +219,7 @@ def _keyed_response(calls: JsonCalls, outcome: KeyedOutcome, group: Client) -> R
     if outcome.result is None:
         raise HttpProblem(ProblemCode.RESULT_NOT_KEPT, "the command was executed before", height=outcome.height)
     try:
-        result = value_in(calls.procedure, value_of(outcome.result))
+        result = result_json(calls.procedure, value_of(outcome.result))
         response = json_response({"result": result} | at_height(group, outcome.height))
     except ClientError as error:
         response = problem_of(error).response()

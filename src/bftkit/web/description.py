@@ -1,7 +1,7 @@
 """The OpenAPI description of a gateway, from the annotations of its application."""
 
 import inspect
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import Any, get_args, get_origin
 from uuid import UUID
@@ -10,7 +10,9 @@ import msgspec
 
 from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.typed.idempotency import REPEAT_MS
+from bftkit.typed.json_values import INTEGER_PATTERN
 from bftkit.typed.machine import Interface
+from bftkit.typed.shapes import FORMER_NAME
 from bftkit.web.calls import KEY_PATTERN
 from bftkit.web.documents import BlockDocument, JsonCalls, is_composite
 from bftkit.web.groups import IN_ALL_GROUPS, IN_GROUP
@@ -65,6 +67,7 @@ def describe(
     kinds += [kind for each in calls.values() for kind in (each.arguments, each.procedure.result)]
     kinds += [row for _, row in tables.values()]
     found, components = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
+    _complete(found[2:], components)
     schemas = iter(found)
     height = {
         "name": "height",
@@ -83,7 +86,7 @@ def describe(
     for each in calls.values():
         body, result = next(schemas), next(schemas)
         arguments = components[body["$ref"].rpartition("/")[2]]
-        _narrow(arguments, components)
+        _close(body, components)
         paths |= _paths_of(each, body, arguments, result)
     for name, (key, _) in tables.items():
         paths |= _proof_path(name, key, next(schemas))
@@ -146,10 +149,10 @@ def _paths_of(calls: JsonCalls, body: Schema, arguments: Schema, result: Schema)
         operation = _operation(f"command_{name}", text, answer, [_IDEMPOTENCY_KEY])
         return {f"{API}/commands/{name}": {"post": operation | posted | {"security": [{"token": []}]}}}
     parameters = []
-    for field in calls.fields.values():
-        schema = {"schema": arguments["properties"][field.name]}
+    for parameter, field in calls.fields.items():
+        schema = {"schema": arguments["properties"][parameter]}
         form = {"content": {"application/json": schema}} if is_composite(field.type) else schema
-        parameters.append({"name": field.name, "in": "query", "required": field.required, **form})
+        parameters.append({"name": parameter, "in": "query", "required": field.required, **form})
     resume = [_LAST_ID] if "after" in calls.fields else [_LAST_ID, _AFTER]
     return {
         f"{API}/queries/{name}": {
@@ -199,19 +202,33 @@ def _object(**properties: Schema) -> Schema:
     return {"type": "object", "required": list(properties), "properties": properties}
 
 
-def _narrow(schema: Any, components: Mapping[str, Schema]) -> None:
-    """Add to the schema of arguments what their annotations leave unsaid: msgpack's integers, and base64."""
-    if isinstance(schema, dict):
-        if isinstance(reference := schema.get("$ref"), str):
-            _narrow(components[reference.rpartition("/")[2]], components)
-        if schema.get("type") == "integer":
-            if "exclusiveMinimum" not in schema:
-                schema.setdefault("minimum", -(1 << 63))
-            if "exclusiveMaximum" not in schema:
-                schema.setdefault("maximum", (1 << 64) - 1)
-        if schema.get("contentEncoding") == "base64":
-            schema["pattern"] = _BASE64
-        schema = [value for name, value in schema.items() if name != "default"]
+def _walk(schema: Any, components: Mapping[str, Schema]) -> Iterator[Schema]:
+    """Yield the schemas in a schema or a list of them, through references."""
     if isinstance(schema, list):
         for each in schema:
-            _narrow(each, components)
+            yield from _walk(each, components)
+    elif isinstance(schema, dict):
+        yield schema
+        inner = [schema.get(name) for name in ("anyOf", "oneOf", "items", "prefixItems", "additionalProperties")]
+        inner += [*schema.get("properties", {}).values(), components.get(schema.get("$ref", "").rpartition("/")[2])]
+        yield from _walk(inner, components)
+
+
+def _complete(schemas: Sequence[Schema], components: Mapping[str, Schema]) -> None:
+    """Add what the annotations of an application leave unsaid: integers as strings, base64, and first names."""
+    for schema in _walk(list(schemas), components):
+        if schema.get("type") == "integer":
+            schema |= {"type": ["integer", "string"], "pattern": INTEGER_PATTERN}
+        if schema.get("contentEncoding") == "base64":
+            schema["pattern"] = _BASE64
+        if properties := schema.get("properties"):
+            names = {name: each.pop(FORMER_NAME, name) for name, each in properties.items()}
+            schema["properties"] = {names[name]: each for name, each in properties.items()}
+            schema["required"] = [names[name] for name in schema.get("required", ())]
+
+
+def _close(arguments: Schema, components: Mapping[str, Schema]) -> None:
+    """Say that the objects in arguments have no further attributes."""
+    for schema in _walk(arguments, components):
+        if "properties" in schema:
+            schema["additionalProperties"] = False

@@ -1,14 +1,12 @@
 """JSON for an application's calls, results, events and blocks. Its bytes are in base64; hashes and keys in hex."""
 
 import dataclasses
-import json
 import logging
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
-from decimal import Decimal
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 from msgspec import inspect as types
@@ -19,12 +17,15 @@ from bftkit.errors import ApplicationError
 from bftkit.execution.events import BlockEvent
 from bftkit.execution.requests import CommandFailure
 from bftkit.execution.user_code import failure_of
-from bftkit.typed.events import events_of
+from bftkit.typed.calls import value_in
+from bftkit.typed.encoding import decode_plain
+from bftkit.typed.events import event_codec, events_of
 from bftkit.typed.idempotency import KeyState, decode_outcome, keyed_call_in
+from bftkit.typed.json_values import call_from_json, parse_bare, parse_json, value_as_json
 from bftkit.typed.machine import Interface
 from bftkit.typed.procedures import Procedure
-from bftkit.typed.values import decode_plain, with_defaults
 from bftkit.web.problems import HttpProblem, ProblemCode
+from bftkit.wire.sanitize import printable
 
 _COMPOSITE = (
     types.AnyType,
@@ -40,27 +41,9 @@ _COMPOSITE = (
 _log = logging.getLogger("bftkit")
 
 
-def _number(text: str) -> int | float:
-    value = float(text)
-    is_whole = 1 <= abs(value) <= 1 << 64 and Decimal(text) == Decimal(text).to_integral_value()
-    return int(Decimal(text)) if is_whole else value or 0
-
-
-_decode_whole_numbers = msgspec.json.Decoder(float_hook=_number).decode
-
-
-def to_json(value: Any) -> bytes:
-    """Encode a value of an application. A key that JSON lacks, such as a tuple, is written as its JSON text."""
-    try:
-        return msgspec.json.encode(with_defaults(value))
-    except TypeError:
-        return msgspec.json.encode(_with_text_keys(msgspec.to_builtins(value)))
-
-
-def _with_text_keys(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key if isinstance(key, str) else json.dumps(key): _with_text_keys(each) for key, each in value.items()}
-    return list(map(_with_text_keys, value)) if isinstance(value, list | tuple) else value
+def result_json(procedure: Procedure, result: bytes) -> msgspec.Raw:
+    """Return an encoded result as JSON; raises as `value_in`."""
+    return value_as_json(value_in(procedure, result), procedure.results.layout)
 
 
 def is_composite(annotation: Any) -> bool:
@@ -76,25 +59,26 @@ class JsonCalls:
     def __init__(self, procedure: Procedure, interface: Interface) -> None:
         """Raise TypeError if JSON cannot tell the types of its arguments apart."""
         self.procedure: Procedure = procedure
+        attributes = procedure.schema.arguments.attributes
         self.fields: dict[str, msgspec.structs.FieldInfo] = {
-            each.name: each for each in msgspec.structs.fields(procedure.arguments)
+            each.name: field
+            for each, field in zip(attributes, msgspec.structs.fields(procedure.arguments), strict=True)
         }
-        self.arguments: type[msgspec.Struct] = msgspec.defstruct(
-            f"{procedure.name}_arguments",
-            [(name, each.type, _default_of(each)) for name, each in self.fields.items()],
-            forbid_unknown_fields=True,
-        )
+        self.arguments: type[msgspec.Struct] = procedure.by_name.annotation
         """The type of a request's body."""
         self._interface = interface
-        self._decode = msgspec.json.Decoder(self.arguments).decode
-        self._plain = {name for name, each in self.fields.items() if not is_composite(each.type)}
+        msgspec.json.Decoder(self.arguments)  # only for its exception
+        self._plain = {each.name: each.shape for each in attributes if not is_composite(self.fields[each.name].type)}
 
     def from_body(self, body: bytes) -> bytes:
         """Return the encoded call for a JSON object, or raise the problem."""
+        return self._encode(lambda: parse_json(body or b"{}"))
+
+    def _encode(self, arguments: Callable[[], Any]) -> bytes:
         try:
-            call = msgspec.msgpack.encode((self.procedure.name, *msgspec.structs.astuple(self._arguments_in(body))))
-        except (ValueError, OverflowError, RecursionError, TypeError) as error:
-            raise HttpProblem(ProblemCode.MALFORMED, f"{self.procedure.name}: {error}") from None
+            call = call_from_json(self.procedure, arguments())
+        except ValueError as error:
+            raise HttpProblem(ProblemCode.MALFORMED, f"{self.procedure.name}: {printable(str(error))}") from None
         except Exception as error:  # of a `__post_init__` of the application
             failure = failure_of(error)
             raise HttpProblem(
@@ -106,13 +90,6 @@ class JsonCalls:
             )
         return call
 
-    def _arguments_in(self, body: bytes) -> msgspec.Struct:
-        try:
-            return self._decode(body or b"{}")
-        except msgspec.ValidationError:
-            # JSON Schema counts 5.0 as an integer, and some languages write every number so.
-            return self._decode(msgspec.json.encode(_decode_whole_numbers(body or b"{}")))
-
     def from_parameters(self, parameters: Iterable[tuple[str, str]]) -> bytes:
         """Return the encoded call for the parameters of a URL, or raise the problem."""
         arguments: dict[str, Any] = {}
@@ -122,26 +99,14 @@ class JsonCalls:
                 raise HttpProblem(
                     ProblemCode.MALFORMED, f"{self.procedure.name} takes {known}, each once, not {name!r}"
                 )
-            arguments[name] = self._value(name, text)
-        return self.from_body(msgspec.json.encode(arguments))
+            arguments[name] = text
+        return self._encode(lambda: {name: self._value(name, text) for name, text in arguments.items()})
 
-    def _value(self, name: str, text: str) -> str | msgspec.Raw:
-        if name in self._plain:
-            with suppress(msgspec.ValidationError):
-                msgspec.convert(text, self.fields[name].type)
-                return text
+    def _value(self, name: str, text: str) -> Any:
         try:
-            return msgspec.json.decode(text, type=msgspec.Raw)
-        except (ValueError, RecursionError) as error:
-            if name in self._plain:
-                return text  # `from_body` says what is expected
-            raise HttpProblem(ProblemCode.MALFORMED, f"{name} is written as JSON: {error}") from None
-
-
-def _default_of(field: msgspec.structs.FieldInfo) -> Any:
-    if field.default_factory is not msgspec.NODEFAULT:
-        return msgspec.field(default_factory=field.default_factory)
-    return field.default
+            return parse_bare(text, self._plain[name]) if name in self._plain else parse_json(text)
+        except ValueError as error:
+            raise ValueError(f"{name} is written as JSON: {error}") from None
 
 
 def json_calls_of(interface: Interface | None) -> dict[str, JsonCalls]:
@@ -218,10 +183,11 @@ class BlockDocuments:
         """Return the document of an event. Without its class, it lacks the attributes that have their default."""
         if event.kind in self._classes:
             with suppress(ApplicationError, TypeError):  # another class has the same name
-                return EventDocument(event.command, event.kind, _shown(*events_of(self._classes[event.kind], [event])))
+                (value,) = events_of(kind := self._classes[event.kind], [event])
+                return EventDocument(event.command, event.kind, value_as_json(value, event_codec(kind).layout))
         with suppress(TypeError, *DECODE_ERRORS):
             if event.kind:
-                return EventDocument(event.command, event.kind, _shown(decode_plain(event.data)))
+                return EventDocument(event.command, event.kind, value_as_json(decode_plain(event.data)))
         return EventDocument(event.command, event.kind, event.data)
 
     def _command(self, caller: bytes, command: bytes, result: bytes | CommandFailure) -> CommandDocument:
@@ -237,17 +203,17 @@ class BlockDocuments:
         # Any client chooses these bytes. What JSON cannot hold stays in base64, and must not end the stream of others.
         with suppress(ValueError, TypeError, RecursionError):
             if procedure is not None:
-                document.arguments = {name: _shown(each) for name, each in msgspec.structs.asdict(arguments).items()}
+                document.arguments = msgspec.json.decode(
+                    value_as_json(msgspec.structs.asdict(arguments), procedure.by_name), type=dict[str, msgspec.Raw]
+                )
                 document.name, document.data = procedure.name, None
                 if isinstance(result, bytes):
                     outcome = None if keyed is None else decode_outcome(result)
                     data = result if outcome is None else outcome.result
                     if outcome is None or outcome.state is KeyState.EXECUTED:
-                        document.result = _shown(procedure.decode_result(data))  # type: ignore[arg-type]
+                        document.result = value_as_json(
+                            procedure.decode_result(cast(bytes, data)), procedure.results.layout
+                        )
                     else:
                         document.result, document.skipped = msgspec.UNSET, outcome.state.name.lower()
         return document
-
-
-def _shown(value: Any) -> msgspec.Raw:
-    return msgspec.Raw(to_json(value))

@@ -5,6 +5,7 @@ from abc import ABC, abstractmethod
 from bisect import bisect_right
 from collections.abc import Callable
 from contextlib import aclosing
+from functools import partial
 from typing import Any
 
 import anyio
@@ -17,9 +18,8 @@ from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.client.following.subscriptions import FIRST_PAUSE_S, LONGEST_PAUSE_S, Block
 from bftkit.embedding.background import BackgroundTask
 from bftkit.errors import BftkitError, ClientError, HistoryTrimmed, NotReady
-from bftkit.typed.calls import value_in
 from bftkit.typed.procedures import Procedure
-from bftkit.web.documents import BlockDocuments, to_json
+from bftkit.web.documents import BlockDocuments, result_json
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 
 BACKLOG_BYTES = 4 << 20
@@ -57,7 +57,7 @@ class PushMessage:
 
     def __init__(self, place: Place | None, name: str, members: dict[str, Any]) -> None:
         head = {"type": name} if place is None else {"type": name, "id": id_of(place)}
-        data = to_json(head | members)
+        data = msgspec.json.encode(head | members)
         self.place: Place = place or (0, 0)
         self.kind: str | None = members.get("kind")
         """Of an event."""
@@ -293,11 +293,15 @@ class WatchUpstream(Upstream):
     async def _read(self, last: bytes | None) -> bytes:
         """Return the present answer, and publish it if it is new."""
         client = self._client
+        await self._timeout.repeat(partial(client._require_schema, self._procedure, self._query), client._feed)
         found = await self._timeout.repeat(lambda seconds: client.read(self._query, timeout=seconds), client._feed)
         if len(found.answer) > WATCH_BYTES:
             raise HttpProblem(ProblemCode.TOO_LARGE, f"a watched answer has at most {WATCH_BYTES:,} bytes")
         if found.answer != last:
-            height, result = max(found.height or 0, self._backlog.top[0] + 1), value_in(self._procedure, found.answer)
+            height, result = (
+                max(found.height or 0, self._backlog.top[0] + 1),
+                result_json(self._procedure, found.answer),
+            )
             self._backlog.replace(height, PushMessage((height, WHOLE), "answer", {"height": height, "result": result}))
         return found.answer
 

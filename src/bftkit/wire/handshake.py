@@ -430,7 +430,7 @@ class Handshake:
         if remote.epoch != local.epoch or (remote.config_digest, remote.config) == (local.config_digest, local.config):
             return
         if differing_keys(ours, theirs) == [PROGRAM_SETTING]:
-            advice = "the members run different programs: mark a new command with the version that it begins with"
+            advice = "the members run different programs: all founders must first start with the same schema"
             raise HandshakeRefused(advice, PROGRAM_SETTING)
         raise HandshakeRefused(
             f"the settings of epoch {local.epoch} differ", self._differences(remote) or "config_digest"

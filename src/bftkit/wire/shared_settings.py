@@ -9,7 +9,7 @@ from bftkit.wire.sanitize import printable
 SHOWN_VALUE_BYTES: Final = 80
 """Greatest length of a setting's value in a hello; a digest stands for a longer one. The values reveal mistakes of
 operators; `config_digest` is secure."""
-PROGRAM_SETTING: Final = "application.commands"
+PROGRAM_SETTING: Final = "application.schema"
 """The class of the application, and its commands in the version that is in force."""
 SKIP_SETTING: Final = "node.skip"
 """The setting for commands that are not executed. It must be equal in all epochs."""

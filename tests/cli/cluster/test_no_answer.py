@@ -4,6 +4,7 @@ import json
 from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -29,7 +30,9 @@ def fail_with(error: Exception, monkeypatch) -> None:
 
     @asynccontextmanager
     async def connected(*_, **__):
-        yield SimpleNamespace(submit=fail, read=fail, groups=[SimpleNamespace(read=fail)])
+        yield SimpleNamespace(
+            submit=fail, _require_schema=AsyncMock(), groups=[SimpleNamespace(read=fail, _require_schema=AsyncMock())]
+        )
 
     monkeypatch.setattr(Client, "open", connected)
 

@@ -23,7 +23,7 @@ MUTANTS = (
     Mutant(
         "routing: members do not compare shard_by",
         "Members reject different commands.",
-        "bftkit.typed.machine:TypedMachine.describe_commands",
+        "bftkit.typed.active_schema:ActiveSchema._require",
         rewriting("shard().groups > 1", "False"),
         fails(test_members.test_only_members_of_a_sharded_cluster_compare_shard_by),
     ),

@@ -154,13 +154,6 @@ MUTANTS = (
         (_in_cluster(test_program_file.test_the_earlier_program_starts_after_one_with_wider_types_and_other_results),),
     ),
     Mutant(
-        "state database: a field is dropped while a snapshot has its rows",
-        "A program has every field that a kept version holds (decision 0066).",
-        f"{_KEEPER}._had_row",
-        lambda original: lambda self, key: False,
-        (_in_cluster(test_program_file.test_an_emptied_table_may_go_once_no_snapshot_has_its_rows),),
-    ),
-    Mutant(
         "state database: rows are committed without sessions",
         "Rows, sessions and height are committed together (decision 0065).",
         f"{_KEEPER}.commit",
@@ -226,13 +219,13 @@ MUTANTS = (
     ),
     Mutant(
         "state database: programs are not compared",
-        "A program with other fields or commands than the one that has written the disk is refused (decision 0066).",
-        "bftkit.node.state.program_file:ProgramCheck._refuse",
+        "A program with other fields or commands than the schema in force is refused (decision 0101).",
+        "bftkit.typed.active_schema:Program.require_extends",
         doing_nothing,
         (
             _in_cluster(
                 test_program_file.test_an_incompatible_program_is_refused_and_the_old_one_still_starts,
-                program=test_program_file.Extended,
+                program=test_program_file.OtherDefault,
             ),
         ),
     ),

@@ -1,10 +1,8 @@
 """The state of typed applications, broken on purpose: its tree, its versions, and the rule for all fields."""
 
 from collections.abc import Callable
-from dataclasses import make_dataclass
 from functools import partial
 from hashlib import sha256
-from itertools import cycle
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -13,7 +11,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from bftkit import Replicated, Table, command
 from bftkit.errors import StateDamaged
 from bftkit.state import nodes
 from bftkit.state.proof import prove_value
@@ -22,11 +19,11 @@ from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
 from bftkit.typed.machine import interface_of
-from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, POWER_CUTS
+from tests.mutants.library.schedules import AWAY, CRASHES, POWER_CUTS
 from tests.mutants.runner import ArrangedSchedules, DirectCheck, Hunt, Mutant, doing_nothing, rewriting
 from tests.state import test_nodes, test_proof, test_stream, test_tree, test_versions
 from tests.state.states import rows_with, sample
-from tests.typed import test_parts, test_program, test_table, test_transaction, test_values
+from tests.typed import test_parts, test_schema, test_table, test_transaction, test_values
 from tests.typed.registry import Registry
 
 
@@ -43,26 +40,6 @@ def _on_tables(profile: Profile, faults: str) -> ArrangedSchedules:
 CRASHING = _on_tables(CRASHES, "members that crash")
 WITHOUT_POWER = _on_tables(POWER_CUTS, "power cuts")
 FETCHING = _on_tables(AWAY, "members that need a snapshot")
-
-
-def _with_two_programs(seed: int) -> World:
-    """An application on tables, whose members run programs with and without a new attribute."""
-
-    def program(*more: Any) -> type[Replicated]:
-        row = make_dataclass("Row", [("number", int), *more])
-
-        class Numbers(Replicated):
-            rows: Table[int, row]  # type: ignore[valid-type]
-
-            @command
-            def store(self, number: int) -> None:
-                self.rows[number] = row(number)
-
-        return Numbers
-
-    old = program()
-    programs = cycle([old, program(("new", int, 0))])
-    return World(seed, BUSY, workload=Workload(lambda: next(programs)(), interface_of(old).make_command))
 
 
 def _by(test: Callable[..., None], *arguments: Any) -> DirectCheck:
@@ -99,7 +76,7 @@ def _a_recursion_ends_at_the_same_depth() -> None:
 
 def _an_edit_is_named(edit: str) -> None:
     with pytest.MonkeyPatch.context() as monkeypatch:
-        test_program.test_an_incompatible_edit_is_named(partial(test_program.edited, monkeypatch, ""), edit)
+        test_schema.test_an_incompatible_edit_is_named(partial(test_schema.edited, monkeypatch, ""), edit)
 
 
 def _never_merging(original: Any) -> Any:
@@ -337,29 +314,29 @@ MUTANTS = (
     _mutant(
         "a default that can be changed is left out",
         "All rows share that one object until the next restart.",
-        "typed.values:_is_mutable",
+        "typed.shapes:_is_mutable",
         lambda original: lambda value: False,
         _by(test_values.test_decoded_values_share_no_default_that_can_be_changed),
     ),
     _mutant(
         "defaults are stored",
         "A program with a new attribute computes another root than the one before it.",
-        "typed.values:compact_type",
-        lambda original: lambda annotation: annotation,
-        ArrangedSchedules(_with_two_programs),
+        "typed.values:ValueCodec.encode",
+        rewriting("self._decode_wire is None", "True"),
+        _by(test_schema.test_a_new_attribute_is_stored_only_after_the_upgrade),
     ),
     _mutant(
         "any type continues any other",
         "A program starts on rows that it reads differently.",
-        "typed.program:_extends",
-        lambda original: lambda old, new: True,
+        "typed.schema:_shape_differences",
+        lambda original: lambda place, old, new: (),
         _by(_an_edit_is_named, "renamed attribute"),
     ),
     _mutant(
         "two procedures may have one name",
         "A call of a part's command runs another method.",
         "typed.machine:_place_procedures",
-        rewriting("first is not part", "False"),
+        rewriting("if first is not part or any", "if False and any"),
         _by(test_parts.test_classes_that_do_not_combine_are_refused, test_parts.Hiding),
     ),
 )

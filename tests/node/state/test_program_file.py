@@ -1,4 +1,4 @@
-"""A node compares its program with the one that has written its data folder."""
+"""A node compares its program with the schema of its state, and with the results of the last program."""
 
 import logging
 from dataclasses import dataclass
@@ -16,7 +16,6 @@ from tests.node.state.clusters import (
     Account,
     Bank,
     OnDisk,
-    snapshot_position,
     until,
 )
 
@@ -40,12 +39,6 @@ class OtherArgument(Bank):
     @command
     def deposit(self, number: str, reference: str = "") -> int:  # type: ignore[override]
         return 0
-
-
-class Extended(Bank):
-    @command
-    def close(self) -> None:
-        self.accounts.clear()
 
 
 class RenamedField(Replicated, name="bank"):
@@ -77,14 +70,13 @@ class OtherDefault(Bank):
 
 
 REFUSED = {
-    Renamed: "the command deposit is gone, .* keep it under this name",
-    OtherArgument: r"the command deposit was `\(number: int.* and is `\(number: str.* add another one as @command\(si",
-    Extended: r"the command close is new: write @command\(since=2\), and order `bftkit cluster upgrade 2`",
-    RenamedField: "the field accounts is gone, but holds data: keep it",
-    OtherKeys: r"the field accounts was `Table\[int, Account\]`, and is `Table\[str, Account\]`: keep it as it was",
-    OtherRows: "the field accounts was .*Richer.* move its data to a new field",
-    OtherType: "the field deposits was `int = 0`, and is `float = 0",
-    OtherDefault: "the field deposits was `int = 0`, and is `int = 1`",
+    Renamed: "the command deposit is missing",
+    OtherArgument: "the argument deposit.number was int, and is str",
+    RenamedField: "the field accounts is missing",
+    OtherKeys: "the field accounts was a table with int keys, and is a table with str keys",
+    OtherRows: "the field accounts.balance had the default 0, and has the default 100",
+    OtherType: "the field deposits was int, and is float",
+    OtherDefault: "the field deposits had the default 0, and has the default 1",
 }
 
 
@@ -353,49 +345,3 @@ async def test_the_earlier_program_starts_after_one_with_wider_types_and_other_r
         await refused_twice(disks, StampedRows, "other results")
         await cluster.start("n0")
         await disks.check("n0")
-
-
-class WithoutAccounts(Replicated, name="bank"):
-    deposits: int = 0
-
-    @command
-    def empty(self) -> None:
-        pass
-
-    @command
-    def fill(self) -> None:
-        pass
-
-
-class WithAccounts(WithoutAccounts):
-    accounts: Table[int, int]
-
-    @command
-    def empty(self) -> None:
-        self.accounts.clear()
-
-    @command
-    def fill(self) -> None:
-        self.accounts[1] = 1
-
-
-async def test_an_emptied_table_may_go_once_no_snapshot_has_its_rows(tmp_path):
-    disks = OnDisk(tmp_path, 1, "raft", WithAccounts)
-    async with disks.cluster as cluster:
-
-        async def until_snapshots(method, count: int) -> None:
-            for _ in range(count):
-                before = snapshot_position(disks["n0"])
-                while snapshot_position(disks["n0"]) == before:
-                    await cluster.within(PATIENCE_S).call(method)
-
-        await until_snapshots(WithAccounts.fill, 1)
-        for _ in range(2 * INTERVAL):
-            await cluster.within(PATIENCE_S).call(WithAccounts.empty)
-        await cluster.stop("n0")
-        await refused_twice(disks, WithoutAccounts, "accounts is gone, .* two snapshots have followed")
-        await cluster.start("n0")
-        await until_snapshots(WithAccounts.empty, 4)
-        await cluster.stop("n0")
-        disks.program = WithoutAccounts
-        await cluster.start("n0")

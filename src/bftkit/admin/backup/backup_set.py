@@ -79,20 +79,20 @@ class BackupSet:
         self._list.saved[group] = saved
         write_json(self.folder / LIST_FILE, self._list)
 
-    def verified(self, groups: int, *, allow_mixed: bool) -> Sequence[BackupFile]:
-        """Return the backups, for a cluster of so many groups.
+    def verified(self, groups: int | None, *, allow_mixed: bool) -> Sequence[BackupFile]:
+        """Return the backups, for a cluster of so many groups; None accepts any number.
 
         Raises ConfigurationError if the number differs, or a file is missing, damaged, or of another group or cluster;
         and, without `allow_mixed`, if it is not the one that was saved into this folder.
         """
-        if len(self._list.groups) != groups:
+        if groups not in (None, len(self._list.groups)):
             raise ConfigurationError(
                 f"{self.folder} is of a cluster with {len(self._list.groups)} groups, and the new one has {groups}: "
                 f"keys belong to their groups, so write it with --groups {len(self._list.groups)}"
             )
         if self.missing:
             raise ConfigurationError(f"{self.folder} is incomplete: it lacks {named_groups(self.missing)}")
-        backups = [BackupFile(self.file(group)) for group in range(groups)]
+        backups = [BackupFile(self.file(group)) for group in range(len(self._list.groups))]
         for group, backup in enumerate(backups):
             first, listed = backup.manifest.first, self._list.saved.get(group)
             if (first.groups, first.config.group) != (self._list.groups, group):

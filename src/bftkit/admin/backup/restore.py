@@ -28,6 +28,7 @@ from bftkit.reconfig.commands import ChangeState
 from bftkit.replica.settings import declare_name
 from bftkit.storage.existing import open_existing
 from bftkit.storage.plain_file import replace_file, writing_private_file
+from bftkit.typed.machine import TypedMachine
 
 
 class RestoredBackup(msgspec.Struct, frozen=True, kw_only=True):
@@ -254,14 +255,16 @@ def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: 
             f"with the --application of the old one. {declare_name(old)}"
         )
     needed = backup.changes.application_version
-    if needed == 1 or not genesis.cluster.application:
+    if (needed == 1 and not backup.manifest.is_typed) or not genesis.cluster.application:
         return
     with scratch_folder(directory / START_FILE) as folder:
         try:
-            installed = supported_version(load_application(genesis.cluster.application, folder))
+            machine = load_application(genesis.cluster.application, folder)
         except ConfigurationError:
-            return  # it need not be installed here: each node compares the versions at its start
-    if installed < needed:
+            return  # it need not be installed here: each node compares its program at its start
+    if isinstance(machine, TypedMachine) and (schema := backup.schema()) is not None:
+        machine.interface.program.require_extends(schema, is_sharded=bool(genesis.groups))
+    elif (installed := supported_version(machine)) < needed:
         raise ConfigurationError(
             f"{backup.path} holds a state of version {needed} of {old}, and {installed} is installed"
         )

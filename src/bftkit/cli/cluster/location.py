@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from bftkit.client.client import Client
     from bftkit.config.chain_file import ChainFile
     from bftkit.execution.state_machine import StateMachine
+    from bftkit.typed.procedures import Procedure
 
 CLUSTER_VARIABLE = "BFTKIT_CLUSTER"
 _CLIENT, _GROUP = "bftkit.client", "bftkit.group"
@@ -39,6 +40,8 @@ class ClusterLocation:
     """The group of a sharded cluster that is meant; None for all."""
     observer: str = ""
     """The observer that clients use in place of the members, if any."""
+    procedure: "Procedure | None" = None
+    """The typed method that the verb calls; `for_call` sets it."""
 
     @property
     def folder(self) -> Path:
@@ -66,11 +69,17 @@ class ClusterLocation:
 
     def for_call(self, application: "StateMachine", call: bytes) -> "ClusterLocation":
         """Return the location of the group of an encoded call; this one if it has no key, or a group is named."""
-        from bftkit.typed.machine import group_of_call
+        from bftkit.typed.machine import group_of_call, typed_machine_in
 
         groups = self.each_group()
         number = group_of_call(application, call, len(groups))
-        return self if number is None else groups[number]
+        typed, location = typed_machine_in(application), self if number is None else groups[number]
+        return replace(location, procedure=None if typed is None else typed.interface.procedure_in(call))
+
+    async def require_schema(self, client: "Client", call: bytes, timeout: float, *, stale_ok: bool = False) -> None:
+        """Raise Rejected if the call that `for_call` has got means something else in the schema of a group."""
+        if self.procedure is not None:
+            await client._require_schema(self.procedure, call, timeout, stale_ok)
 
     @asynccontextmanager
     async def group_client(self, **options: Any) -> "AsyncIterator[Client]":

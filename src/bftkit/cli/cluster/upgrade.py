@@ -12,7 +12,8 @@ from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster
 def upgrade(version: int) -> EpochChange:
     """Let the cluster run VERSION of its application, as soon as every member can.
 
-    Start each node again with the new program before. --dry-run says which members still run an older one.
+    Restart each node with the new program first. VERSION is usually the present one plus 1, and the schema of that
+    program comes into force with it. --dry-run says which members still run another program.
     """
     from bftkit.client.reconfigure import with_application_version
 

@@ -4,6 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from datetime import datetime
+from functools import partial
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 import anyio
@@ -142,7 +143,9 @@ class Subscriptions(Routed, ABC):
         if not procedure.is_query:
             raise TypeError(f"{procedure.name} is a command: only a query can be watched")
         request = procedure.encode(args, kwargs)
-        async with aclosing(self._for_call(procedure, request).watch_query(request)) as answers:
+        group = self._for_call(procedure, request)
+        await ReadTimeout().repeat(partial(group._require_schema, procedure, request), group._feed)
+        async with aclosing(group.watch_query(request)) as answers:
             async for answer in answers:
                 yield value_in(procedure, answer)
 

@@ -31,8 +31,9 @@ from bftkit.execution.snapshot_codec import open_image
 from bftkit.reconfig.commands import ChangeState
 from bftkit.reconfig.epoch_chain import BrokenChain, WholeChain, verify_epoch_chain
 from bftkit.reconfig.inclusion_proof import certification_problem, genesis_for_checkpoint
-from bftkit.state.stream import is_stream_of, verify_stream
+from bftkit.state.stream import is_stream_of, row_in_stream, verify_stream
 from bftkit.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_preamble
+from bftkit.typed.schema import SCHEMA_ROW, Schema, decode_schema
 from bftkit.wire.auth import verify
 
 MAGIC = b"bftback\0"
@@ -160,6 +161,11 @@ class BackupFile:
             return sessions_root_of(self.sessions, changes, last_block)
         library = LibraryRows.from_stream(self.chunks(), self.manifest.checkpoint)
         return library._replace(height=last_block.header.height, changes=changes, last_block=last_block).sessions_root()
+
+    def schema(self) -> Schema | None:
+        """Return the schema in force in the state; None unless the application is typed. This reads the whole file."""
+        data = row_in_stream(self.chunks(), SCHEMA_ROW) if self.manifest.is_typed else None
+        return None if data is None else decode_schema(data)
 
     def _read_manifest(self) -> tuple[BackupManifest, int]:
         """Return the manifest, and the offset of the state."""

@@ -20,6 +20,7 @@ from bftkit.observer.chain import ObservedChain
 from bftkit.reconfig.inclusion_proof import InclusionProof
 from bftkit.replica.replica import Replica
 from bftkit.typed.row_proof import RowEvidence
+from bftkit.typed.schema import schema_row_of
 
 CERTIFICATE_BYTES = 64 * 1024
 """Room in a reply for the certificate of a proof."""
@@ -105,12 +106,13 @@ class Prover:
             raise NotReady(f"no certified checkpoint covers height {height} yet")
         try:
             steps = await self._apply_loop.call(state.prove, stable.checkpoint, request.row)
+            schema = await self._apply_loop.call(state.prove, stable.checkpoint, schema_row_of(request.row))
         except StorageError as error:
             raise NotReady(f"its state cannot be read: {error}") from error
-        if steps is None:
+        if steps is None or schema is None:
             raise NotReady("it does not have the state of its stable checkpoint")
-        self._require_room("the proof of this row", sum(map(len, steps)))
-        return RowAnswer(stable, tuple(steps))
+        self._require_room("the proof of this row", sum(map(len, steps + schema)))
+        return RowAnswer(stable, tuple(steps), tuple(schema))
 
     def _require_room(self, what: str, size: int) -> None:
         """Raise Rejected if a client would take a proof for too long, and close its connection."""
@@ -124,7 +126,9 @@ class Prover:
         while True:
             try:
                 answer = await self.prove_row(request)
-                return RowEvidence(row, first, self._replica.transitions, answer.checkpoint, answer.steps)
+                return RowEvidence(
+                    row, first, self._replica.transitions, answer.checkpoint, answer.steps, answer.schema_steps
+                )
             except NotReady:
                 if anyio.current_time() >= deadline:
                     raise

@@ -53,6 +53,14 @@ class FailureLog:
         text = large_field_warning(field, size)
         log_event(_logger, logging.WARNING, self._node, "large_field", text, field=field, bytes=size)
 
+    def note_pending_upgrade(self, changes: list[str], version: int) -> None:
+        """Log that the program is newer than the schema in force."""
+        text = (
+            f"its program {', '.join(changes)}. Until `bftkit cluster upgrade {version}`, new calls are refused, and "
+            "new fields and attributes are not stored"
+        )
+        log_event(_logger, logging.WARNING, self._node, "upgrade_pending", text)
+
     def note_unchecked_results(self) -> None:
         """Log that the node would not notice a changed program."""
         text = "accepts other results than before: remove `accept_other_results` once the members agree again"

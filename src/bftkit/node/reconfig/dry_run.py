@@ -1,11 +1,12 @@
 """Try a change without making it: whether this node could go on with it, and how long the pause would be."""
 
 import time
+import zlib
 from collections.abc import Mapping
 
 import msgspec
 
-from bftkit.core.bounds import Integer, LongText
+from bftkit.core.bounds import Integer, LongText, Payload
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.ids import DECODE_ERRORS
@@ -18,6 +19,7 @@ from bftkit.plugins import load_engine
 from bftkit.reconfig.change import Change, change_problem
 from bftkit.replica.epochs.readiness import check_engines_build, engines_of
 from bftkit.replica.replica import Replica
+from bftkit.typed.machine import typed_machine_in
 
 ROUNDS = 3
 """Decisions in a pause, about: the last one of the epoch, the votes for the next epoch, and its first one."""
@@ -35,6 +37,8 @@ class DryRun(msgspec.Struct, frozen=True, kw_only=True):
     predicted_pause_ms: Integer
     lacks_key: bool = False
     """Whether the change gives the node a key that it cannot use now."""
+    schema: Payload | msgspec.UnsetType = msgspec.UNSET
+    """For an upgrade, what `Change.schema` must be for the program of this node."""
 
 
 async def dry_run(changes: Changes, apply_loop: ApplyLoop, finality_delay_ms: Histogram, change: Change) -> DryRun:
@@ -50,14 +54,18 @@ async def dry_run(changes: Changes, apply_loop: ApplyLoop, finality_delay_ms: Hi
     executor, snapshot = apply_loop.executor, replica.serving.snapshot
     roots_ms = await apply_loop.call(_time_roots, executor)
     state_bytes = snapshot[1].size if snapshot is not None else await apply_loop.call(_state_bytes, executor)
+    typed, schema = typed_machine_in(executor.application), b""
+    if typed is not None and change.config.application_version > executor.application_version:
+        schema = await apply_loop.call(typed.schema.proposal)
     return DryRun(
         engine=name,
         installed=spec is not None,
         version=spec.version if spec is not None else None,
-        problem=problem or changes.signer_problem or None,
+        problem=problem or replica.settings.upgrade_problem(change) or changes.signer_problem or None,
         state_bytes=state_bytes,
         predicted_pause_ms=_pause_ms(changes, finality_delay_ms, roots_ms),
         lacks_key=changes.lacks_key(change.config),
+        schema=schema and zlib.compress(schema),
     )
 
 

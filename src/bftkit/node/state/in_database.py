@@ -17,7 +17,7 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import ConfigurationError, StateDamaged, StorageError, StorageFull
 from bftkit.execution.blocks import LastBlock
 from bftkit.execution.executor import Executor
-from bftkit.execution.library_rows import library_changes
+from bftkit.execution.library_rows import LibraryRows, library_changes
 from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Roots, manifest_of
 from bftkit.node.state.program_file import ProgramCheck
@@ -167,7 +167,7 @@ class StateInDatabase:
         except StateDamaged:
             return None
 
-    def resume(self, commits: CommitLog, stable: Checkpoint, in_force: int, *, has_peers: bool) -> None:
+    def resume(self, commits: CommitLog, stable: Checkpoint, *, has_peers: bool) -> None:
         """Continue from the last commit, or from an earlier version if the log must be executed again from there."""
         executor = self._executor
         self._stable = stable.position
@@ -175,7 +175,8 @@ class StateInDatabase:
         if commits.lacks_state and not has_peers:
             reason = self.damage.rpartition(":")[0] if self._saved else "the snapshot that the log continues is missing"
             raise StorageError(f"{reason}, and no other member has it: restore a backup")
-        is_changed = self._program.compare(in_force, self._had_row)
+        is_first_epoch = LibraryRows.read(self._rows.nodes, self._rows.trees.library).changes.epoch == 0
+        is_changed = self._program.compare(is_first_epoch=is_first_epoch)
         if self._versions is None and not self._saved:
             executor.flush()
             self._load(self._name, self._rows.stream(), None, {})
@@ -199,10 +200,6 @@ class StateInDatabase:
             self._remove(DATABASES[1 - DATABASES.index(self._name)])
         if not self.must_replay_first:
             self._program.record()
-
-    def _had_row(self, key: bytes) -> bool:
-        kept = () if self._versions is None else self._versions.kept
-        return any(tree.read(self._rows.nodes, version.trees.application, key) is not None for version in kept)
 
     def _execute_again(self, versions: StateVersions, start: Version) -> None:
         """Return to a certified version, so that a changed program has to reach the same later ones."""
@@ -379,7 +376,6 @@ class StateInDatabase:
         self._note_snapshots()
         self._durable = checkpoint.position
         self._remove(old)
-        self._program.check_fields()
         return trees.head(self.snapshots.chunk_bytes)
 
     def _load(

@@ -94,7 +94,7 @@ class StateInFiles:
             executor.durable.restored(start)
         return self.head(start.height)
 
-    def resume(self, commits: CommitLog, stable: Checkpoint, in_force: int, *, has_peers: bool) -> None:
+    def resume(self, commits: CommitLog, stable: Checkpoint, *, has_peers: bool) -> None:
         """Continue from the last commit of the application's own database, if it has one."""
         if self._executor.durable is not None and not commits.lacks_state:
             self._executor.durable.resume(commits.height)

@@ -79,10 +79,10 @@ class StateKeeper(Protocol):
         The state gets the height of the certificate, and `last_block` in place of its own last block.
         """
 
-    def resume(self, commits: CommitLog, stable: Checkpoint, in_force: int, *, has_peers: bool) -> None:
+    def resume(self, commits: CommitLog, stable: Checkpoint, *, has_peers: bool) -> None:
         """Let the executor continue from the last commit, if that is ahead.
 
-        `commits` and `stable` are from the log, and `in_force` is the version of the application at its end.
+        `commits` and `stable` are from the log.
         """
 
     @property

@@ -1,10 +1,15 @@
-"""Compare a typed application with the programs that have written a data folder (decision 0066).
+"""Notice that the code of a typed application has changed, so that the node executes its log again (decision 0066).
 
-Their descriptions lie in a file beside the database, so that they outlast its repair.
+The digest of the code lies in a file beside the database, so that it outlasts a repair.
 """
 
-from collections.abc import Callable
+import inspect
+from collections.abc import Iterable
+from contextlib import suppress
 from hashlib import sha256
+from pathlib import Path
+from types import CodeType
+from typing import Any
 
 import msgspec
 
@@ -12,22 +17,23 @@ from bftkit.core.ids import DIGEST_BYTES, canonical
 from bftkit.errors import ConfigurationError
 from bftkit.storage.atomic_write import replace_file
 from bftkit.storage.interface import Storage
-from bftkit.typed.keys import field_key
 from bftkit.typed.machine import TypedMachine
-from bftkit.typed.program import Program, differences
+from bftkit.typed.replicated import Replicated
 
 PROGRAM_FILE = "state/program"
 
 
 class _Recorded(msgspec.Struct, frozen=True):
-    programs: tuple[Program, ...] = ()
-    """The last program of each version from the one in force on, the newest one last."""
+    code: bytes = b""
+    """Digest of the methods of the last program, and of the files that define it."""
+    first_schema: bytes = b""
+    """The schema of the first state, for a newer program that has to build that state again."""
     skip: tuple[tuple[int, int], ...] = ()
     """The commands that the last run did not execute."""
 
 
 class ProgramCheck:
-    """Compares at one start of a node. Its methods raise ConfigurationError, with the differences and the way out."""
+    """Compares at one start of a node."""
 
     def __init__(
         self,
@@ -35,12 +41,11 @@ class ProgramCheck:
         storage: Storage,
         skip: frozenset[tuple[int, int]],
         accepts_other_results: bool,
-        groups: int,
     ) -> None:
-        self._is_sharded = groups > 1
         self._machine = machine
         self._storage = storage
         self._old = self._new = self._read()
+        machine.schema.first = self._old.first_schema or machine.schema.first
         self._skip = tuple(sorted(skip))
         self.has_run: bool = storage.exists(PROGRAM_FILE)
         """Whether a program has started in this folder before."""
@@ -56,38 +61,16 @@ class ProgramCheck:
             return _Recorded()
         return msgspec.msgpack.decode(data[DIGEST_BYTES:], type=_Recorded)
 
-    def compare(self, version: int, had_row: Callable[[bytes], bool]) -> bool:
-        """Check that the program can continue with a version in force; return whether it may give other results.
-
-        `had_row` says whether a kept version has a key. A member may yet execute the log from each of them.
-        """
-        program, programs = self._machine.program, list(self._old.programs)
-        is_changed = self.accepts_other_results or not programs or programs[-1].code != program.code
-        # An operator may take a program back as long as its version was not ordered.
-        while len(programs) > 1 and programs[-1].version > max(version, program.version):
-            programs.pop()
-        old = programs[-1] if programs else program
-        self._refuse(
-            old, version, [name for name in old.fields if name not in program.fields and had_row(field_key(name))]
-        )
-        earlier = [each for each in programs if each.version < program.version]
-        first = max((at for at, each in enumerate(earlier) if each.version <= version), default=0)
-        self._new = _Recorded((*earlier[first:], program), self._skip)
-        return is_changed
-
-    def check_fields(self) -> None:
-        """Check that the program has all fields of a state that came from a peer or a backup."""
-        self._refuse(self._machine.program, 0, [])
-
-    def _refuse(self, old: Program, version: int, used_before: list[str]) -> None:
-        in_use = dict.fromkeys(self._machine.fields_in_use() + used_before)
-        found = list(differences(old, self._machine.program, version, in_use, is_sharded=self._is_sharded))
-        if found:
-            name = self._machine.interface.name
-            raise ConfigurationError(f"{name} differs from the program that has written its state: {'; '.join(found)}")
+    def compare(self, *, is_first_epoch: bool) -> bool:
+        """Return whether the program may give other results than the last one."""
+        schema, code = self._machine.schema, code_digest(part.owner for part in self._machine.interface.parts)
+        if is_first_epoch:  # the file may be lost, or the state may come from a backup
+            schema.first = schema.encoded() or schema.first
+        self._new = _Recorded(code, schema.first, self._skip)
+        return self.accepts_other_results or code != self._old.code
 
     def record(self) -> None:
-        """Store the description of the program that `compare` has accepted."""
+        """Store the digest of the program, once its results are accepted."""
         if self._new != self._old:
             data = canonical(self._new)
             replace_file(self._storage, PROGRAM_FILE, (sha256(data).digest() + data,))
@@ -101,3 +84,24 @@ class ProgramCheck:
             "command. Only if the members have different states and this program repairs that, set "
             "`accept_other_results = true` in the section [node] for one start"
         )
+
+
+def code_digest(classes: Iterable[type]) -> bytes:
+    """Return a digest of the methods of classes, and of the files that define them."""
+    digest = sha256()
+    for base in (base for owner in classes for base in owner.__mro__):
+        if base in (Replicated, object):
+            continue
+        # The file has the constants and the helpers beside the class; a class from a notebook has no file.
+        with suppress(OSError, TypeError):
+            digest.update(Path(inspect.getfile(base)).read_bytes())
+        for method in vars(base).values():
+            code = getattr(inspect.unwrap(getattr(method, "__func__", method)), "__code__", None)
+            digest.update(repr(_code_parts(code)).encode())
+    return digest.digest()
+
+
+def _code_parts(code: Any) -> Any:
+    if isinstance(code, CodeType):
+        return code.co_code, code.co_names, list(map(_code_parts, code.co_consts))
+    return sorted(map(repr, code)) if isinstance(code, frozenset) else code

@@ -96,7 +96,9 @@ class Confirmations:
         whose signature the handoff still needs could get neither a lease nor the transition.
         """
         settings = self._context.settings
-        message = EpochConfirmation(settings.epoch, nonce, settings.own, self._serving.recent)
+        message = EpochConfirmation(
+            settings.epoch, nonce, settings.own, self._serving.recent, b"", settings.first_schema
+        )
         return replace(message, signature=self._sign(settings, message.covered(settings.domain)))
 
     def on_request(self, sender: ReplicaIndex, message: ConfirmEpoch) -> None:

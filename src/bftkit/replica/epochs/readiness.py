@@ -124,6 +124,9 @@ class Readiness:
         digest = change.change.digest()
         # The vote is repeated on a timer, so build the engines only for the first one.
         if self._buildable_change != digest:
+            if problem := self._context.settings.upgrade_problem(change.change):
+                self._report_unready(problem)
+                return
             try:
                 check_engines_build(self._context.settings, config, engines)
             except ValueError as error:

@@ -33,6 +33,7 @@ from bftkit.reconfig.epoch_chain import (
     count_rekeyed_signers,
     same_members,
     thresholds,
+    through_last_upgrade,
     transition_statement,
 )
 from bftkit.reconfig.trust import first_fork, last_true_height
@@ -226,6 +227,13 @@ class NextEpoch:
         if self.known:
             self._gate.on_transitions(self.known)
             self._distrust_blocks(self.known)
+        if (
+            not self._commits.position
+            and through_last_upgrade(self.known)
+            and (path := path_to_certified_state(context.settings, self.known))
+        ):
+            self.skip_to(path)
+            return
         if self._gate.is_contradicted:
             self.discard_false_log()
             return

@@ -37,7 +37,7 @@ class TaggedMachine:
             self.snapshot_parts: Callable[[], Iterable[bytes]] = machine.snapshot_parts
             self.restore_parts: Callable[[Iterable[bytes]], None] = machine.restore_parts
         hooks = "__bftkit_hooks__", "genesis", "next_due", "on_time", "end_of_block", "on_change", "on_evidence"
-        for optional in ("state_root", "application_version", "__bftkit_rows__", *hooks):
+        for optional in ("state_root", "application_version", "__bftkit_rows__", "__bftkit_schema__", *hooks):
             if hasattr(machine, optional):
                 setattr(self, optional, getattr(machine, optional))
         if hasattr(machine, "check"):

@@ -10,7 +10,7 @@ import msgspec
 from bftkit.core.quorum import FaultModel
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import calm, eventful
-from bftkit.testing.conformance.recordings import Recording, Sandbox
+from bftkit.testing.conformance.recordings import EngineSandbox, Recording
 
 _FLOOD = 600
 _FLOODS = 4
@@ -78,7 +78,7 @@ def flooded(trial: Trial) -> None:
 
 
 def _flood(
-    trial: Trial, recording: Recording, box: Sandbox, templates: list[Any], faulty: list[int], flood: int
+    trial: Trial, recording: Recording, box: EngineSandbox, templates: list[Any], faulty: list[int], flood: int
 ) -> None:
     group, random = recording.group, trial.random
     for step in range(_FLOOD):

@@ -17,7 +17,7 @@ from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import Broadcast, Commit, EngineOutput, Persist, ReadIndexReady, Send
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import calm, eventful, rough
-from bftkit.testing.conformance.recordings import Recording, Sandbox
+from bftkit.testing.conformance.recordings import EngineSandbox, Recording
 from bftkit.testing.engines.group import Instance
 
 _SANDBOXES = 16
@@ -28,7 +28,7 @@ _AFTER_THE_END_MS = 20_000
 class _Replica:
     """Gives an engine inputs that a replica may produce, and checks its outputs."""
 
-    def __init__(self, trial: Trial, recording: Recording, box: Sandbox) -> None:
+    def __init__(self, trial: Trial, recording: Recording, box: EngineSandbox) -> None:
         self._trial = trial
         self._recording = recording
         self._box = box

@@ -69,9 +69,9 @@ class Recording:
         """Return the longest log of an honest member."""
         return max((one.log for one in self.group.instances if one.honest), key=len)
 
-    def sandbox(self, number: int, inputs: int) -> Sandbox:
+    def sandbox(self, number: int, inputs: int) -> EngineSandbox:
         """Return a fresh engine that has handled the first `inputs` inputs of an instance."""
-        box = Sandbox(self.group, number)
+        box = EngineSandbox(self.group, number)
         for event in self.inputs[number][:inputs]:
             box.step(event)
         # The inputs include its messages to itself.
@@ -79,7 +79,7 @@ class Recording:
         return box
 
 
-class Sandbox:
+class EngineSandbox:
     """One engine in isolation. It receives its own messages, with signatures; those to others are dropped."""
 
     def __init__(self, group: EngineGroup, number: int) -> None:

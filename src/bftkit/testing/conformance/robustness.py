@@ -9,7 +9,7 @@ from bftkit.core.outputs import EngineOutput
 from bftkit.testing.byzantine.mutation import alterations, exchanges
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful
-from bftkit.testing.conformance.recordings import Recording, Sandbox, SentMessage
+from bftkit.testing.conformance.recordings import EngineSandbox, Recording, SentMessage
 
 _VARIANTS = 40
 """Changed messages that are tried for each original."""
@@ -66,7 +66,7 @@ def steps(trial: Trial) -> None:
             _random_input(trial, recording, box, messages)
 
 
-def _random_input(trial: Trial, recording: Recording, box: Sandbox, messages: list[SentMessage]) -> None:
+def _random_input(trial: Trial, recording: Recording, box: EngineSandbox, messages: list[SentMessage]) -> None:
     timers = [*recording.timers, "no such timer"]
     if not messages or trial.random.random() < 1 / 5:
         _expect_valid(box, box.step(TimerFired(box.now, trial.random.choice(timers))))
@@ -77,14 +77,14 @@ def _random_input(trial: Trial, recording: Recording, box: Sandbox, messages: li
         _expect_valid(box, box.receive(*sent))
 
 
-def _expect_valid(box: Sandbox, outputs: list[EngineOutput]) -> None:
+def _expect_valid(box: EngineSandbox, outputs: list[EngineOutput]) -> None:
     """Check that outputs have a valid type, and that `status` still works."""
     for output in outputs:
         expect(isinstance(output, EngineOutput), f"{output!r} is not an output")
     expect(isinstance(box.engine.status(), EngineStatus), "`status` does not return an EngineStatus")
 
 
-def faulty_variant(trial: Trial, recording: Recording, box: Sandbox, sent: SentMessage) -> SentMessage | None:
+def faulty_variant(trial: Trial, recording: Recording, box: EngineSandbox, sent: SentMessage) -> SentMessage | None:
     """Return a message unchanged, or changed by its sender; None if the replica would reject it."""
     random, group, (sender, message) = trial.random, recording.group, sent
     if random.random() < 2 / 3:

@@ -7,7 +7,7 @@ import msgspec
 
 from bftkit.client.following.subscriptions import Block, Subscriptions
 from bftkit.errors import BftkitError, HistoryTrimmed
-from bftkit.web.documents import BlockDocuments, CommandDocument, EventDocument, to_json
+from bftkit.web.documents import BlockDocuments, CommandDocument, EventDocument
 from bftkit.wire.sanitize import printable
 
 BLOCKS_SHOWN = 5
@@ -88,7 +88,7 @@ def _named(values: Mapping[str, Any]) -> str:
 def _value(value: Any) -> str:
     if isinstance(value, bytes):
         return repr(value[:LONGEST_LINE])
-    return to_json(value)[: 4 * LONGEST_LINE].decode(errors="ignore")
+    return msgspec.json.encode(value)[: 4 * LONGEST_LINE].decode(errors="ignore")
 
 
 def _line(text: str) -> str:

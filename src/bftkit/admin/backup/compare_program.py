@@ -1,0 +1,68 @@
+"""Compare a program with the schema of a backup or of a running cluster, before any node runs it."""
+
+from hashlib import sha256
+from pathlib import Path
+
+import anyio
+import msgspec
+
+from bftkit.admin.backup.backup_set import BackupSet
+from bftkit.client.client import Client
+from bftkit.client.config import cluster_of
+from bftkit.errors import ConfigurationError
+from bftkit.execution.state_machine import SCHEMA_QUERY, StateMachine
+from bftkit.node.backup.file import BackupFile
+from bftkit.typed.machine import TypedMachine
+from bftkit.typed.schema import Schema, changes, decode_schema, differences
+
+
+class ProgramComparison(msgspec.Struct, frozen=True):
+    """How a program relates to the schemas of all groups."""
+
+    differences: list[str]
+    """The reasons for which a node would refuse the program."""
+    changes: list[str]
+    """What an upgrade to it would change."""
+    digest: str
+    """Identifies the program's schema, as a request for an upgrade shows it."""
+
+
+def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | None) -> ProgramComparison:
+    """Compare as a node does at its start.
+
+    Args:
+        machine: The program.
+        cluster: The directory of a running cluster or of a client, or None.
+        backup: The file of a backup, the directory of a sharded one, or None.
+
+    Returns:
+        The differences and the changes, each named once.
+
+    Raises:
+        ConfigurationError: The program or a state is not typed, or a file cannot be used.
+        NotReady: The cluster does not answer.
+    """
+    if not isinstance(machine, TypedMachine):
+        raise ConfigurationError("only a Replicated class has a schema to compare")
+    states = [] if cluster is None else anyio.run(_read_cluster, cluster)
+    if backup is not None:
+        for file in BackupSet(backup).verified(None, allow_mixed=True) if backup.is_dir() else [BackupFile(backup)]:
+            states.append((file.manifest.first.config.application, bool(file.manifest.first.groups), file.schema()))
+    program, found, changed = machine.interface.program, list[str](), list[str]()
+    for name, is_sharded, schema in states:
+        if schema is None:
+            raise ConfigurationError("the state has no schema, because its application is no Replicated class")
+        if name not in ("", program.name):
+            found.append(f"the application is named {name}, not {program.name}")
+        found += differences(schema, program.schema, is_sharded=is_sharded)
+        changed += changes(schema, program.schema)
+    digest = sha256(program.encoded).hexdigest()[:16]
+    return ProgramComparison(list(dict.fromkeys(found)), [] if found else list(dict.fromkeys(changed)), digest)
+
+
+async def _read_cluster(directory: Path) -> list[tuple[str, bool, Schema | None]]:
+    """Return for each group the name of the application, whether there are other groups, and the schema."""
+    async with Client.open(directory, sessions=0) as client:
+        answers = [await group.query(SCHEMA_QUERY) for group in client.groups]
+    name = cluster_of(directory).cluster.required_application()
+    return [(name, len(answers) > 1, decode_schema(data) if data else None) for data in answers]

@@ -1,0 +1,82 @@
+"""Compare each method that a client calls with the schema of the cluster, before the call is sent (decision 0101)."""
+
+from collections.abc import Awaitable, Callable
+
+import anyio
+
+from bftkit.core.ids import DECODE_ERRORS
+from bftkit.errors import NotReady, Rejected
+from bftkit.execution.state_machine import SCHEMA_QUERY
+from bftkit.typed.encoding import decoder_for
+from bftkit.typed.procedures import Procedure
+from bftkit.typed.schema import Schema, decode_schema, method_differences
+from bftkit.typed.shapes import wire_type
+
+
+class SchemaCheck:
+    """The schema of one group. It is read before the first call, after an upgrade, and before a call is refused."""
+
+    def __init__(self, query: Callable[..., Awaitable[bytes]], version: Callable[[], int]) -> None:
+        """`query` is like `Client.query`, and `version` returns the newest known version of the application."""
+        self._query = query
+        self._version = version
+        self._lock = anyio.Lock()
+        self._schema: Schema | None = None
+        """None if the application is not typed."""
+        self._read_in: int | None = None
+        """The version that was known when the schema was read."""
+        self._reads = 0
+        self._last_read = 0
+        """How many reads have begun, and the number of the last one that has succeeded."""
+        self._matching: set[Procedure] = set()
+        """The methods of which the cluster accepts every call."""
+
+    async def require(self, procedure: Procedure, call: bytes, timeout: float, *, stale_ok: bool = False) -> None:
+        """Return if a call and its result mean the same to this client and to the cluster.
+
+        Raises:
+            Rejected: They do not; the reason names the difference.
+            NotReady: The schema was not read within `timeout` seconds.
+        """
+        if self._read_in == self._version() and (procedure in self._matching or not self._problem(procedure, call)):
+            return
+        begun = self._reads
+        with anyio.move_on_after(timeout) as waiting:
+            await self._lock.acquire()
+        if waiting.cancelled_caught:
+            raise NotReady(f"the cluster has not sent its schema within {timeout:g} s")
+        try:
+            # Only a read that has begun after this call proves that there was no upgrade before it.
+            if self._last_read <= begun and (self._read_in != self._version() or self._problem(procedure, call)):
+                await self._read(max(0, round(waiting.deadline - anyio.current_time(), 2)), stale_ok)
+        finally:
+            self._lock.release()
+        if problem := self._problem(procedure, call):
+            raise Rejected(problem)
+
+    async def _read(self, timeout: float, stale_ok: bool) -> None:
+        self._reads, version = self._reads + 1, self._version()
+        data = await self._query(SCHEMA_QUERY, timeout=timeout, stale_ok=stale_ok)
+        try:
+            self._schema = decode_schema(data) if data else None
+        except DECODE_ERRORS as error:
+            raise Rejected(f"the schema of the cluster is malformed: {error}") from None
+        self._read_in, self._last_read, self._matching = version, self._reads, set()
+
+    def _problem(self, procedure: Procedure, call: bytes) -> str:
+        if self._schema is None:
+            return ""
+        name, own, theirs = procedure.name, procedure.schema, self._schema.methods.get(procedure.name)
+        if theirs is None:
+            return f"the cluster has no such {own.kind}: {name} is retired, or needs `bftkit cluster upgrade`"
+        if not (lacking := method_differences(name, own, theirs)):
+            self._matching.add(procedure)
+            return ""
+        if found := method_differences(name, theirs, own):
+            return f"this client does not match the schema of the cluster: {'; '.join(found)}"
+        try:
+            decoder_for(wire_type(theirs.arguments, True))(call)
+        except DECODE_ERRORS:
+            named = "; ".join(each.partition(" (")[0] for each in lacking)
+            return f"this call needs `bftkit cluster upgrade`: in the schema in force, {named}"
+        return ""

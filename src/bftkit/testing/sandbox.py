@@ -1,0 +1,162 @@
+"""Run one instance of a typed application in a unit test: synchronously, without a cluster, a disk or a clock."""
+
+from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from hashlib import sha256
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+
+from bftkit.client.replies import value_of
+from bftkit.core.batch import CommittedBatch
+from bftkit.core.epoch import Limits
+from bftkit.core.genesis_arguments import encode_arguments
+from bftkit.core.ids import PUBLIC_KEY_BYTES, ZERO_DIGEST
+from bftkit.core.limits import excess
+from bftkit.errors import CommandFailed, Rejected
+from bftkit.execution.blocks import BlockHeader, after_block, block_body, block_hash, milliseconds_of
+from bftkit.execution.context import executing
+from bftkit.execution.events import BlockEvent
+from bftkit.execution.first_state import run_genesis
+from bftkit.execution.requests import Result
+from bftkit.execution.user_code import CommandRunner, FailedCall
+from bftkit.typed.calls import value_in
+from bftkit.typed.events import events_of
+from bftkit.typed.machine import TypedMachine
+from bftkit.typed.procedures import procedure_of
+from bftkit.typed.replicated import Replicated
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+START_TIME = datetime(2030, 1, 1, tzinfo=UTC)
+MAX_BLOCKS_AT_ONE_TIME = 1_000
+"""Blocks of timers at one time after which a sandbox assumes that they schedule each other forever."""
+
+
+class Sandbox:
+    """Executes calls with the code of a node: the same encoding, transactions, limits, checks, hooks and timers.
+
+    ::
+
+        shop = Sandbox(Shop(), caller=ANN)
+        order = shop.call(Shop.order, "tea")
+        shop.advance(timedelta(days=1))
+        assert shop.emitted(Expired) == [Expired(order)]
+
+    Each command is one block. Only `advance` moves the time. The test may read the fields of its application object.
+    """
+
+    def __init__(
+        self,
+        application: Replicated,
+        *,
+        caller: bytes = bytes(PUBLIC_KEY_BYTES),
+        time: datetime = START_TIME,
+        version: int | None = None,
+        genesis_arguments: Mapping[str, Any] | None = None,
+    ) -> None:
+        """Build the first state.
+
+        Args:
+            application: A new object of a typed class.
+            caller: The first value of the attribute `caller`.
+            time: What `now()` returns at first, rounded up to a millisecond. It needs a time zone.
+            version: What `application_version()` returns; by default the highest `since` of the class.
+            genesis_arguments: The arguments of the methods that `@genesis` marks.
+
+        Raises:
+            ConfigurationError: The class cannot be replicated, or its genesis fails.
+            TypeError: `application` is no object of a typed class, or `time` has no time zone.
+        """
+        if Replicated not in type(application).__mro__:
+            raise TypeError(f"a Sandbox takes an object of a Replicated class, such as Bank(), not {application!r}")
+        self.caller: bytes = caller
+        """What `caller()` returns in the next commands. Assign to it to act as another client."""
+        self._machine = TypedMachine(application)
+        self._version, self._limits = version or self._machine.application_version, Limits()
+        self._header, self._hash = BlockHeader(0, milliseconds_of(time)), ZERO_DIGEST
+        self._failures: list[FailedCall] = []
+        self._events: list[BlockEvent] = []
+        run_genesis(self._machine, encode_arguments(genesis_arguments), self._version, self._limits)
+        self._runner = CommandRunner(self._machine, report=self._failures.append)
+
+    @property
+    def now(self) -> datetime:
+        """The agreed time, in UTC."""
+        return self._header.time
+
+    def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call a command or a query. Timers that are due afterwards run too.
+
+        Returns:
+            A copy of its result.
+
+        Raises:
+            TypeError: The arguments do not fit the method.
+            Rejected: The method or one of its checks has refused the call.
+            CommandFailed: The method has raised another exception, or a hook or a timer has raised any, which a node
+                would only log. That exception is the `__cause__`.
+        """
+        procedure = procedure_of(method)
+        call = procedure.encode(args, kwargs)
+        if len(call) > self._limits.max_command_bytes:
+            raise Rejected(excess("the call", len(call), self._limits, "max_command_bytes"))
+        with after_block(self._header, self._limits):
+            result = self._runner.query(call, self._header.height, None if procedure.is_query else self._check)
+        self._raise_failure()
+        if not procedure.is_query:
+            value_of(result)
+            (result,) = self._run_block(self._header.time_ms, [call])
+            self._run_timers(self._header.time_ms)
+        return cast(R, value_in(procedure, value_of(result)))
+
+    def advance(self, duration: timedelta) -> None:
+        """Move the time forward. Each timer on the way runs at its own time, and the last block has the new time.
+
+        Raises:
+            ValueError: `duration` is negative.
+            CommandFailed: A timer or a hook has raised; the time stops there.
+        """
+        if duration < timedelta():
+            raise ValueError(f"the agreed time never goes back, so the duration cannot be {duration}")
+        self._run_timers(end_ms := milliseconds_of(self.now + duration))
+        if self._header.time_ms < end_ms:
+            self._run_block(end_ms, [])
+
+    def emitted(self, kind: type[R]) -> list[R]:
+        """Return all events of a class, or `bytes`, in their order. Those of failed commands are undone."""
+        return events_of(kind, self._events)
+
+    def _check(self, call: bytes) -> bytes:
+        if self._machine.interface.checks:
+            with executing(self.caller, self._version):
+                self._machine.check_state(call)
+        return b""
+
+    def _run_timers(self, end_ms: int) -> None:
+        blocks = 0
+        while (due_ms := self._runner.next_due_ms()) is not None and due_ms <= end_ms:
+            blocks = blocks + 1 if due_ms <= self._header.time_ms else 0
+            if blocks > MAX_BLOCKS_AT_ONE_TIME:
+                raise RuntimeError(
+                    f"timers have run for {MAX_BLOCKS_AT_ONE_TIME:,} blocks at {self.now}: schedule them later"
+                )
+            self._run_block(max(due_ms, self._header.time_ms), [])
+
+    def _run_block(self, time_ms: int, commands: list[bytes]) -> Sequence[Result]:
+        runner, clients = self._runner, ((self.caller, len(commands)),)
+        batch = CommittedBatch(
+            0, self._header.height + 1, commands, clients, self._version, self._limits, time_ms, self._hash, "n0"
+        )
+        results, self._header = runner.run(batch), BlockHeader.of(batch)
+        body = block_body(batch, results, runner.hook_failures, runner.emitted.events)
+        self._hash = block_hash(self._header, sha256(body).digest())
+        self._events += runner.emitted.events
+        self._raise_failure()
+        return results
+
+    def _raise_failure(self) -> None:
+        if self._failures:
+            first = self._failures[0]
+            self._failures.clear()
+            is_hook = first.index is not None and first.index < 0
+            raise CommandFailed(type(first.error).__name__, "in a timer or a hook" * is_hook) from first.error

@@ -1,0 +1,76 @@
+"""A sandbox has the callers, the time, the transactions, the timers and the events of a cluster."""
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+import pytest
+
+from bftkit import CommandFailed, Rejected, Replicated, caller, command, emit, now, query, schedule
+from bftkit.testing import Sandbox
+
+HOUR = timedelta(hours=1)
+
+
+@dataclass
+class Rung:
+    owner: bytes
+    at: datetime
+
+
+class Alarms(Replicated):
+    count: int = 0
+
+    @command
+    def add(self, hours: int, divisor: int = 1) -> int:
+        self.count += 1
+        emit(b"set")
+        schedule(now() + hours * HOUR, Alarms.ring, hours)
+        return self.count // divisor
+
+    @add.check
+    def check_add(self, hours: int, divisor: int = 1) -> None:
+        if caller() == b"eve":
+            raise Rejected("not eve")
+
+    @command(internal=True)
+    def ring(self, hours: int) -> None:
+        if hours == 13:
+            raise Rejected("broken")
+        emit(Rung(caller(), now()))
+
+    @query
+    def time(self) -> datetime:
+        return now()
+
+
+def test_each_timer_runs_at_its_time_with_its_caller():
+    sandbox = Sandbox(Alarms())
+    start = sandbox.now
+    for sandbox.caller, hours in ((b"ann", 2), (b"bob", 1), (b"bob", 9)):
+        sandbox.call(Alarms.add, hours)
+    sandbox.advance(3 * HOUR)
+    assert sandbox.emitted(Rung) == [Rung(b"bob", start + HOUR), Rung(b"ann", start + 2 * HOUR)]
+    assert sandbox.call(Alarms.time) == start + 3 * HOUR
+
+
+def test_a_failed_command_leaves_no_row_timer_or_event():
+    sandbox = Sandbox(alarms := Alarms())
+    with pytest.raises(CommandFailed) as failure:
+        sandbox.call(Alarms.add, 1, 0)
+    sandbox.advance(HOUR)
+    assert isinstance(failure.value.__cause__, ZeroDivisionError)
+    assert (alarms.count, sandbox.emitted(bytes), sandbox.emitted(Rung)) == (0, [], [])
+
+
+def test_checks_and_internal_commands_refuse_calls():
+    sandbox = Sandbox(Alarms(), caller=b"eve")
+    for method, words in ((Alarms.add, "not eve"), (Alarms.ring, "no such command")):
+        with pytest.raises(Rejected, match=words):
+            sandbox.call(method, 1)
+
+
+def test_a_failed_timer_fails_the_test():
+    sandbox = Sandbox(Alarms())
+    sandbox.call(Alarms.add, 13)
+    with pytest.raises(CommandFailed, match="timer"):
+        sandbox.advance(24 * HOUR)

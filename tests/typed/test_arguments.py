@@ -1,0 +1,178 @@
+"""An argument arrives exactly as it was sent, or the call fails: from Python, from HTTP and from the command line."""
+
+import json
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from enum import Enum, Flag
+from functools import cache
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict
+from uuid import UUID, uuid4
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from bftkit import Rejected, Replicated, command, renamed_from
+from bftkit.typed.encoding import MAX_COMPOSITE_KEYS, dump
+from bftkit.typed.machine import TypedMachine
+from bftkit.typed.samples import call_from_words
+from bftkit.web.documents import JsonCalls, result_json
+from bftkit.web.problems import HttpProblem
+
+Color = Enum("Color", {"RED": "red", "ONE": "1"})
+Level = Enum("Level", ["LOW", "HIGH"])
+Right = Flag("Right", ["READ", "WRITE"])
+
+
+@dataclass
+class Order:
+    cents: Annotated[int, renamed_from("amount")]
+    dry_run: bool = False
+
+
+class Point(NamedTuple):
+    x: int
+    y: int = 0
+
+
+class Options(TypedDict, total=False):
+    limit: int
+
+
+class Card(msgspec.Struct, tag=True):
+    number: int
+
+
+class Cash(msgspec.Struct, tag=True, array_like=True):
+    data: bytes
+
+
+INTEGERS = st.integers(1 - 2**256, 2**256 - 1) | st.sampled_from(
+    [2**53 - 1, 2**53 + 1, 2**64, -(2**63) - 1, 2**256 - 1]
+)
+TEXTS = st.text() | st.sampled_from(["null", '"null"', "5", "-h", "9007199254740993", "[1]"])
+ZONES = st.sampled_from([None, UTC, timezone(timedelta(hours=9))])
+VALUES: dict[Any, st.SearchStrategy[Any]] = {
+    **{
+        kind: st.from_type(kind)
+        for kind in (bool, bytes, date, time, timedelta, UUID, Color, Level, Right, Literal[1, "a"])
+    },
+    int: INTEGERS,
+    Annotated[int, msgspec.Meta(ge=0)]: INTEGERS.map(abs),
+    float: st.floats(allow_nan=False, allow_infinity=False),
+    Decimal: st.decimals(allow_nan=False),
+    str: TEXTS,
+    str | None: st.none() | TEXTS,
+    int | None: st.none() | INTEGERS,
+    bytes | None: st.none() | st.binary(),
+    datetime: st.datetimes(datetime.min + timedelta(1), datetime.max - timedelta(1), timezones=ZONES),
+    list[Order]: st.lists(st.builds(Order, INTEGERS, st.booleans()), max_size=2),
+    dict[int, str]: st.dictionaries(INTEGERS, TEXTS, max_size=2),
+    dict[tuple[int, str], bool]: st.dictionaries(st.tuples(INTEGERS, TEXTS), st.booleans(), max_size=2),
+    Point: st.builds(Point, INTEGERS, INTEGERS),
+    Options: st.fixed_dictionaries({}, optional={"limit": INTEGERS}),
+    Card | None: st.none() | st.builds(Card, INTEGERS),
+    Cash: st.builds(Cash),
+}
+
+
+@cache
+def echo_of(kind: Any) -> tuple[TypedMachine, JsonCalls]:
+    class Echo(Replicated):
+        @command
+        def echo(self, value: kind, amount: int = 0) -> kind:
+            return value
+
+    machine = TypedMachine(Echo())
+    return machine, JsonCalls(machine.interface.procedures["echo"], machine.interface)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", VALUES, ids=str)
+@given(data=st.data(), amount=st.sampled_from([0, 2**200]))
+@settings(max_examples=25, deadline=None)
+def test_values_of_every_type_pass_through_all_interfaces(kind, data, amount):
+    (machine, http), value = echo_of(kind), data.draw(VALUES[kind])
+    result = machine.apply(http.procedure.encode((value, amount), {}))
+    assert http.procedure.decode_result(result) == value
+    in_javascript = json.loads(bytes(result_json(http.procedure, result)), parse_int=lambda digits: int(float(digits)))
+    assert machine.apply(http.from_body(json.dumps({"value": in_javascript, "amount": amount}).encode())) == result
+    word = in_javascript if isinstance(in_javascript, str) else json.dumps(in_javascript)
+    if isinstance(value, bytes):
+        word = value.hex()
+    elif kind == str | None and value in ("null", '"null"'):
+        word = f'"{value}"'
+    assert machine.apply(call_from_words(machine.interface.procedures, ["echo", word, str(amount)])[1]) == result
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "words"),
+    [
+        (dict[str, list[Order]], '{"a": [{"amount": 1, "dryRun": true}]}', "dryRun"),
+        (Options, '{"maximum": 1}', "maximum"),
+        (Cash, '["Cash", "", 1]', "too many"),
+        (Order, '{"amount": 1, "amount": 2}', "twice"),
+        (dict[int, int], '{"1": 1, "1.0": 2}', "same value"),
+        (int, "1.5", "float"),
+        (int, str(2**256), "256 bits"),
+        (int, "1e999999", "cannot hold"),
+        (float, str(2**53 + 1), "cannot hold"),
+        (list[datetime], '["2027-01-01T00:00:00.0000001Z"]', "microseconds"),
+    ],
+    ids=range(10),
+)
+def test_json_that_would_change_is_refused(kind, text, words):
+    machine, http = echo_of(kind)
+    with pytest.raises(HttpProblem, match=words):
+        http.from_body(b'{"value": %s}' % text.encode())
+    with pytest.raises(Rejected, match=words):
+        call_from_words(machine.interface.procedures, ["echo", text])
+
+
+@dataclass
+class Express(Order):
+    is_urgent: bool = True
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Order, Express(1)),
+        (Order, {"cents": 1, "dryRun": True}),
+        (float, 2**53 + 1),
+        (Any, Decimal(1)),
+        (Any, [Order(1)]),
+        (list[int], {1}),
+    ],
+)
+def test_a_python_value_that_would_change_is_refused(kind, value):
+    with pytest.raises(TypeError):
+        echo_of(kind)[1].procedure.encode((value,), {})
+
+
+def test_a_time_with_a_zone_arrives_in_utc():
+    machine, http = echo_of(datetime)
+    _, arguments = machine.interface.commands.decode(http.from_body(b'{"value": "2027-01-01T08:00:00+09:00"}'))
+    assert arguments.value.isoformat() == "2026-12-31T23:00:00+00:00"
+
+
+@dataclass
+class Ticket:
+    id: UUID = field(default_factory=uuid4)
+
+
+def test_members_run_no_default_factory_for_an_argument():
+    machine, http = echo_of(Ticket)
+    with pytest.raises(Rejected):
+        machine.apply(dump(["echo", {}]))
+    call = http.from_body(b'{"value": {}}')
+    assert machine.apply(call) == machine.apply(call)
+
+
+def test_members_bound_large_integers_and_their_use_as_keys():
+    machine, _ = echo_of(dict[int, int])
+    for value in ({1: 2**256}, dict.fromkeys(range(2**64, 2**64 + MAX_COMPOSITE_KEYS + 1), 0)):
+        with pytest.raises(Rejected):
+            machine.apply(dump(["echo", value]))
