@@ -43,7 +43,7 @@ class Rung(msgspec.Struct):
     number: int
 
 
-class Bell(Replicated):
+class Bell(Replicated, events=[Rung]):
     rings: int = 0
 
     @command

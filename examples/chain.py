@@ -26,7 +26,7 @@ class Notice:
     text: str
 
 
-class Chain(Replicated):
+class Chain(Replicated, events=[Paid, Notice]):
     balances: Table[bytes, int]  # by the public key of a client
     stakes: Table[str, int]  # by the name of a validator
     votes: Table[tuple[str, bytes], list[bytes]]  # the founders who support each open motion

@@ -10,7 +10,7 @@ class Sold(msgspec.Struct):
     count: int
 
 
-class Till(Replicated):
+class Till(Replicated, events=[Sold]):
     sold: Table[str, int]
 
     @command

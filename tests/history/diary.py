@@ -20,7 +20,7 @@ class Noted(msgspec.Struct):
     number: int
 
 
-class Diary(Replicated):
+class Diary(Replicated, events=[Noted]):
     pages: Table[str, str]
     notes: int = 0
 

@@ -36,7 +36,7 @@ class Offer:
             raise ValueError(f"{self.details} must end in the future")
 
 
-class Target(Store):
+class Target(Store, events=[Offer]):
     notes: Table[str, Any]
     offers: Table[tuple[int, bytes], Offer]
 

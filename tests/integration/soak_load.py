@@ -35,7 +35,7 @@ class Written(msgspec.Struct, frozen=True):
     """The number that its client has given it."""
 
 
-class Store(Replicated):
+class Store(Replicated, events=[Written]):
     """A large table of constant size, and the keys of `KeyValue`."""
 
     rows: Table[int, bytes]

@@ -17,7 +17,7 @@ class Rung:
     at: datetime
 
 
-class Alarms(Replicated):
+class Alarms(Replicated, events=[Rung]):
     count: int = 0
 
     @command

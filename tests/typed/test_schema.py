@@ -20,6 +20,7 @@ from bftkit import (
     retired,
     schedule,
 )
+from bftkit.errors import ApplicationError
 from bftkit.node.state.program_file import code_digest
 from bftkit.testing import Sandbox
 from bftkit.typed.encoding import dump
@@ -32,7 +33,7 @@ from decimal import Decimal
 from enum import Enum
 from typing import Annotated, Literal
 from msgspec import Struct
-from bftkit import Replicated, Table, command, query, renamed_from, retired
+from bftkit import Replicated, Table, emit, command, query, renamed_from, retired
 from bftkit.batteries.locks import Locks
 
 class Kind(Enum):
@@ -48,7 +49,11 @@ class Account:
     address: Address | None
     kind: Kind = Kind.PRIVATE
 
-class Bank(Replicated, name="bank"):
+class Changed(Struct):
+    row: Account
+    fee: int = 50
+
+class Bank(Replicated, name="bank", events=[Changed]):
     accounts: Table[str, Account]
     unused: Table[int, int]
     total: int = 0
@@ -59,6 +64,7 @@ class Bank(Replicated, name="bank"):
     def deposit(self, name: str, amount: int) -> None:
         self.accounts.setdefault(name, Account(balance=0, address=Address("Bern"))).balance += amount
         self.total += amount
+        emit(Changed(self.accounts[name]))
         self.rate = amount
 
     @command
@@ -121,6 +127,12 @@ COMPATIBLE = {
         *("self.rate = amount", "self.rate = amount; self.added.append(2); self.more[1] = name"),
     ),
     "new part": ("    total:", "    locks: Locks\n    total:"),
+    "use of a new part": (
+        *("    total:", "    locks: Locks\n    total:"),
+        *("self.rate = amount", "self.rate = amount; self.locks.acquire(name * 999, name * 999_999, 5)"),
+    ),
+    "new event": ("[Changed]", "[Changed, Address]", "self.rate = amount", "self.rate = amount; emit(Address(name))"),
+    "new attribute of an event": ("= 50", "= 50\n    note: str = ''", "[name]))", "[name], note=name))"),
     "retired field": ("Table[int, int]", "Annotated[Table[int, int], retired()]"),
     "new attribute": (
         *with_attribute("limit: Decimal = Decimal('0.00')"),
@@ -165,7 +177,7 @@ CALLS = [
 
 def outcome(sandbox):
     results = sandbox._run_block(0, list(map(dump, CALLS)))
-    return results, sandbox._machine.state_root(), sandbox._machine.snapshot()
+    return results, sandbox._hash, sandbox._machine.state_root(), sandbox._machine.snapshot()
 
 
 @pytest.mark.parametrize("edit", COMPATIBLE)
@@ -195,6 +207,8 @@ INCOMPATIBLE = {
     "removed literal": ((', "closed"]', "]"), "'closed' is missing"),
     "tag": (("Struct, forbid", "Struct, tag='a', forbid"), "type='a'"),
     "as a list": (("Struct, forbid", "Struct, array_like=True, forbid"), "array"),
+    "renamed event": (("Changed", "Edited"), "event Changed is missing"),
+    "default in an event": (("= 50", "= 0"), "event Changed.fee had the default 50"),
     "renamed command": (("def deposit", "def pay"), "command deposit is missing"),
     "type of an argument": (("amount: int", "amount: float"), "deposit.amount was int, and is float"),
     "order of arguments": (("name: str, amount: int", "amount: int, name: str"), "deposit.name was at position 1"),
@@ -288,3 +302,56 @@ def test_a_wider_union_accepts_an_object_without_its_tag_as_the_old_program_does
     old, new = load(*base), load(*base, "Address | None", "Address | Ship | None")
     calls = [dump(CALLS[0]), dump(["replace", "eve", {"balance": 1, "address": {"city": "Rome"}}])]
     assert running(old)._run_block(0, calls) == running(new, old)._run_block(0, calls)
+
+
+def test_a_subscriber_reads_the_events_of_a_compatible_class_only(load):
+    sandbox = running(old := load())
+    sandbox._run_block(0, [dump(CALLS[0])] * 2)
+    newer, other = (load(*edits).__bftkit_events__[0] for edits in (COMPATIBLE["renamed attribute"], ("= 50", "= 0")))
+    assert [(each.row.funds, each.fee) for each in sandbox.emitted(newer)] == [(5, 50), (10, 50)]
+    with pytest.raises(ApplicationError, match=r"Changed\.fee had the default 50"):
+        sandbox.emitted(other)
+    sandbox = running(new := load(*COMPATIBLE["new attribute of an event"]))
+    sandbox.call(new.deposit, "eve", 5)
+    assert [each.fee for each in sandbox.emitted(old.__bftkit_events__[0])] == [50]
+
+
+def test_a_block_describes_an_event_whose_first_emitter_has_failed(load):
+    sandbox = running(
+        bank := load("self.rate = amount", "if amount > 9: raise Rejected(name)", "emit,", "emit, Rejected,")
+    )
+    sandbox._run_block(0, list(map(dump, [CALLS[1], CALLS[0], CALLS[0]])))
+    assert [bool(each.shape) for each in sandbox._runner.emitted.events] == [True, False]
+    assert len(sandbox.emitted(bank.__bftkit_events__[0])) == 2
+
+
+@pytest.mark.parametrize(
+    ("edit", "expected"),
+    [
+        ((", events=[Changed]", ""), "Changed is not declared"),
+        (("int) -> None:\n", "int):\n        return [Address(name)]\n"), "does not name the class Address"),
+    ],
+)
+def test_an_object_outside_the_schema_does_not_leave_a_command(load, edit, expected):
+    with pytest.raises(CommandFailed) as raised:
+        running(bank := load(*edit)).call(bank.deposit, "eve", 5)
+    assert expected in str(raised.value.__cause__)
+
+
+@pytest.mark.parametrize(
+    ("edit", "expected"),
+    [
+        (("city: str", "city: Annotated[str, retired()]"), "city cannot be retired"),
+        (("[Changed]", "[Kind]"), "invalid `events` of Bank"),
+        (("[Changed]", "[Changed, type('Changed', (Address,), {})]"), "two event classes are named Changed"),
+    ],
+)
+def test_a_declaration_without_a_meaning_is_refused(load, edit, expected):
+    with pytest.raises(ConfigurationError, match=expected):
+        interface_of(load(*edit))
+
+
+def test_an_upgrade_reports_the_genesis_that_it_does_not_run(load):
+    part = "from bftkit import genesis\nclass Fees(Replicated):\n    @genesis\n    def fill(self) -> None: ...\n"
+    new = load("class Bank", part + "class Bank", "    total:", "    fees: Fees\n    total:")
+    assert running(new, load())._machine.pending_changes() == ["does not run the @genesis of fees"]

@@ -1,7 +1,9 @@
 """Wherever a program meets the data of another one, the values are equal or the refusal names the difference."""
 
-from contextlib import contextmanager
+from collections import namedtuple
+from contextlib import aclosing, contextmanager
 from dataclasses import field, fields, make_dataclass
+from datetime import timedelta
 from enum import Enum
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -11,6 +13,7 @@ import anyio
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
+from msgspec import defstruct, to_builtins
 
 from bftkit import (
     BftkitError,
@@ -22,8 +25,11 @@ from bftkit import (
     RowProof,
     Table,
     command,
+    emit,
+    now,
     query,
     renamed_from,
+    schedule,
 )
 from bftkit.admin import ChangeConditions, NotProved, Operator
 from bftkit.admin.backup.compare_program import compare_program
@@ -42,12 +48,20 @@ WAIT_S = 120
 State = Enum("State", ["OPEN", "PAID"])
 Shifted = Enum("Shifted", ["OPEN", "CANCELLED", "PAID"])
 Longer = Enum("Longer", ["OPEN", "PAID", "CANCELLED"])
+Point = namedtuple("Point", "x y")
+Swapped = namedtuple("Swapped", "y x")
+Card, Cash = (defstruct("Payment", [("cents", int)], tag=tag, frozen=True) for tag in ("card", "cash"))
 VALUES: dict[Any, list[Any]] = {
     int: [0, 50, 2**200],
     float: [0.0, 50.0],
     int | None: [None, 0, 50],
     str: ["", "50"],
     tuple[int, ...]: [(), (1, 2)],
+    Point: [Point(1, 2)],
+    Swapped: [Swapped(1, 2)],
+    Card: [Card(5)],
+    Cash: [Cash(5)],
+    Card | Cash: [Card(5), Cash(5)],
     **{kind: list(kind) for kind in (State, Shifted, Longer)},
 }
 REQUIRED = ...
@@ -80,12 +94,14 @@ def program(attributes) -> tuple[Any, Any]:
         kw_only=True,
     )
 
-    class Store(Replicated):
+    class Store(Replicated, events=[row]):
         rows: Table[int, row]
 
         @command
         def put(self, value: row) -> None:
             self.rows[0] = value
+            emit(value)
+            schedule(now() + timedelta(days=1), Store.put, value)
 
         @query
         def get(self) -> row:
@@ -95,34 +111,42 @@ def program(attributes) -> tuple[Any, Any]:
 
 
 def meaning(value):
-    return value.name if isinstance(value, Enum) else repr(value)
+    return value.name if isinstance(value, Enum) else repr((value, to_builtins(value)))
 
 
 @contextmanager
 def meeting(old, new, values, *, may_lack=False):
     """Yield the check of a row that the new program has read. With `may_lack`, it may be the older of the two."""
-    now = {name.lower(): each for name, each in new.items()}
+    present = {name.lower(): each for name, each in new.items()}
 
     def check(row):
         read = {each.name.lower(): meaning(getattr(row, each.name)) for each in fields(row)}
-        assert read.items() >= {name: meaning(values[name]) for name in values if name in now or not may_lack}.items()
+        assert (
+            read.items() >= {name: meaning(values[name]) for name in values if name in present or not may_lack}.items()
+        )
 
     try:
         yield check
     except (BftkitError, NotProved) as error:
-        if not any(f".{name}" in str(error) for name in old | now if old.get(name) != now.get(name)):
+        if not any(f".{name}" in str(error) for name in old | present if old.get(name) != present.get(name)):
             raise
 
 
 @given(pairs())
 @settings(max_examples=60, deadline=None)
 def test_a_state_keeps_its_meaning(pair):
-    (old, row), (new, _) = program(pair[0]), program(pair[1])
+    (old, row), (new, new_row) = program(pair[0]), program(pair[1])
     writer, reader = Sandbox(old()), Sandbox(new())
     writer.call(old.put, row(**pair[2]))
     reader._machine.restore(writer._machine.snapshot())
     with meeting(*pair) as check:
         check(reader.call(new.get))
+        for each in (writer, reader):
+            each.advance(timedelta(days=1))  # the timer writes the row and the event again
+        assert reader._machine.snapshot() == writer._machine.snapshot()
+        assert reader._events[-1] == writer._events[-1]
+    with meeting(*pair, may_lack=True) as check:
+        check(writer.emitted(new_row)[0])
 
 
 async def read_from(node, owner):
@@ -138,13 +162,18 @@ async def read_from(node, owner):
 
 
 async def by_all_paths(directory: Path, pair):
-    (old, row), (new, _) = program(pair[0]), program(pair[1])
+    (old, row), (new, new_row) = program(pair[0]), program(pair[1])
     net, backup = new_net(directory / "net", application=""), directory / "backup"
     net.machines["n0"] = old
     async with running(net), Client.open(net.folder) as client, Operator.open(net.folder) as operator:
         await client.within(WAIT_S).call(old.put, row(**pair[2]))
         with meeting(*pair, may_lack=True) as check:
             check(await client.within(WAIT_S).call(new.get))
+        with meeting(*pair, may_lack=True) as check:
+            check(await net.nodes["n0"].within(WAIT_S).call(new.get))
+        with meeting(*pair, may_lack=True) as check:
+            async with aclosing(client.emitted(new_row)) as events:
+                check(await anext(events))
         proof = await client.prove(old.rows, 0, timeout=WAIT_S)
         with meeting(*pair, may_lack=True) as check:
             check(RowProof.decode(proof.encode(), new.rows).verify(net.folder))

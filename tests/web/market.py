@@ -33,7 +33,7 @@ class Stall:
     rent: int = 5
 
 
-class Market(Replicated):
+class Market(Replicated, events=[Paid]):
     accounts: Table[str, int]
     offers: Table[tuple[str, int], Offer]
 

@@ -38,6 +38,7 @@ from bftkit.storage.interface import Storage
 from bftkit.storage.memory import MemoryStorage
 from bftkit.typed.calls import RowProofs, TypedCalls
 from bftkit.typed.machine import Application, state_machine_of
+from bftkit.typed.procedures import Procedure
 from bftkit.typed.routing import GroupAccess, in_all
 from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
@@ -78,6 +79,9 @@ class _SignedCalls(TypedCalls):
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
         """Query as `Node.query` does: a query has no caller."""
         return await self._node().query(request, timeout=timeout)
+
+    async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
+        await self._node()._require_schema(procedure, call, timeout)
 
 
 class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
@@ -362,6 +366,9 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         return await self._first_node()._prove_row(row, timeout)
+
+    async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
+        await self._first_node()._require_schema(procedure, call, timeout)
 
     def _first_node(self) -> Node:
         self._require_running()

@@ -78,5 +78,5 @@ class SchemaCheck:
             decoder_for(wire_type(theirs.arguments, True))(call)
         except DECODE_ERRORS:
             named = "; ".join(each.partition(" (")[0] for each in lacking)
-            return f"this call needs `bftkit cluster upgrade`: in the schema in force, {named}"
+            return f"this call needs `bftkit cluster upgrade`: it uses what the cluster does not have yet ({named})"
         return ""

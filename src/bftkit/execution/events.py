@@ -1,6 +1,6 @@
 """The events of the block that is executed. They are part of its hash, and no part of the state."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from typing import Annotated
 
@@ -18,7 +18,7 @@ BLOCK_EVENT_BYTES = 16 * 1024 * 1024
 It refuses no hook or scheduled command: those are not repeated, and clients must not be able to make them fail.
 """
 EVENT_OVERHEAD_BYTES = 32
-"""What each event counts beside its kind and its data."""
+"""What each event counts in addition to its kind, data and shape."""
 
 
 class BlockEvent(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -30,6 +30,14 @@ class BlockEvent(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """Name of the event's class; empty for bytes."""
     data: Annotated[bytes, Meta(max_length=CALL_EVENT_BYTES)]
     """The event in msgpack, or the bytes themselves."""
+    shape: Annotated[bytes, Meta(max_length=CALL_EVENT_BYTES)] = b""
+    """The encoded description of the event's class. A block body stores it only with the first event of each kind."""
+
+
+def with_shapes(events: Iterable[BlockEvent]) -> list[BlockEvent]:
+    """Return the events of one block body, each with the shape of its kind."""
+    shapes: dict[str, bytes] = {}
+    return [msgspec.structs.replace(each, shape=shapes.setdefault(each.kind, each.shape)) for each in events]
 
 
 class BlockEvents:
@@ -39,6 +47,7 @@ class BlockEvents:
         """`running` returns the index of the call that is being executed."""
         self._running = running
         self.events: list[BlockEvent] = []
+        self._described: set[str] = set()
         self._bytes = 0
         self._call, self._bytes_before_call = 0, 0
 
@@ -47,9 +56,9 @@ class BlockEvents:
         """Return whether further scheduled commands must wait for the next block."""
         return self._bytes >= BLOCK_EVENT_BYTES
 
-    def add(self, kind: str, data: bytes) -> None:
+    def add(self, kind: str, data: bytes, shape: bytes = b"") -> None:
         """Append an event of the running call; raise Rejected beyond a limit."""
-        event = BlockEvent(self._running(), kind, data)
+        event = BlockEvent(self._running(), kind, data, b"" if kind in self._described else shape)
         if event.command != self._call:
             self._call, self._bytes_before_call = event.command, self._bytes
         total = self._bytes + _size_of(event)
@@ -58,6 +67,7 @@ class BlockEvents:
         if total > BLOCK_EVENT_BYTES and event.command >= 0:
             raise Rejected(f"the events of one block may have {BLOCK_EVENT_BYTES:,} bytes: submit the command again")
         self.events.append(event)
+        self._described.add(kind)
         self._bytes = total
 
     def undo(self, index: int) -> None:
@@ -65,12 +75,14 @@ class BlockEvents:
         events = self.events
         # `apply_batch` may raise behind its last result, which then counts for the command before.
         while events and (events[-1].command == index or events[-1].command > index >= 0):
-            self._bytes -= _size_of(events.pop())
+            self._bytes -= _size_of(event := events.pop())
+            if event.shape:
+                self._described.remove(event.kind)
         self._bytes_before_call = self._bytes
 
 
 def _size_of(event: BlockEvent) -> int:
-    return len(event.kind) + len(event.data) + EVENT_OVERHEAD_BYTES
+    return len(event.kind) + len(event.data) + len(event.shape) + EVENT_OVERHEAD_BYTES
 
 
 current_events: ContextVar[BlockEvents | None] = ContextVar("bftkit_events", default=None)

@@ -21,7 +21,7 @@ from bftkit.node.runtime import NodeRuntime
 from bftkit.node.setup import NodeSetup
 from bftkit.observability.node_status import NodeStatus
 from bftkit.typed.calls import RowProofs, TypedCalls
-from bftkit.typed.machine import Application, state_machine_of
+from bftkit.typed.machine import Application, state_machine_of, typed_machine_in
 from bftkit.typed.row_proof import RowEvidence
 
 if TYPE_CHECKING:
@@ -39,6 +39,7 @@ class Node(BackgroundNode, TypedCalls, RowProofs, Subscriptions):
         """Prepare a node that is described in code; raises ConfigurationError with what is wrong."""
         machine = state_machine_of(machine)
         require_machine(machine)
+        self._program = typed.interface.program if (typed := typed_machine_in(machine)) else None
         parts = config.components() if isinstance(config, NodeSetup) else config
         self._runtime = NodeRuntime(machine, parts)
         super().__init__(parts.settings.name, self._runtime.run)

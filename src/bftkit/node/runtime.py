@@ -322,7 +322,7 @@ class NodeRuntime(NodeTasks):
         )
         refuse_rolled_back(self.replica)
         parts.present_program(application_name(self._application), typed.schema.first if typed else b"")
-        if typed is not None and (pending := typed.schema.pending()):
+        if typed is not None and (pending := typed.pending_changes()):
             failures.note_pending_upgrade(pending, executor.application_version + 1)
         for digest, index in self.replica.bodies.indices():
             payloads.recovered(digest, index)

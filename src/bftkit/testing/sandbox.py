@@ -14,7 +14,7 @@ from bftkit.core.limits import excess
 from bftkit.errors import CommandFailed, Rejected
 from bftkit.execution.blocks import BlockHeader, after_block, block_body, block_hash, milliseconds_of
 from bftkit.execution.context import executing
-from bftkit.execution.events import BlockEvent
+from bftkit.execution.events import BlockEvent, with_shapes
 from bftkit.execution.first_state import run_genesis
 from bftkit.execution.requests import Result
 from bftkit.execution.user_code import CommandRunner, FailedCall
@@ -150,7 +150,7 @@ class Sandbox:
         results, self._header = runner.run(batch), BlockHeader.of(batch)
         body = block_body(batch, results, runner.hook_failures, runner.emitted.events)
         self._hash = block_hash(self._header, sha256(body).digest())
-        self._events += runner.emitted.events
+        self._events += with_shapes(runner.emitted.events)
         self._raise_failure()
         return results
 

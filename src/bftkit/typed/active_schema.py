@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from bftkit.core.ids import DECODE_ERRORS, canonical
-from bftkit.errors import ConfigurationError
+from bftkit.errors import ConfigurationError, Rejected
 from bftkit.execution.shard import shard
 from bftkit.execution.user_code import is_local
 from bftkit.reconfig.change import MAX_SCHEMA_BYTES
@@ -21,9 +21,17 @@ from bftkit.typed.encoding import decoder_for, dump, is_nested_too_deep
 from bftkit.typed.keys import field_key
 from bftkit.typed.procedures import Procedure, without_defaults
 from bftkit.typed.replicated import StateField
-from bftkit.typed.schema import SCHEMA_ROW, Schema, changes, decode_schema, differences, schema_row_of
+from bftkit.typed.schema import (
+    SCHEMA_ROW,
+    Schema,
+    decode_schema,
+    differences,
+    method_differences,
+    schema_row_of,
+)
 from bftkit.typed.shapes import wire_type
 from bftkit.typed.transaction import ObjectState
+from bftkit.typed.values import ValueCodec
 
 ReadRow = Callable[[bytes], bytes | None]
 """Returns the encoded row of a key in some state, or None."""
@@ -66,25 +74,34 @@ class Calls:
 
 
 class Binding(NamedTuple):
-    """The methods of a program, restricted to one schema."""
+    """The methods and events of a program, restricted to one schema."""
 
     schema: Schema
     commands: Calls
     queries: Calls
+    events: dict[type, tuple[ValueCodec, bytes] | None]
+    """The codec and the encoded shape of each declared event; None if the schema does not have the event yet."""
 
 
 class Program:
     """The fields and methods of a typed class, and their schema."""
 
     def __init__(
-        self, name: str, fields: Mapping[str, StateField], procedures: Collection[Procedure], parts: Iterable[str]
+        self,
+        name: str,
+        fields: Mapping[str, StateField],
+        procedures: Collection[Procedure],
+        parts: Iterable[str],
+        events: Mapping[type, ValueCodec],
     ) -> None:
         self.name = name
         self.fields = fields
         self._procedures = procedures
+        self._events = events
+        shapes = dict(sorted((kind.__name__, codec.layout.shape) for kind, codec in events.items()))
         methods = {each.name: each.schema for each in sorted(procedures, key=lambda each: each.name)}
         self.encoded: bytes = canonical(
-            Schema({name: fields[name].schema for name in sorted(fields)}, methods, tuple(sorted(parts)))
+            Schema({name: fields[name].schema for name in sorted(fields)}, methods, tuple(sorted(parts)), shapes)
         )
         if len(self.encoded) > MAX_SCHEMA_BYTES:
             raise ConfigurationError(
@@ -96,7 +113,18 @@ class Program:
     def bind(self, schema: Schema) -> Binding:
         """Restrict the methods to a schema that this program extends."""
         known = [each.restricted(schema.methods[each.name]) for each in self._procedures if each.name in schema.methods]
-        return Binding(schema, Calls(self.name, known, "command"), Calls(self.name, known, "query"))
+        events = {
+            kind: (codec.restricted(shape), canonical(shape)) if (shape := schema.events.get(kind.__name__)) else None
+            for kind, codec in self._events.items()
+        }
+        return Binding(schema, Calls(self.name, known, "command"), Calls(self.name, known, "query"), events)
+
+    def require_compatible(self, procedure: Procedure) -> None:
+        """Raise Rejected if a method of another class has the name of one of this program, but another meaning."""
+        name, other = procedure.name, procedure.schema
+        own = self.schema.methods.get(name, other)
+        if own != other and method_differences(name, other, own) and (found := method_differences(name, own, other)):
+            raise Rejected(f"{procedure.method.__qualname__} does not match the node's program: {'; '.join(found)}")
 
     def require_extends(self, schema: Schema, *, is_sharded: bool) -> None:
         """Raise ConfigurationError, which names each difference, unless this program extends a schema."""
@@ -157,13 +185,14 @@ class ActiveSchema:
         except ConfigurationError as error:
             raise self._state.rows.fail(error) from None  # the program around the node must not read the rows either
 
+    def awaits_upgrade(self, name: str) -> bool:
+        """Return whether the program has a command that the next upgrade adds to the schema in force."""
+        own = self.program.schema.methods.get(name)
+        return bool(own and own.kind == "command" and not own.is_retired and name not in self.binding().schema.methods)
+
     def encoded(self) -> bytes:
         """Return the schema in force; empty if the state has none."""
         return self._state.run_outside(self._state.read, SCHEMA_ROW) or b""
-
-    def pending(self) -> list[str]:
-        """Return what an upgrade to this program would change, for people."""
-        return changes(decode_schema(data), self.program.schema) if (data := self.encoded()) else []
 
     def proposal(self) -> bytes:
         """Return the encoded schema of the program; empty if an upgrade to it would change nothing."""

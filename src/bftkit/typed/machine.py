@@ -16,6 +16,7 @@ from bftkit.execution.state_machine import SCHEMA_QUERY, StateMachine, applicati
 from bftkit.state.rows import LAST_KEY, Rows, StateFailure
 from bftkit.typed.active_schema import ActiveSchema, Calls, Program
 from bftkit.typed.checks import Check, checks_of, run_check
+from bftkit.typed.events import declared_events
 from bftkit.typed.first_state import GenesisMethod, call_genesis, genesis_methods
 from bftkit.typed.hooks import END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE, marked_hooks
 from bftkit.typed.idempotency import IdempotencyKeys, keyed_call_in
@@ -23,9 +24,10 @@ from bftkit.typed.keys import shown_key
 from bftkit.typed.procedures import Procedure, procedures_of, sampler_of
 from bftkit.typed.replicated import PART, Part, Replicated, StateField
 from bftkit.typed.samples import random_call
-from bftkit.typed.schema import SCHEMA_ROW
+from bftkit.typed.schema import SCHEMA_ROW, Schema, changes, decode_schema
 from bftkit.typed.timers import LIBRARY_FIELDS, Timers
 from bftkit.typed.transaction import STATE, ObjectState, ReportLargeField
+from bftkit.typed.values import ValueCodec
 
 Application = StateMachine | Replicated
 """What a node runs: an object of a typed class, or a state machine that works with bytes."""
@@ -65,7 +67,9 @@ class Interface:
         self._public = [procedure for procedure in commands if not procedure.is_internal]
         if not self._public:
             raise ConfigurationError(f"{owner.__name__} has no @command for clients, so its state could never change")
-        self.program: Program = Program(self.name, self.fields, procedures, (part.prefix for part in self.parts))
+        self.events: dict[type, ValueCodec] = declared_events(part.owner for part in self.parts)
+        prefixes = [part.prefix for part in self.parts]
+        self.program: Program = Program(self.name, self.fields, procedures, prefixes, self.events)
         self.commands: Calls = self.program.own.commands
         self.queries: Calls = self.program.own.queries
         self.hooks: dict[str, list[tuple[Part, Callable[..., None]]]] = {
@@ -80,6 +84,11 @@ class Interface:
         self.own_commands: Callable[[Random], bytes] | None = sampler_of(owner, "command")
         """The function of the class that makes commands for tests, if it has one."""
         self.own_queries: Callable[[Random], bytes] | None = sampler_of(owner, "query")
+
+    def changes_from(self, schema: Schema) -> list[str]:
+        """Describe what an upgrade from a schema to this program would change."""
+        skipped = dict.fromkeys(part.prefix[:-1] for part, _ in self.genesis if part.prefix not in schema.parts)
+        return changes(schema, self.program.schema) + [f"does not run the @genesis of {name}" for name in skipped]
 
     def table(self, name: str) -> StateField:
         """Return a table by name; raise Rejected, with the tables that there are, if there is none."""
@@ -166,8 +175,8 @@ class TypedMachine:
         self.rows: Rows = self._state.rows
         """The state. The executor adds its own rows, and the node moves all of them into its database."""
         self.__bftkit_rows__: Rows = self.rows
-        self.timers: Timers = Timers(self._state, lambda: self.schema.binding().commands)
-        self.schema: ActiveSchema = ActiveSchema(self.interface.program, self._state, self.timers.names)
+        self.timers: Timers = Timers(self._state, self.interface.program)
+        self.schema: ActiveSchema = self.timers.schema
         self.__bftkit_schema__: ActiveSchema = self.schema
         self._keys = IdempotencyKeys(self._state)
         self.__bftkit_hooks__: TypedMachine = self
@@ -192,6 +201,10 @@ class TypedMachine:
     def on_evidence(self) -> list[Callable[..., None]]:
         """Return the calls with evidence."""
         return self._hooks(ON_EVIDENCE)
+
+    def pending_changes(self) -> list[str]:
+        """Describe what an upgrade of the present state to this program would change."""
+        return self.interface.changes_from(decode_schema(data)) if (data := self.schema.encoded()) else []
 
     def report_large_fields(self, report: ReportLargeField) -> None:
         """Name the function that is called, in the thread of the commands, when a plain field has become large."""

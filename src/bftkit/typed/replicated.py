@@ -7,7 +7,7 @@ queries and fields. `bftkit.typed.machine` turns an object of such a class into 
 import inspect
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
 from threading import get_ident
 from types import NoneType
@@ -65,12 +65,18 @@ class Replicated:
 
     ``class Bank(Replicated, name="bank")`` declares the name by which the cluster and its backups know the application.
     Subclasses inherit it. Without it, that is the name of the class.
+
+    ``class Bank(Replicated, events=[Paid])`` declares the classes that `emit` accepts. The events of base classes and
+    of parts are declared too.
     """
 
     __bftkit_name__: ClassVar[str | None] = None
+    __bftkit_events__: ClassVar[tuple[type, ...]] = ()
 
-    def __init_subclass__(cls, *, name: str | None = None, **options: Any) -> None:
+    def __init_subclass__(cls, *, name: str | None = None, events: Iterable[type] = (), **options: Any) -> None:
         super().__init_subclass__(**options)
+        inherited = (each for base in cls.__bases__ for each in getattr(base, "__bftkit_events__", ()))
+        cls.__bftkit_events__ = (*inherited, *events)
         if name is not None:
             if type(name) is not str or not name:
                 raise TypeError(f'the name of {cls.__name__} must be a text that is not empty, such as name="bank"')

@@ -7,6 +7,7 @@ import anyio
 
 from bftkit.core.shard_router import ShardKey, group_of
 from bftkit.errors import ConfigurationError
+from bftkit.typed.active_schema import Program
 from bftkit.typed.procedures import Procedure
 
 T = TypeVar("T")
@@ -20,9 +21,13 @@ class Routed:
     """An object of the same kind for each group, by number."""
     _count: int = 1
     """Number of groups in the whole cluster."""
+    _program: Program | None = None
+    """The typed program that a node runs."""
 
     async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
-        """Compare a call with the schema of one group. A node has compared its whole program, so only clients do."""
+        """Compare a call with the schema of one group. A node uses its program, which extends that schema."""
+        if self._program is not None:
+            self._program.require_compatible(procedure)
 
     def _for_key(self, key: Any) -> Self:
         return self._groups[group_of(key, len(self._groups))] if self._groups else self

@@ -50,12 +50,14 @@ class Schema(msgspec.Struct, frozen=True):
     methods: dict[str, MethodSchema]
     parts: tuple[str, ...]
     """The prefix of each part. Only these parts run their hooks."""
+    events: dict[str, Shape]
+    """The declared events, by the names of their classes."""
 
     def without_retired(self, in_use: Collection[str] = (), scheduled: Collection[str] = ()) -> "Schema":
         """Return the schema without what is retired, except the fields `in_use` and the `scheduled` commands."""
         fields = {name: each for name, each in self.fields.items() if not each.is_retired or name in in_use}
         methods = {name: each for name, each in self.methods.items() if not each.is_retired or name in scheduled}
-        return Schema(fields, methods, self.parts)
+        return Schema(fields, methods, self.parts, self.events)
 
 
 decode_schema: Callable[[bytes], Schema] = msgspec.msgpack.Decoder(Schema).decode
@@ -92,6 +94,16 @@ def differences(old: Schema, new: Schema, *, is_sharded: bool = False) -> Iterat
             yield f"{title} had since={method.since}, and has since={present.since}"
         if is_sharded and present.shard_by != method.shard_by:
             yield f"{title} had shard_by={method.shard_by!r}, and has shard_by={present.shard_by!r}"
+    for name, shape in old.events.items():
+        if name in new.events:
+            yield from event_differences(name, shape, new.events[name])
+        else:
+            yield f"the event {name} is missing (keep a class with this name in `events`)"
+
+
+def event_differences(name: str, old: Shape, new: Shape) -> list[str]:
+    """Return each reason why the class of an event does not extend an old one."""
+    return list(_shape_differences(f"the event {name}", old, new))
 
 
 def field_differences(name: str, old: FieldSchema, new: FieldSchema) -> list[str]:
@@ -176,7 +188,6 @@ def _object_differences(place: str, old: Shape, new: Shape, *, is_call: bool = F
 def _attribute_differences(place: str, old: Attribute, new: Attribute) -> list[str]:
     if found := list(_shape_differences(place, old.shape, new.shape)):
         return found
-    # The bytes of a default change with the order of its attributes.
     if (old.default and normalized(old.default, new.shape), old.may_be_unset) != (new.default, new.may_be_unset):
         return [f"{place} had {_default_text(old)}, and has {_default_text(new)}"]
     return []
@@ -203,10 +214,11 @@ def changes(old: Schema, new: Schema) -> list[str]:
     before, after = (
         {f"the field {name}": each for name, each in schema.fields.items()}
         | {f"the {each.kind} {name}": each for name, each in schema.methods.items()}
+        | {f"the event {name}": each for name, each in schema.events.items()}
         for schema in (old.without_retired(), new.without_retired())
     )
     return [
-        f"{'adds' if name not in before else 'retires' if name not in after else 'extends'} {name}"
+        f"{'adds' if name not in before else 'retires' if name not in after else 'extends the definition of'} {name}"
         for name in before | after
         if before.get(name) != after.get(name)
     ]

@@ -192,7 +192,10 @@ def _shape(kind: Any, with_aliases: bool) -> Shape:
 
 
 def _attribute(field: types.Field, with_aliases: bool) -> Attribute:
-    name = (getattr(field.type, "extra_json_schema", None) or {}).get(FORMER_NAME, field.encode_name)
+    marks = getattr(field.type, "extra_json_schema", None) or {}
+    if RETIRED in marks:
+        raise TypeError(f"{field.name} cannot be retired: `retired()` applies only to the fields of a Replicated class")
+    name = marks.get(FORMER_NAME, field.encode_name)
     shape, default = _shape(field.type, with_aliases), None
     has_value = field.default is not msgspec.NODEFAULT and field.default is not msgspec.UNSET
     # Other factories may return another value each time, and decoding would put one mutable default into all rows.
@@ -252,7 +255,7 @@ def normalized(data: bytes, shape: Shape) -> bytes:
 def wire_type(shape: Shape, is_strict: bool = False) -> Any:
     """Return a type that decodes the values of a shape without running code of the application.
 
-    Its objects encode their attributes in the order of the shape, and omit those that have their default. Unknown
+    Its objects encode their attributes in the order of their names, and omit those that have their default. Unknown
     attributes are dropped. With `is_strict` they are an error, and so are missing ones without a constant default.
     """
     items = tuple(wire_type(each, is_strict) for each in shape.items)
@@ -278,7 +281,7 @@ def wire_type(shape: Shape, is_strict: bool = False) -> Any:
 
 def _object_type(shape: Shape, is_strict: bool) -> Any:
     fields, defaults = [], []
-    for number, each in enumerate(shape.attributes):
+    for number, each in enumerate(sorted(shape.attributes, key=lambda each: each.name)):
         kind = wire_type(each.shape, is_strict)
         absent = msgspec.NODEFAULT if is_strict and each.is_required else msgspec.UNSET
         fields.append((f"_{number}", kind, msgspec.field(default=absent, name=each.name)))

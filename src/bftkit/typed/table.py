@@ -96,7 +96,7 @@ class Table(MutableMapping[K, V]):
             self._state.run_outside(self.__setitem__, key, value)
             return
         row = self._keys.encode(key)
-        if len(row) > self._state.limits.max_key_bytes:
+        if len(row) > self._state.limits.max_key_bytes and self._field not in self._state.absent_fields:
             raise Rejected(excess(f"a key of {self._field}", len(row), self._state.limits, "max_key_bytes"))
         if self._state.store(row, self._rows, value):
             self._state.store(self._length, _LENGTH, len(self) + 1, _NO_ROWS)

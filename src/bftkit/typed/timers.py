@@ -8,7 +8,7 @@ import msgspec
 
 from bftkit.execution.blocks import current_block, milliseconds_of, next_number, require_time
 from bftkit.execution.context import command_context
-from bftkit.typed.active_schema import Calls
+from bftkit.typed.active_schema import ActiveSchema, Program
 from bftkit.typed.encoding import decode_plain
 from bftkit.typed.keys import KeyCodec, field_key
 from bftkit.typed.procedures import Procedure, procedure_of
@@ -20,6 +20,9 @@ P = ParamSpec("P")
 
 TIMERS_PER_BLOCK = 100
 """Most scheduled commands that one block runs. Further blocks follow while more are due."""
+
+NO_TIMER = 0
+"""A number that no timer has."""
 
 LIBRARY_FIELDS = "bftkit."
 """Beginning of the names of the library's fields among those of an application; no attribute can have it."""
@@ -44,10 +47,9 @@ _ZERO = _NUMBER.encode(0)
 class Timers:
     """The scheduled commands in one state, in the order of their times, and then of their numbers."""
 
-    def __init__(self, state: ObjectState, commands: Callable[[], Calls]) -> None:
-        """`commands` returns those of the schema in force."""
+    def __init__(self, state: ObjectState, program: Program) -> None:
         self.state = state
-        self._commands = commands
+        self.schema: ActiveSchema = ActiveSchema(program, state, self.names)
         self._by_number: Table[int, Timer] = Table(state, *_BY_NUMBER)
         self._by_time: Table[tuple[int, int], int] = Table(state, *_BY_TIME)
         self._next_due_ms: int | None = None
@@ -81,7 +83,9 @@ class Timers:
 
     def add(self, due_ms: int, procedure: Procedure, call: bytes) -> int:
         """Store a timer in the running transaction, and return its number; raises as `schedule`."""
-        call = (commands := self._commands()).restrict(procedure, call)
+        if self.schema.awaits_upgrade(procedure.name):
+            return NO_TIMER  # the members with the old program store nothing either
+        call = (commands := self.schema.binding().commands).restrict(procedure, call)
         context, (known, arguments) = command_context(), commands.decode(call)
         if procedure.is_query or known is None or known.schema.is_retired or known.since > context.application_version:
             raise TypeError(f"{procedure.name} is no command of the application in the version that is in force")
@@ -114,6 +118,7 @@ def schedule(when: datetime, method: Callable[Concatenate[Any, P], Any], /, *arg
     Call it in a command or a hook: ``schedule(now() + timedelta(days=1), Shop.remind, order)``. The command also runs
     in an idle cluster and after a restart, before the clients' commands of its block, and with the same `caller()` as
     the code that scheduled it. If it raises, it has changed nothing and is not tried again; the nodes log the error.
+    Before the upgrade that adds a command, scheduling it has no effect.
 
     Raises:
         TypeError: `when` has no time zone, `method` is no command of the application, or the arguments do not fit.
@@ -133,6 +138,12 @@ def executing_state() -> ObjectState | None:
     """Return the rows of the typed command or hook that is running; None in any other code."""
     current = current_block.get()
     return current[1].state if current is not None and isinstance(current[1], Timers) else None
+
+
+def executing_schema() -> ActiveSchema | None:
+    """Return the schema of the typed command or hook that is running; None in any other code."""
+    current = current_block.get()
+    return current[1].schema if current is not None and isinstance(current[1], Timers) else None
 
 
 def _current_timers() -> Timers:

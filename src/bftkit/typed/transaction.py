@@ -56,7 +56,10 @@ class ObjectState:
         self.restricted: dict[ValueCodec, tuple[ValueCodec, bytes | None]] = {}
         """By the codec of each field that is newer than the schema in force: the codec and default to write with."""
         self.absent_fields: dict[str, bool] = {}
-        """The fields that the schema in force lacks, and whether each is retired. Otherwise it is new."""
+        """The fields that the schema in force lacks, and whether each is retired. Otherwise it is new.
+
+        No size limit applies to them: a write that is never stored must not fail where the old program succeeds.
+        """
         self.thread: int | None = None
         """The thread in which a call runs."""
         self._may_write = False
@@ -210,7 +213,7 @@ class ObjectState:
     def _write(self, key: bytes, data: bytes | None, default: bytes | None) -> bool:
         """Set the bytes of a row; return whether that has added or deleted it. A field with its default has no row."""
         size = 0 if data is None else len(data)
-        if size > self.limits.max_row_bytes:
+        if size > self.limits.max_row_bytes and decode_key(key)[0] not in self.absent_fields:
             what = f"{'a row of' if default is None else 'the field'} {decode_key(key)[0]}"
             raise Rejected(excess(what, size, self.limits, "max_row_bytes"))
         if default is not None and data is not None:

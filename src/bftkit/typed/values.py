@@ -145,6 +145,9 @@ def _require_same_types(value: Any, copy: Any, *, is_strict: bool) -> None:
         one, other = waiting.pop()
         if isinstance(one, set | frozenset):
             raise TypeError("every replica iterates a set in another order")
+        if not is_strict and _is_object(one) and not _is_object(other):
+            # The schema would not describe the object, so a new attribute would change the result's bytes.
+            raise TypeError(f"its annotation does not name the class {type(one).__name__}")
         inner, inner_copy = contents_of(one), contents_of(other)
         is_alike = isinstance(one, type(other)) if not _is_object(one) else type(one) is type(other)
         is_alike |= isinstance(one, list | tuple) and isinstance(other, list | tuple)

@@ -1,8 +1,6 @@
 """JSON for an application's calls, results, events and blocks. Its bytes are in base64; hashes and keys in hex."""
 
-import dataclasses
 import logging
-import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
@@ -161,15 +159,7 @@ class BlockDocuments:
 
     def __init__(self, interface: Interface | None) -> None:
         self._interface = interface
-        # A block names an event's class only. The modules of the application have it, or have imported it.
-        owners = [base for part in (interface.parts if interface else ()) for base in part.owner.__mro__]
-        modules = [vars(sys.modules[owner.__module__]) for owner in reversed(owners) if owner.__module__ in sys.modules]
-        self._classes = {
-            value.__name__: value
-            for module in modules
-            for value in module.values()
-            if isinstance(value, type) and (issubclass(value, msgspec.Struct) or dataclasses.is_dataclass(value))
-        }
+        self._classes: dict[str, type[Any]] = {kind.__name__: kind for kind in (interface.events if interface else ())}
 
     def block(self, block: Block) -> BlockDocument:
         """Return the document of a block."""
@@ -182,7 +172,7 @@ class BlockDocuments:
     def event(self, event: BlockEvent) -> EventDocument:
         """Return the document of an event. Without its class, it lacks the attributes that have their default."""
         if event.kind in self._classes:
-            with suppress(ApplicationError, TypeError):  # another class has the same name
+            with suppress(ApplicationError, TypeError):  # the gateway's class does not match the event
                 (value,) = events_of(kind := self._classes[event.kind], [event])
                 return EventDocument(event.command, event.kind, value_as_json(value, event_codec(kind).layout))
         with suppress(TypeError, *DECODE_ERRORS):

@@ -72,6 +72,20 @@ MUTANTS = (
         (GroupTest(_meets_everywhere),),
     ),
     Mutant(
+        "schema: events are encoded by the program",
+        "A new attribute of an event is not emitted before the upgrade.",
+        "bftkit.typed.active_schema:Program.bind",
+        rewriting("codec.restricted(shape)", "codec"),
+        _agrees("new attribute of an event"),
+    ),
+    Mutant(
+        "schema: subscribers are not compared",
+        "A subscriber reads no event of another schema.",
+        "bftkit.typed.events:event_differences",
+        answering([]),
+        (GroupTest(_meets_everywhere),),
+    ),
+    Mutant(
         "schema: proofs are not compared",
         "A verifier reads no row of another schema.",
         "bftkit.typed.row_proof:RowEvidence.schema_problem",

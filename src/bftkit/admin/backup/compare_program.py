@@ -13,7 +13,7 @@ from bftkit.errors import ConfigurationError
 from bftkit.execution.state_machine import SCHEMA_QUERY, StateMachine
 from bftkit.node.backup.file import BackupFile
 from bftkit.typed.machine import TypedMachine
-from bftkit.typed.schema import Schema, changes, decode_schema, differences
+from bftkit.typed.schema import Schema, decode_schema, differences
 
 
 class ProgramComparison(msgspec.Struct, frozen=True):
@@ -55,7 +55,7 @@ def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | 
         if name not in ("", program.name):
             found.append(f"the application is named {name}, not {program.name}")
         found += differences(schema, program.schema, is_sharded=is_sharded)
-        changed += changes(schema, program.schema)
+        changed += machine.interface.changes_from(schema)
     digest = sha256(program.encoded).hexdigest()[:16]
     return ProgramComparison(list(dict.fromkeys(found)), [] if found else list(dict.fromkeys(changed)), digest)
 

@@ -33,7 +33,7 @@ class Credited(msgspec.Struct, frozen=True):
     balance: int
 
 
-class Payments(Replicated):
+class Payments(Replicated, events=[Credited]):
     """Accounts that may be overdrawn."""
 
     balances: Table[str, int]

@@ -16,7 +16,7 @@ from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.errors import NotReady
 from bftkit.execution.blocks import BlockBody, BlockSummary
 from bftkit.execution.command_proof import NotProved
-from bftkit.execution.events import BlockEvent
+from bftkit.execution.events import BlockEvent, with_shapes
 from bftkit.execution.requests import CommandFailure
 from bftkit.typed.calls import value_in
 from bftkit.typed.events import events_of, require_event_class
@@ -61,7 +61,7 @@ class Block(msgspec.Struct, frozen=True):
     def _of(cls, summary: BlockSummary, data: bytes) -> Self:
         header, body = summary.header, _decode_body(data)
         callers = tuple(client for client, count in body.clients for _ in range(count))
-        contents = tuple(body.commands), callers, tuple(body.results), tuple(body.events)
+        contents = tuple(body.commands), callers, tuple(body.results), tuple(with_shapes(body.events))
         return cls(header.height, header.time, summary.hash, header.parent, header.origin, *contents)
 
 

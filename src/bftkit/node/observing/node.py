@@ -28,7 +28,7 @@ from bftkit.node.observing.parts import ObserverParts
 from bftkit.node.observing.runtime import ObserverRuntime
 from bftkit.node.observing.status import ObserverStatus
 from bftkit.typed.calls import RowProofs, TypedCalls
-from bftkit.typed.machine import Application, state_machine_of
+from bftkit.typed.machine import Application, state_machine_of, typed_machine_in
 from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
 
@@ -47,6 +47,7 @@ class ObserverNode(BackgroundNode, TypedCalls, RowProofs, Subscriptions):
         """Prepare as `open` does; `may_block` is that of `NodeComponents`."""
         machine = state_machine_of(machine)
         require_machine(machine)
+        self._program = typed.interface.program if (typed := typed_machine_in(machine)) else None
         self._runtime = ObserverRuntime(machine, ObserverParts(Path(path)), may_block=may_block)
         super().__init__(self._runtime.name, self._runtime.run)
         self.address: str = self._runtime.parts.file.observer.address
