@@ -178,7 +178,7 @@ def _shape(kind: Any, with_aliases: bool) -> Shape:
             return Shape("enum", members=tuple(sorted((repr(value), value) for value in kind.values)))
         case types.EnumType():
             members = sorted((name, member.value) for name, member in kind.cls.__members__.items())
-            is_open = issubclass(kind.cls, Flag) or kind.cls._missing_.__module__ != "enum"
+            is_open = issubclass(kind.cls, Flag) or has_missing_hook(kind)
             boundary = (("boundary", str(cast(Any, kind.cls)._boundary_)),) if Flag in kind.cls.__mro__ else ()
             return Shape("enum", members=tuple(members), is_open=is_open, constraints=boundary)
     if type(kind) in _SCALARS:
@@ -189,6 +189,11 @@ def _shape(kind: Any, with_aliases: bool) -> Shape:
     is_array = isinstance(kind, types.NamedTupleType) or getattr(kind, "array_like", False)
     tag = None if getattr(kind, "tag", None) is None else ("" if is_array else kind.tag_field, kind.tag)
     return Shape("array" if is_array else "object", attributes=attributes, tag=tag)
+
+
+def has_missing_hook(kind: types.Type) -> bool:
+    """Return whether a type is an enum whose own `_missing_` decides which further values it has."""
+    return isinstance(kind, types.EnumType) and kind.cls._missing_.__module__ != "enum"
 
 
 def _attribute(field: types.Field, with_aliases: bool) -> Attribute:

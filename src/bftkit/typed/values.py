@@ -20,7 +20,7 @@ from msgspec import inspect as types
 from bftkit.errors import ConfigurationError
 from bftkit.execution.user_code import is_local
 from bftkit.typed.encoding import MAX_DEPTH, decode_plain, decoder_for, dump, is_nested_too_deep, raised_by_user
-from bftkit.typed.shapes import Shape, contents_of, rename, shape_of, wire_type
+from bftkit.typed.shapes import Shape, contents_of, has_missing_hook, rename, shape_of, wire_type
 
 _SIMPLE = (bool, bytes, float, int, str, type(None))
 _RECURSION = types.NoneType()
@@ -71,7 +71,7 @@ class ValueCodec:
         self._may_nest = any(isinstance(part, types.AnyType) for part in parts)
         self._equality_is_whole = not any(map(_may_ignore_attributes, parts))
         self._has_post_init = any(hasattr(_class_of(part), "__post_init__") for part in parts)
-        self._has_open_enum = any(map(_is_open_enum, parts))
+        self._has_open_enum = any(map(has_missing_hook, parts))
         takes_text = get_origin(annotation) in (Union, UnionType) and str in get_args(annotation)
         self._simple = annotation if annotation in _SIMPLE else str if takes_text else None
         """A type whose values need no check."""
@@ -128,11 +128,6 @@ class ValueCodec:
 def _class_of(part: types.Type) -> Any:
     owner = getattr(part, "cls", None)
     return get_origin(owner) or owner
-
-
-def _is_open_enum(part: types.Type) -> bool:
-    """Return whether a type is an enum whose own `_missing_` decides which further values it has."""
-    return isinstance(part, types.EnumType) and part.cls._missing_.__module__ != "enum"
 
 
 def _require_same_types(value: Any, copy: Any, *, is_strict: bool) -> None:
