@@ -15,7 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from bftkit import Rejected, Replicated, command, renamed_from
-from bftkit.typed.encoding import MAX_COMPOSITE_KEYS, dump
+from bftkit.typed.encoding import MAX_COLLIDING_KEYS, dump
+from bftkit.typed.json_values import value_as_json
 from bftkit.typed.machine import TypedMachine
 from bftkit.typed.samples import call_from_words
 from bftkit.web.documents import JsonCalls, result_json
@@ -171,8 +172,55 @@ def test_members_run_no_default_factory_for_an_argument():
     assert machine.apply(call) == machine.apply(call)
 
 
-def test_members_bound_large_integers_and_their_use_as_keys():
-    machine, _ = echo_of(dict[int, int])
-    for value in ({1: 2**256}, dict.fromkeys(range(2**64, 2**64 + MAX_COMPOSITE_KEYS + 1), 0)):
-        with pytest.raises(Rejected):
-            machine.apply(dump(["echo", value]))
+def test_members_bound_large_integers():
+    with pytest.raises(Rejected):
+        echo_of(int)[0].apply(dump(["echo", 2**256]))
+
+
+EQUAL_HASHES = [(2**61 - 1) * (number + 9) for number in range(MAX_COLLIDING_KEYS + 1)]
+
+
+@pytest.mark.parametrize("amount", [0, 2**200], ids=["small", "large"])
+@pytest.mark.parametrize(
+    ("kind", "key"),
+    [
+        (dict[UUID, int], lambda number: UUID(int=number)),
+        (dict[Decimal, int] | None, Decimal),
+        (dict[tuple[int, int], int], lambda number: divmod(number, 2**32)),
+        (dict[float, int], float),
+        (dict[int, int], int),
+        (dict[Any, int], float),
+        (Any, lambda number: divmod(number, 2**32)),
+        (Any, int),
+    ],
+)
+def test_keys_that_may_collide_are_limited_in_each_dictionary(kind, key, amount):
+    (machine, http), value = echo_of(list[kind]), dict.fromkeys(map(key, EQUAL_HASHES), 0)
+    with pytest.raises(Rejected):
+        machine.apply(dump(["echo", [value], amount]))
+    with pytest.raises(TypeError, match=str(MAX_COLLIDING_KEYS)):
+        http.procedure.encode(([value], amount), {})
+    if kind not in (Any, dict[Any, int]):  # their keys in JSON are strings
+        with pytest.raises(HttpProblem, match="keys that are not strings"):
+            http.from_body(bytes(value_as_json({"value": [value]})))
+    value.popitem()
+    assert http.procedure.decode_result(machine.apply(http.procedure.encode(([value] * 2, amount), {}))) == [value] * 2
+
+
+@pytest.mark.parametrize("number", [0, 2**64])
+def test_too_many_keys_are_refused_before_one_is_hashed(number, monkeypatch):
+    (machine, http), hashed = echo_of(tuple[int, dict[UUID, int]]), []
+    value = number, {str(UUID(int=each)): 0 for each in EQUAL_HASHES}
+    monkeypatch.setattr(UUID, "__hash__", lambda key: hashed.append(key) or 0)
+    with pytest.raises(Rejected):
+        machine.apply(dump(["echo", value]))
+    with pytest.raises(HttpProblem):
+        http.from_body(json.dumps({"value": value}).encode())
+    assert not hashed
+
+
+def test_strings_and_small_integers_are_not_limited_as_keys():
+    machine, http = echo_of(tuple[dict[UUID, int], dict[str, float], dict[int, int], Any])
+    texts = dict.fromkeys(map(str, range(1_000)), 0.5)
+    value = {}, texts, dict.fromkeys(range(1_000), 2**64), texts
+    assert http.procedure.decode_result(machine.apply(http.from_body(json.dumps({"value": value}).encode()))) == value

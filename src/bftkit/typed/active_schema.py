@@ -17,7 +17,7 @@ from bftkit.errors import ConfigurationError, Rejected
 from bftkit.execution.shard import shard
 from bftkit.execution.user_code import is_local
 from bftkit.reconfig.change import MAX_SCHEMA_BYTES
-from bftkit.typed.encoding import decoder_for, dump, is_nested_too_deep
+from bftkit.typed.encoding import decoder_for, dump, require_bounded
 from bftkit.typed.keys import field_key
 from bftkit.typed.procedures import Procedure, without_defaults
 from bftkit.typed.replicated import StateField
@@ -44,7 +44,15 @@ class Calls:
         self.procedures: list[Procedure] = [each for each in procedures if each.schema.kind == kind]
         self.problem: str = f"{name} has no such {kind}, or it takes other arguments"
         """Why a call is refused. Every replica gives the same reason, with any version of Python and msgspec."""
-        self._by_type = {wire_type(each.schema.arguments, True): each for each in self.procedures}
+        self._by_type: dict[Any, Procedure] = {}
+        self._after_scan: dict[Procedure, Callable[[bytes], Any]] = {}
+        """Decoders for calls with untyped arguments. `_decode` reads only the name of such a call."""
+        for each in self.procedures:
+            wire = wire_type(each.schema.arguments, True)
+            if each.may_nest:
+                self._after_scan[each] = decoder_for(wire, is_call=True)
+                wire = msgspec.defstruct("Name", [], tag=each.name, array_like=True)
+            self._by_type[wire] = each
         self._decode = decoder_for(reduce(operator.or_, self._by_type), is_call=True) if self._by_type else None
 
     def restrict(self, procedure: Procedure, call: bytes) -> bytes:
@@ -63,8 +71,9 @@ class Calls:
             return None, None
         try:
             procedure = self._by_type[type(wire := self._decode(data))]
-            if procedure.may_nest and is_nested_too_deep(data):
-                return None, None
+            if procedure.may_nest:
+                require_bounded(data)
+                wire = self._after_scan[procedure](data)
             # Not the client's bytes: classes differ in how they treat a missing tag or a repeated name.
             return procedure, procedure.decode(dump(wire) if procedure.has_maps else data)
         except Exception as error:

@@ -14,9 +14,13 @@ agree up to here, and far beyond."""
 MAX_ARGUMENT_BITS = 256
 """Largest magnitude of an integer in an argument, in bits. Arithmetic on longer ones could stall all members."""
 
-MAX_COMPOSITE_KEYS = 1_024
-"""Most dictionary keys that are tuples or extensions, in a call with an integer of more than 64 bits. Such a call is
-decoded before its types are checked, and keys with equal hashes take quadratic time."""
+MAX_COLLIDING_KEYS = 256
+"""Most keys in one dictionary of an argument for which a client could choose equal hashes, such as UUIDs and tuples.
+
+Inserting such a key compares it with all earlier ones, so this limit keeps decoding linear in the size of a call. It
+counts keys and not collisions, because hashes differ among members."""
+
+TOO_MANY_KEYS = f"a dictionary has more than {MAX_COLLIDING_KEYS} keys that are not strings, bytes or 64-bit integers"
 
 _BIG_INTEGER = 1
 """Code of the msgpack extension for integers of more than 64 bits: big endian, signed."""
@@ -37,7 +41,8 @@ _FORMATS = {
 """Msgpack's formats by their first byte: the width of the length field, a fixed length to add to it, and the number
 of values in each entry of a container. If that number is 0, the length counts bytes."""
 _CONTAINERS = bytes(code for code, (_, _, values) in _FORMATS.items() if values)
-_COMPOSITES = _CONTAINERS + bytes([*range(0xC7, 0xCA), *range(0xD4, 0xD9)])
+_COLLIDING = frozenset([*_CONTAINERS, *range(0xC7, 0xCC), *range(0xD4, 0xD9)])
+"""The formats of keys that may have equal hashes when decoded without a type: containers, extensions and floats."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -105,8 +110,8 @@ def decoder_for(annotation: Any, *, is_call: bool = False) -> Callable[[bytes], 
         except msgspec.ValidationError as error:
             if raised_by_user(error) is not None or "got `ext`" not in str(error):
                 raise
-        if is_call and _count_composite_keys(data) > MAX_COMPOSITE_KEYS:
-            raise msgspec.ValidationError(f"more than {MAX_COMPOSITE_KEYS} keys are tuples, times or large integers")
+        if is_call:
+            require_bounded(data)
         # Msgspec takes no extension for an integer. A time with a zone has a type of msgpack, one without is a text.
         plain = msgspec.msgpack.decode(data, ext_hook=hook)
         try:
@@ -121,12 +126,32 @@ def decoder_for(annotation: Any, *, is_call: bool = False) -> Callable[[bytes], 
 
 def is_nested_too_deep(data: bytes) -> bool:
     """Return whether an encoded value is nested more than `MAX_DEPTH` deep, also in parts that its type ignores."""
-    if len(data) - len(data.translate(None, _CONTAINERS)) <= MAX_DEPTH:
-        return False  # each level needs such a byte
-    # Nothing is decoded: a dict of keys with equal hashes would take quadratic time.
-    at, unread, enclosing = 0, 1, list[int]()
-    while at < len(data) and data[at] in _FORMATS:
-        width, length, values = _FORMATS[data[at]]
+    return _may_be_deep(data) and _scan(data)[0]
+
+
+def require_bounded(call: bytes) -> None:
+    """Raise ValidationError unless a call is safe to decode without types: see `MAX_DEPTH` and `MAX_COLLIDING_KEYS`."""
+    if _may_be_deep(call) or 0xDE in call or 0xDF in call:  # other maps have at most 15 keys
+        is_too_deep, keys = _scan(call)
+        if is_too_deep:
+            raise msgspec.ValidationError(f"an argument is nested more than {MAX_DEPTH} deep")
+        if keys > MAX_COLLIDING_KEYS:
+            raise msgspec.ValidationError(TOO_MANY_KEYS)
+
+
+def _may_be_deep(data: bytes) -> bool:
+    return len(data) - len(data.translate(None, _CONTAINERS)) > MAX_DEPTH  # each level needs such a byte
+
+
+def _scan(data: bytes) -> tuple[bool, int]:
+    """Return whether a value is too deep or malformed, and the most `_COLLIDING` keys in one map. Decodes nothing."""
+    at, most_keys, enclosing = 0, 0, list[tuple[int, bool, int]]()
+    unread, is_map, keys = 1, False, 0  # of the innermost container
+    while at < len(data) and (code := data[at]) in _FORMATS:
+        if is_map and unread % 2 == 0 and code in _COLLIDING:
+            keys += 1
+            most_keys = max(most_keys, keys)
+        width, length, values = _FORMATS[code]
         at, unread = at + 1 + width, unread - 1
         if width:
             length += int.from_bytes(data[at - width : at])
@@ -134,26 +159,11 @@ def is_nested_too_deep(data: bytes) -> bool:
             at += length
         elif length:
             if len(enclosing) > MAX_DEPTH:
-                return True
-            enclosing.append(unread)
-            unread = length * values
+                break
+            enclosing.append((unread, is_map, keys))
+            unread, is_map, keys = length * values, values == 2, 0
         while not unread:
             if not enclosing:
-                return False
-            unread = enclosing.pop()
-    return True  # malformed
-
-
-def _count_composite_keys(data: bytes) -> int:
-    count, at, open_containers = 0, 0, [[1, False]]  # for each: its unread values, and whether it is a map
-    while open_containers and at < len(data) and data[at] in _FORMATS:
-        unread, is_map = open_containers[-1]
-        count += is_map and unread % 2 == 0 and data[at] in _COMPOSITES
-        open_containers[-1][0] -= 1
-        width, length, values = _FORMATS[data[at]]
-        length += int.from_bytes(data[at + 1 : at + 1 + width])
-        at += 1 + width + (0 if values else length)
-        open_containers.append([length * values, values == 2])
-        while open_containers and not open_containers[-1][0]:
-            open_containers.pop()
-    return count
+                return False, most_keys
+            unread, is_map, keys = enclosing.pop()
+    return True, most_keys

@@ -15,7 +15,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from bftkit.typed.encoding import MAX_ARGUMENT_BITS, MAX_COMPOSITE_KEYS, decoder_for, dump
+from bftkit.typed.encoding import MAX_ARGUMENT_BITS, MAX_COLLIDING_KEYS, TOO_MANY_KEYS, decoder_for, dump
 from bftkit.typed.procedures import Procedure
 from bftkit.typed.shapes import ANY, Shape, rename, wire_type
 from bftkit.typed.values import Layout, with_defaults
@@ -142,11 +142,9 @@ def _plain_map(value: Mapping[str, Any], shape: Shape | None, path: str) -> dict
     if shape is None or shape.kind == "dict":
         keys, items = (ANY, ANY) if shape is None else shape.items
         names = [_plain(parse_bare(key, keys), keys, f"{path}[...]") for key in value]
-        if (
-            sum(isinstance(each, tuple) or (type(each) is int and abs(each) >> 64 > 0) for each in names)
-            > MAX_COMPOSITE_KEYS
-        ):
-            raise ValueError(f"More than {MAX_COMPOSITE_KEYS} keys are tuples or large integers - at `{path}`")
+        colliding = len(names) if shape is not None and shape.has_colliding_keys else sum(map(_may_collide, names))
+        if colliding > MAX_COLLIDING_KEYS:
+            raise ValueError(f"{TOO_MANY_KEYS} - at `{path}`")
         with suppress(msgspec.ValidationError):  # the decoder names the key that does not fit
             if len(set(map(decoder_for(wire_type(keys)), map(dump, names)))) < len(names):
                 raise ValueError(f"Two keys have the same value - at `{path}`")
@@ -158,6 +156,10 @@ def _plain_map(value: Mapping[str, Any], shape: Shape | None, path: str) -> dict
                 f"Object contains unknown field `{name}` - at `{path}`; it has {', '.join(known) or 'none'}"
             )
     return {name: _plain(item, known[name], f"{path}.{name}") for name, item in value.items()}
+
+
+def _may_collide(key: Any) -> bool:
+    return key.bit_length() > 64 if isinstance(key, int) else not isinstance(key, str | bytes)
 
 
 def with_encoded_names(value: Any, layout: Layout | None, **options: Any) -> Any:

@@ -21,7 +21,7 @@ from bftkit.core.limits import excess
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.execution.shard import current_shard
 from bftkit.state.rows import StateFailure
-from bftkit.typed.encoding import dump
+from bftkit.typed.encoding import dump, require_bounded
 from bftkit.typed.schema import MethodSchema
 from bftkit.typed.transaction import STATE, ObjectState
 from bftkit.typed.values import Layout, ValueCodec, require_encodable, require_unchanged, type_hints
@@ -232,6 +232,9 @@ class Procedure:
         self.decode: Callable[[bytes], msgspec.Struct] = self.layout.decode
         shape = self.layout.shape
         self._defaults = shape.trailing_defaults
+        self._needs_wire_form = bool(
+            self._defaults or self.layout.has_objects or any(each.has_colliding_keys for each in shape.walk())
+        )
         key = shape.attributes[self.arguments.__struct_fields__.index(self.shard_by)].name if self.shard_by else ""
         self._use(
             MethodSchema(
@@ -312,10 +315,12 @@ class Procedure:
         """Encode a call from a value for each field of `self.arguments`; raises as `encode`."""
         try:
             data = self.layout.encode((self.name, *arguments))
+            if self.may_nest:
+                require_bounded(data)
+            if self._needs_wire_form:
+                data = without_defaults(self.name, self.layout.decode_wire(data), self._defaults)
             if (arrived := msgspec.structs.astuple(self.decode(data))) != arguments:
                 require_unchanged(arguments, arrived)
-            if self._defaults or self.layout.has_objects:
-                data = without_defaults(self.name, self.layout.decode_wire(data), self._defaults)
         except (msgspec.MsgspecError, ArithmeticError, RecursionError, TypeError, UnicodeError) as error:
             names = self.arguments.__struct_fields__
             problem = re.sub(r"`\$\[(\d+)\]", lambda place: f"`{names[int(place[1]) - 1]}", str(error))

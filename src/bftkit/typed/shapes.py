@@ -22,7 +22,7 @@ import msgspec
 from msgspec import inspect as types
 
 from bftkit.core.ids import DECODE_ERRORS
-from bftkit.typed.encoding import decode_plain, decoder_for, dump
+from bftkit.typed.encoding import MAX_COLLIDING_KEYS, decode_plain, decoder_for, dump
 
 FORMER_NAME = "x-renamed-from"
 RETIRED = "x-retired"
@@ -48,6 +48,8 @@ _SCALARS: dict[type[types.Type], Any] = {
     types.UUIDType: UUID,
 }
 _BY_KIND = {each.__name__: each for each in _SCALARS.values()}
+_UNLIMITED_KEYS = frozenset({"Any", "NoneType", "bool", "bytes", "date", "enum", "int", "str"})
+"""Kinds of keys that their type does not limit. `require_bounded` counts large integers and untyped keys."""
 _CONSTRAINTS = ("ge", "gt", "le", "lt", "multiple_of", "min_length", "max_length", "pattern", "tz")
 
 
@@ -96,6 +98,11 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
     def trailing_defaults(self) -> list[bytes]:
         """Return the encoded defaults of the last attributes, which an array may omit."""
         return list(filter(None, takewhile(bool, (each.default for each in reversed(self.attributes)))))[::-1]
+
+    @property
+    def has_colliding_keys(self) -> bool:
+        """Return whether this is a dict whose type of keys lets a client choose many with equal hashes."""
+        return self.kind == "dict" and any(each.kind not in _UNLIMITED_KEYS for each in self.items[0].alternatives)
 
     def walk(self) -> Iterator["Shape"]:
         """Yield this shape and all shapes in it."""
@@ -261,7 +268,8 @@ def wire_type(shape: Shape, is_strict: bool = False) -> Any:
     """Return a type that decodes the values of a shape without running code of the application.
 
     Its objects encode their attributes in the order of their names, and omit those that have their default. Unknown
-    attributes are dropped. With `is_strict` they are an error, and so are missing ones without a constant default.
+    attributes are dropped. With `is_strict` they are an error, and so are missing ones without a constant default,
+    and dictionaries beyond `MAX_COLLIDING_KEYS`.
     """
     items = tuple(wire_type(each, is_strict) for each in shape.items)
     kind: Any
@@ -281,7 +289,10 @@ def wire_type(shape: Shape, is_strict: bool = False) -> Any:
             kind = GenericAlias(tuple if shape.kind == "tuple" else dict, items)
         case _:
             kind = _BY_KIND[shape.kind]
-    return Annotated[kind, msgspec.Meta(**dict(shape.constraints))] if shape.constraints else kind
+    constraints = dict(shape.constraints)
+    if is_strict and shape.has_colliding_keys:  # msgspec checks the length before it reads a key
+        constraints["max_length"] = min(constraints.get("max_length", MAX_COLLIDING_KEYS), MAX_COLLIDING_KEYS)
+    return Annotated[kind, msgspec.Meta(**constraints)] if constraints else kind
 
 
 def _object_type(shape: Shape, is_strict: bool) -> Any:
