@@ -50,6 +50,43 @@ class Cash(msgspec.Struct, tag=True, array_like=True):
     data: bytes
 
 
+@dataclass
+class Fee:
+    net: int
+
+    def __post_init__(self):
+        self.net -= 1
+
+
+@dataclass
+class Trail:
+    steps: list[str] = field(compare=False)
+
+    def __post_init__(self):
+        self.steps.append("seen")
+
+
+@dataclass
+class Weight:
+    unit: str
+    value: float
+
+    def __post_init__(self):
+        self.unit = self.unit.lower()
+
+
+class Retry(msgspec.Struct):
+    times: int = 0
+
+
+class Persistent(Retry, omit_defaults=True):
+    times: int = 5
+
+
+class Delayed(Retry, omit_defaults=True):
+    delay: int = 5
+
+
 INTEGERS = st.integers(1 - 2**256, 2**256 - 1) | st.sampled_from(
     [2**53 - 1, 2**53 + 1, 2**64, -(2**63) - 1, 2**256 - 1]
 )
@@ -121,8 +158,13 @@ def test_values_of_every_type_pass_through_all_interfaces(kind, data, amount):
         (int, "1e999999", "cannot hold"),
         (float, str(2**53 + 1), "cannot hold"),
         (list[datetime], '["2027-01-01T00:00:00.0000001Z"]', "microseconds"),
+        (Fee, '{"net": 10}', "would arrive"),
+        (Trail, '{"steps": []}', "would arrive"),
+        (Order, '{"amount": 1, "cents": 2}', "cents"),
+        (int, "1.2e+21", "only digits"),
+        (int, "9007199254740993.0", "only digits"),
     ],
-    ids=range(10),
+    ids=range(15),
 )
 def test_json_that_would_change_is_refused(kind, text, words):
     machine, http = echo_of(kind)
@@ -146,11 +188,37 @@ class Express(Order):
         (Any, Decimal(1)),
         (Any, [Order(1)]),
         (list[int], {1}),
+        (Fee, Fee(10)),
+        (Trail, Trail([])),
+        (Weight, Weight("g", 2**53 + 1)),
+        (Weight, {"unit": "g", "value": 2**53 + 1}),
+        (Retry, Persistent()),
+        (Retry, Delayed()),
+        (Order, {"cents": 1, "amount": 2}),
+        (datetime, "2027-01-01T00:00:00.0000001Z"),
+        (dict[time, int], {"00:00:00.0000001": 1}),
     ],
 )
 def test_a_python_value_that_would_change_is_refused(kind, value):
     with pytest.raises(TypeError):
         echo_of(kind)[1].procedure.encode((value,), {})
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "expected"),
+    [
+        (Order, {"cents": 1}, Order(1)),
+        (Card, {"type": "Card", "number": 1}, Card(1)),
+        (Cash, ["Cash", b"a"], Cash(b"a")),
+        (Point, [1], Point(1)),
+        (Retry, Persistent(3), Retry(3)),
+        (Weight, Weight("KG", 2), Weight("kg", 2.0)),
+        (dict[time, Level], {"00:00:00.000001000": 1}, {time(microsecond=1): Level.LOW}),
+    ],
+)
+def test_an_annotation_converts_a_python_value_without_loss(kind, value, expected):
+    machine, http = echo_of(kind)
+    assert machine.interface.commands.decode(http.procedure.encode((value,), {}))[1].value == expected
 
 
 def test_a_time_with_a_zone_arrives_in_utc():

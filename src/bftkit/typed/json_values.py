@@ -15,10 +15,10 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from bftkit.typed.encoding import MAX_ARGUMENT_BITS, MAX_COLLIDING_KEYS, TOO_MANY_KEYS, decoder_for, dump
+from bftkit.typed.encoding import MAX_COLLIDING_KEYS, TOO_MANY_KEYS, decoder_for, dump
 from bftkit.typed.procedures import Procedure
 from bftkit.typed.shapes import ANY, Shape, rename, wire_type
-from bftkit.typed.values import Layout, with_defaults
+from bftkit.typed.values import BELOW_A_MICROSECOND, Layout, with_defaults
 
 LARGEST_SAFE_INTEGER = (1 << 53) - 1
 INTEGER_PATTERN = "^-?(0|[1-9][0-9]*)$"
@@ -26,7 +26,6 @@ INTEGER_PATTERN = "^-?(0|[1-9][0-9]*)$"
 
 _TEXTS = frozenset({"Any", "Decimal", "UUID", "bytes", "date", "datetime", "str", "time", "timedelta"})
 _STRING_OR_NUMBER = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"|(-?[0-9]{16,}+)(?![.eE])|[-+.0-9eE]+')
-_BELOW_A_MICROSECOND = re.compile(r"\.[0-9]{6}0*+[1-9]")
 
 
 def parse_json(text: str | bytes) -> Any:
@@ -108,7 +107,7 @@ def _plain(value: Any, shape: Shape, path: str) -> Any:
         if isinstance(value, str):
             if not takes_text(shape, value) and re.fullmatch(INTEGER_PATTERN, value) and kinds & {"int", "enum"}:
                 return int(value)
-            if kinds & {"datetime", "time", "timedelta"} and _BELOW_A_MICROSECOND.search(value):
+            if kinds & {"datetime", "time", "timedelta"} and BELOW_A_MICROSECOND.search(value):
                 raise ValueError("A time has at most microseconds")
             return b64decode(value, validate=True) if "bytes" in kinds else value
         return _number(value, kinds) if type(value) in (int, Decimal) else value
@@ -121,13 +120,6 @@ def _number(value: int | Decimal, kinds: set[str]) -> Any:
         return value
     if "Decimal" in kinds and "float" not in kinds:
         return str(value)
-    # JSON Schema counts 5.0 as an integer, and some languages write every number so.
-    if (
-        not kinds & {"float", "Any"}
-        and -(1 << MAX_ARGUMENT_BITS) < value < 1 << MAX_ARGUMENT_BITS
-        and value == int(value)
-    ):
-        return int(value)
     near = float(Decimal(value))
     if (
         math.isinf(near)
@@ -135,6 +127,11 @@ def _number(value: int | Decimal, kinds: set[str]) -> Any:
         or (isinstance(value, int) and value not in (near, Decimal(repr(near))))
     ):
         raise ValueError("A float cannot hold this number")
+    # JSON Schema counts 5.0 as an integer, and some languages write every number so.
+    if not kinds & {"float", "Any"} and value == int(value):
+        if abs(near) > LARGEST_SAFE_INTEGER:
+            raise ValueError("The sender may have rounded this number: write a large integer with only digits")
+        return int(value)
     return value if isinstance(value, int) and "enum" in kinds else near
 
 

@@ -24,7 +24,7 @@ from bftkit.state.rows import StateFailure
 from bftkit.typed.encoding import dump, require_bounded
 from bftkit.typed.schema import MethodSchema
 from bftkit.typed.transaction import STATE, ObjectState
-from bftkit.typed.values import Layout, ValueCodec, require_encodable, require_unchanged, type_hints
+from bftkit.typed.values import Layout, ValueCodec, equality_is_whole, require_encodable, require_unchanged, type_hints
 
 P = ParamSpec("P")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -232,6 +232,7 @@ class Procedure:
         self.decode: Callable[[bytes], msgspec.Struct] = self.layout.decode
         shape = self.layout.shape
         self._defaults = shape.trailing_defaults
+        self._equality_is_whole = equality_is_whole(self.arguments)
         self._needs_wire_form = bool(
             self._defaults or self.layout.has_objects or any(each.has_colliding_keys for each in shape.walk())
         )
@@ -319,7 +320,7 @@ class Procedure:
                 require_bounded(data)
             if self._needs_wire_form:
                 data = without_defaults(self.name, self.layout.decode_wire(data), self._defaults)
-            if (arrived := msgspec.structs.astuple(self.decode(data))) != arguments:
+            if (arrived := msgspec.structs.astuple(self.decode(data))) != arguments or not self._equality_is_whole:
                 require_unchanged(arguments, arrived)
         except (msgspec.MsgspecError, ArithmeticError, RecursionError, TypeError, UnicodeError) as error:
             names = self.arguments.__struct_fields__

@@ -6,10 +6,11 @@ same bytes as the program before it.
 """
 
 import dataclasses
+import re
 import reprlib
 from collections.abc import Callable, Iterator
 from copy import copy as copy_of
-from datetime import UTC, datetime
+from datetime import UTC, datetime, time, timedelta
 from enum import Enum
 from types import UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
@@ -21,6 +22,9 @@ from bftkit.errors import ConfigurationError
 from bftkit.execution.user_code import is_local
 from bftkit.typed.encoding import MAX_DEPTH, decode_plain, decoder_for, dump, is_nested_too_deep, raised_by_user
 from bftkit.typed.shapes import Shape, contents_of, has_missing_hook, rename, shape_of, wire_type
+
+BELOW_A_MICROSECOND = re.compile(r"\.[0-9]{6}0*+[1-9]")
+"""Finds the digits that msgspec would round in the text of a time."""
 
 _SIMPLE = (bool, bytes, float, int, str, type(None))
 _RECURSION = types.NoneType()
@@ -69,7 +73,7 @@ class ValueCodec:
         self.is_mutable: bool = any(isinstance(part, _MUTABLE) for part in parts)
         """Whether a value can be changed in place."""
         self._may_nest = any(isinstance(part, types.AnyType) for part in parts)
-        self._equality_is_whole = not any(map(_may_ignore_attributes, parts))
+        self._equality_is_whole = equality_is_whole(annotation)
         self._has_post_init = any(hasattr(_class_of(part), "__post_init__") for part in parts)
         self._has_open_enum = any(map(has_missing_hook, parts))
         takes_text = get_origin(annotation) in (Union, UnionType) and str in get_args(annotation)
@@ -154,29 +158,56 @@ def _require_same_types(value: Any, copy: Any, *, is_strict: bool) -> None:
 
 
 def require_unchanged(sent: Any, arrived: Any) -> None:
-    """Raise TypeError if an argument has lost its type or its precision on its way.
+    """Raise TypeError unless each part of an argument is found with the same value in its decoded copy.
 
     Its annotation may convert plain values, such as a text to a UUID, a dict to an object, or a list to a tuple.
     """
     waiting = [(sent, arrived)]
     while waiting:
         one, other = waiting.pop()
-        inner, inner_copy = contents_of(one), contents_of(other)
-        if isinstance(other, dict) and isinstance(one, dict) and one.keys() == other.keys():
-            waiting += [(item, other[key]) for key, item in one.items()]
-        elif _is_object(other):
-            if type(one) is type(other) and not hasattr(one, "__post_init__"):
-                waiting += zip(inner, inner_copy, strict=True)
-        elif isinstance(one, dict | list | tuple) and len(inner) <= len(inner_copy):
-            waiting += zip(inner, inner_copy, strict=False)
-        elif not (type(one) is str or (type(one) is int and isinstance(other, Enum)) or _is_same(one, other)):
+        if (pairs := _paired_contents(one, other)) is None:
             raise TypeError(f"{reprlib.repr(one)} would arrive as {reprlib.repr(other)}")
+        waiting += pairs
+
+
+def _paired_contents(sent: Any, arrived: Any) -> list[tuple[Any, Any]] | None:
+    """Return each value directly within `sent` beside its copy; None if the two differ at this level."""
+    if _is_object(arrived) and (isinstance(sent, dict) or _is_object(sent)):
+        given, found = sent if isinstance(sent, dict) else _attributes_of(sent), _attributes_of(arrived)
+        return [(item, found[name]) for name, item in given.items()] if given.keys() <= found.keys() else None
+    if isinstance(sent, dict) and isinstance(arrived, dict) and sent.keys() == arrived.keys():
+        return [(item, arrived[key]) for key, item in sent.items()]
+    if isinstance(sent, dict | list | tuple):
+        items = contents_of(sent)
+        copies = list(_attributes_of(arrived).values()) if _is_object(arrived) else contents_of(arrived)
+        if _is_object(arrived) or hasattr(arrived, "_fields"):
+            del copies[len(items) :]  # defaults
+        return list(zip(items, copies, strict=True)) if len(items) == len(copies) else None
+    return [] if _is_same(sent, arrived) else None
+
+
+def _attributes_of(value: Any) -> dict[str, Any]:
+    """Return the tag and the attributes of an object, by the names that msgspec gives them."""
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name, msgspec.UNSET) for field in dataclasses.fields(value)}
+    config = value.__struct_config__
+    tag = {} if config.tag is None else {config.tag_field: config.tag}
+    return tag | dict(zip(value.__struct_encode_fields__, contents_of(value), strict=True))
 
 
 def _is_same(one: Any, other: Any) -> bool:
+    if type(one) is str and type(other) is not str:
+        return not (isinstance(other, datetime | time | timedelta) and BELOW_A_MICROSECOND.search(one))
+    if type(one) is int and isinstance(other, Enum):
+        return True
     if isinstance(one, datetime) and one.tzinfo is not None:
         one = one.astimezone(UTC)  # an hour that its zone repeats equals no time of another zone
     return repr(one) == repr(other) or bool(one == other)  # NaN equals nothing
+
+
+def equality_is_whole(annotation: Any) -> bool:
+    """Return whether `==` compares all attributes of all objects in the values of a type."""
+    return not any(map(_may_ignore_attributes, _parts(annotation)))
 
 
 def _may_ignore_attributes(part: types.Type) -> bool:
