@@ -15,6 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from bftkit import Rejected, Replicated, command, renamed_from
+from bftkit.cli.options import as_plain, to_text
 from bftkit.typed.encoding import MAX_COLLIDING_KEYS, dump
 from bftkit.typed.json_values import value_as_json
 from bftkit.typed.machine import TypedMachine
@@ -99,7 +100,7 @@ VALUES: dict[Any, st.SearchStrategy[Any]] = {
     },
     int: INTEGERS,
     Annotated[int, msgspec.Meta(ge=0)]: INTEGERS.map(abs),
-    float: st.floats(allow_nan=False, allow_infinity=False),
+    float: st.floats(allow_nan=False),
     Decimal: st.decimals(allow_nan=False),
     str: TEXTS,
     str | None: st.none() | TEXTS,
@@ -109,6 +110,7 @@ VALUES: dict[Any, st.SearchStrategy[Any]] = {
     list[Order]: st.lists(st.builds(Order, INTEGERS, st.booleans()), max_size=2),
     dict[int, str]: st.dictionaries(INTEGERS, TEXTS, max_size=2),
     dict[tuple[int, str], bool]: st.dictionaries(st.tuples(INTEGERS, TEXTS), st.booleans(), max_size=2),
+    dict[bytes, list[bytes]]: st.dictionaries(st.binary(), st.lists(st.binary(), max_size=2), max_size=2),
     Point: st.builds(Point, INTEGERS, INTEGERS),
     Options: st.fixed_dictionaries({}, optional={"limit": INTEGERS}),
     Card | None: st.none() | st.builds(Card, INTEGERS),
@@ -137,10 +139,9 @@ def test_values_of_every_type_pass_through_all_interfaces(kind, data, amount):
     assert http.procedure.decode_result(result) == value
     in_javascript = json.loads(bytes(result_json(http.procedure, result)), parse_int=lambda digits: int(float(digits)))
     assert machine.apply(http.from_body(json.dumps({"value": in_javascript, "amount": amount}).encode())) == result
-    word = in_javascript if isinstance(in_javascript, str) else json.dumps(in_javascript)
-    if isinstance(value, bytes):
-        word = value.hex()
-    elif kind == str | None and value in ("null", '"null"'):
+    printed = as_plain(http.procedure.decode_result(result), http.procedure.results.layout)
+    word = printed if isinstance(printed, str) else json.dumps(printed)
+    if kind == str | None and value in ("null", '"null"'):
         word = f'"{value}"'
     assert machine.apply(call_from_words(machine.interface.procedures, ["echo", word, str(amount)])[1]) == result
 
@@ -292,3 +293,24 @@ def test_strings_and_small_integers_are_not_limited_as_keys():
     texts = dict.fromkeys(map(str, range(1_000)), 0.5)
     value = {}, texts, dict.fromkeys(range(1_000), 2**64), texts
     assert http.procedure.decode_result(machine.apply(http.from_body(json.dumps({"value": value}).encode()))) == value
+
+
+@pytest.mark.parametrize(
+    ("kind", "text"),
+    [
+        (list[int], '[9007199254740991, "-9007199254740992"]'),
+        (list[float], '["NaN", "Infinity", "-Infinity", 0.5]'),
+        (dict[tuple[int, int], bool], '{"[1, 2]": true}'),
+        (dict[bytes, list[bytes]], '{"abcd": ["abcd"]}'),
+    ],
+)
+def test_a_result_is_written_as_its_argument_was(kind, text):
+    machine, http = echo_of(kind)
+    _, call = call_from_words(machine.interface.procedures, ["echo", text])
+    assert to_text(machine, machine.apply(call), call) == text
+    result = machine.apply(http.from_body(b'{"value": %s}' % text.encode()))
+    assert json.loads(bytes(result_json(http.procedure, result))) == json.loads(text)
+
+
+def test_keys_with_the_same_text_are_both_shown():
+    assert as_plain({1: "a", "1": "b"}) == [[1, "a"], ["1", "b"]]

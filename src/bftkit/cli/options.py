@@ -24,7 +24,7 @@ from bftkit.errors import BftkitError, ConfigurationError, Rejected
 from bftkit.extras import missing_extra
 from bftkit.typed.calls import value_in
 from bftkit.typed.encoding import decode_plain
-from bftkit.typed.json_values import with_encoded_names
+from bftkit.typed.json_values import json_form
 from bftkit.typed.machine import TypedMachine
 from bftkit.typed.samples import call_from_words
 from bftkit.typed.values import Layout
@@ -394,12 +394,12 @@ def _as_text(value: Any) -> str:
 
 def as_plain(value: Any, layout: Layout | None = None) -> Any:
     """Return a value of a typed class in lists and dictionaries, with all attributes of its objects."""
-    return with_encoded_names(value, layout, builtin_types=(bytes,))
+    return json_form(value, layout, in_hex=True)
 
 
 def value_as_text(value: Any) -> str:
     """Return a value of a typed class for people: as JSON, with bytes in hexadecimal digits."""
-    return json.dumps(as_plain(value), default=_as_text, ensure_ascii=False)
+    return json.dumps(as_plain(value), ensure_ascii=False)
 
 
 def to_text(application: Any, data: bytes, call: bytes = b"") -> str:

@@ -1,7 +1,6 @@
 """Calls of a typed class from random values, for tests, and from words that a user has typed."""
 
 import re
-from base64 import b64encode
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -106,7 +105,8 @@ def call_from_words(procedures: Mapping[str, Procedure], words: Sequence[str]) -
     attributes = dict(zip(procedure.arguments.__struct_fields__, procedure.schema.arguments.attributes, strict=True))
     given = zip((attributes[each.name] for each in parameters), words[1:], strict=False)
     try:
-        return procedure, call_from_json(procedure, {each.name: _argument(word, each) for each, word in given})
+        arguments = {each.name: _argument(word, each) for each, word in given}
+        return procedure, call_from_json(procedure, arguments, in_hex=True)
     except ValueError as error:
         raise Rejected(f"{error}; write: {usage(procedure)}") from None
 
@@ -118,7 +118,7 @@ def _argument(word: str, parameter: Attribute) -> Any:
     if kinds & {"NoneType", "Any"} and re.fullmatch(r'("*)null\1', word):
         return None if word == "null" else word[1:-1]
     if "bytes" in kinds:
-        return b64encode(_value(word, bytes, parameter.name)).decode()
+        return _value(word, bytes, parameter.name)
     if kinds <= {"bool", "NoneType"}:
         return _value(word, bool, parameter.name)
     return parse_bare(word, parameter.shape)

@@ -10,7 +10,7 @@ import msgspec
 
 from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.typed.idempotency import REPEAT_MS
-from bftkit.typed.json_values import INTEGER_PATTERN
+from bftkit.typed.json_values import INTEGER_PATTERN, NOT_FINITE_PATTERN
 from bftkit.typed.machine import Interface
 from bftkit.typed.shapes import FORMER_NAME
 from bftkit.web.calls import KEY_PATTERN
@@ -215,10 +215,12 @@ def _walk(schema: Any, components: Mapping[str, Schema]) -> Iterator[Schema]:
 
 
 def _complete(schemas: Sequence[Schema], components: Mapping[str, Schema]) -> None:
-    """Add what the annotations of an application leave unsaid: integers as strings, base64, and first names."""
+    """Add what the annotations of an application leave unsaid: numbers as strings, base64, and first names."""
     for schema in _walk(list(schemas), components):
         if schema.get("type") == "integer":
             schema |= {"type": ["integer", "string"], "pattern": INTEGER_PATTERN}
+        if schema.get("type") == "number":
+            schema |= {"type": ["number", "string"], "pattern": NOT_FINITE_PATTERN}
         if schema.get("contentEncoding") == "base64":
             schema["pattern"] = _BASE64
         if properties := schema.get("properties"):
