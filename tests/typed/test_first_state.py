@@ -67,7 +67,7 @@ def test_arguments_get_their_types_and_each_method_those_that_it_names():
         ({"supply": 1, "surplus": 1}, "Mint takes no genesis argument surplus; it takes supply, founder"),
         ({"supply": -1}, "the genesis of Mint refuses to start: a supply is not negative"),
         ({"supply": 0}, "the genesis of Mint has raised ZeroDivisionError"),
-        ({"supply": 1 << 70}, "cannot be encoded"),
+        ({"supply": 1 << 70}, "as a string of digits"),
         ({"supply": 1, "founder": bytes(70_000)}, "may have 65,536"),
     ],
 )
@@ -75,6 +75,22 @@ async def test_a_cluster_with_wrong_arguments_does_not_start(arguments, problem)
     with pytest.raises(ConfigurationError, match=problem):
         async with Cluster.in_memory(4, Mint, genesis_arguments=arguments):
             pytest.fail("it has started")
+
+
+def test_arguments_arrive_exactly_or_are_refused():
+    got: list[Any] = []
+
+    class Exact(Mint):
+        @genesis
+        def then(self, grants: dict[int, Grant], rate: float = 0.0) -> None:
+            got.append(grants)
+
+    founded(Exact(), supply=1, grants={"7": {"to": "ab", "amount": str(2**200)}}, rate=0.1)
+    assert got == [{7: Grant(b"\xab", 2**200)}]
+    with pytest.raises(ConfigurationError, match="unknown field `locked`"):
+        founded(Exact(), supply=1, grants={"7": {"to": "ab", "amount": 1, "locked": True}})
+    with pytest.raises(ConfigurationError, match="cannot hold"):
+        founded(Exact(), supply=1, grants={}, rate=2**53 + 1)
 
 
 def test_arguments_need_a_genesis():

@@ -21,7 +21,9 @@ def encode_arguments(arguments: Mapping[str, Any] | None) -> EncodedArguments:
         return msgspec.UNSET
     try:
         data = canonical(msgspec.convert(arguments, dict[str, Any]))
-    except (msgspec.MsgspecError, OverflowError, RecursionError, TypeError, UnicodeError) as error:
+    except OverflowError:
+        raise ConfigurationError("write a genesis argument of more than 64 bits as a string of digits") from None
+    except (msgspec.MsgspecError, RecursionError, TypeError, UnicodeError) as error:
         raise ConfigurationError(f"the genesis arguments cannot be encoded: {error}") from None
     if len(data) > MAX_ARGUMENTS_BYTES:
         raise ConfigurationError(

@@ -4,11 +4,10 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
-import msgspec
-from msgspec import inspect as types
-
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
-from bftkit.typed.values import require_encodable, type_hints
+from bftkit.typed.json_values import value_from_json
+from bftkit.typed.values import Layout, require_encodable, type_hints
 
 F = TypeVar("F", bound=Callable[..., None])
 
@@ -51,10 +50,10 @@ class GenesisMethod:
         arguments: dict[str, Any] = {}
         for name, parameter in self.parameters.items():
             if name in values:
+                layout = Layout(parameter.annotation, f"{self._title}: {name}")
                 try:
-                    value = _with_bytes(values[name], types.type_info(parameter.annotation))
-                    arguments[name] = msgspec.convert(value, parameter.annotation, str_keys=True, builtin_types=[bytes])
-                except (msgspec.ValidationError, ValueError) as error:
+                    arguments[name] = value_from_json(values[name], layout, in_hex=True)
+                except (TypeError, *DECODE_ERRORS) as error:
                     raise ConfigurationError(f"the genesis argument {name} of {self._title}: {error}") from None
             elif parameter.default is parameter.empty:
                 raise ConfigurationError(f"{self._title} needs the genesis argument `{parameter}`")
@@ -76,28 +75,3 @@ def call_genesis(methods: Sequence[tuple[Any, GenesisMethod]], application: Any,
             raise ConfigurationError(f"{owner} takes no genesis argument {name}; it takes {', '.join(known) or 'none'}")
     for target, each in methods:
         each.method(target, **each.arguments_in(values))
-
-
-def _with_bytes(value: Any, kind: Any) -> Any:
-    """Return a value with bytes in place of the texts where its type has bytes; ValueError unless they are digits."""
-    match kind, value:
-        case types.Metadata(), _:
-            return _with_bytes(value, kind.type)
-        case types.UnionType(), _:
-            for member in kind.types:
-                value = _with_bytes(value, member)
-        case types.BytesType(), str():
-            try:
-                return bytes.fromhex(value)
-            except ValueError:
-                raise ValueError("write bytes in hexadecimal digits") from None
-        case types.CollectionType(), list():
-            return [_with_bytes(item, kind.item_type) for item in value]
-        case types.TupleType(), list() if len(value) == len(kind.item_types):
-            return list(map(_with_bytes, value, kind.item_types))
-        case types.DictType(), dict():
-            return {_with_bytes(key, kind.key_type): _with_bytes(item, kind.value_type) for key, item in value.items()}
-        case _, dict() if hasattr(kind, "fields"):
-            fields = {field.encode_name: field.type for field in kind.fields}
-            return {name: _with_bytes(item, fields.get(name)) for name, item in value.items()}
-    return value

@@ -1,4 +1,4 @@
-"""Arguments from JSON and results as JSON, without loss: for HTTP and the command line.
+"""Arguments from JSON and results as JSON, without loss: for HTTP, the command line and the genesis file.
 
 JavaScript reads every number as a double. So an integer may be sent as a string of digits, and one that a double
 cannot hold is returned as such a string. NaN and the infinities are strings too. Bytes are base64 in HTTP, and
