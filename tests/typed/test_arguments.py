@@ -6,6 +6,7 @@ from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
 from functools import cache
+from types import GenericAlias
 from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 from uuid import UUID, uuid4
 
@@ -264,7 +265,7 @@ EQUAL_HASHES = [(2**61 - 1) * (number + 9) for number in range(MAX_COLLIDING_KEY
     ],
 )
 def test_keys_that_may_collide_are_limited_in_each_dictionary(kind, key, amount):
-    (machine, http), value = echo_of(list[kind]), dict.fromkeys(map(key, EQUAL_HASHES), 0)
+    (machine, http), value = echo_of(GenericAlias(list, kind)), dict.fromkeys(map(key, EQUAL_HASHES), 0)
     with pytest.raises(Rejected):
         machine.apply(dump(["echo", [value], amount]))
     with pytest.raises(TypeError, match=str(MAX_COLLIDING_KEYS)):
