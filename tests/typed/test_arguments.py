@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from bftkit import Rejected, Replicated, command, renamed_from
 from bftkit.cli.options import as_plain, to_text
-from bftkit.typed.encoding import MAX_COLLIDING_KEYS, dump
+from bftkit.typed.encoding import MAX_COLLIDING_KEYS, MAX_INTEGER_KEYS, dump
 from bftkit.typed.json_values import value_as_json
 from bftkit.typed.machine import TypedMachine
 from bftkit.typed.samples import call_from_words
@@ -289,7 +289,18 @@ def test_too_many_keys_are_refused_before_one_is_hashed(number, monkeypatch):
     assert not hashed
 
 
-def test_strings_and_small_integers_are_not_limited_as_keys():
+@pytest.mark.parametrize("kind", [dict[int, int], dict[int | str, int], Any])
+def test_integer_keys_are_limited(kind):
+    (machine, http), value = echo_of(kind), dict.fromkeys(range(MAX_INTEGER_KEYS + 1), 0)
+    with pytest.raises(Rejected):
+        machine.apply(dump(["echo", value]))
+    with pytest.raises(TypeError, match=str(MAX_INTEGER_KEYS)):
+        http.procedure.encode((value,), {})
+    value.popitem()
+    assert http.procedure.decode_result(machine.apply(http.procedure.encode((value,), {}))) == value
+
+
+def test_strings_and_small_integers_do_not_count_as_colliding_keys():
     machine, http = echo_of(tuple[dict[UUID, int], dict[str, float], dict[int, int], Any])
     texts = dict.fromkeys(map(str, range(1_000)), 0.5)
     value = {}, texts, dict.fromkeys(range(1_000), 2**64), texts

@@ -20,7 +20,13 @@ MAX_COLLIDING_KEYS = 256
 Inserting such a key compares it with all earlier ones, so this limit keeps decoding linear in the size of a call. It
 counts keys and not collisions, because hashes differ among members."""
 
-TOO_MANY_KEYS = f"a dictionary has more than {MAX_COLLIDING_KEYS} keys that are not strings, bytes or 64-bit integers"
+MAX_INTEGER_KEYS = 4_096
+"""Most integer keys in one dictionary of an argument. Their hashes differ, but can share one probe sequence."""
+
+TOO_MANY_KEYS = (
+    f"a dictionary has more than {MAX_INTEGER_KEYS} integer keys, or more than {MAX_COLLIDING_KEYS} keys that are not "
+    "strings, bytes or 64-bit integers"
+)
 
 _BIG_INTEGER = 1
 """Code of the msgpack extension for integers of more than 64 bits: big endian, signed."""
@@ -43,6 +49,7 @@ of values in each entry of a container. If that number is 0, the length counts b
 _CONTAINERS = bytes(code for code, (_, _, values) in _FORMATS.items() if values)
 _COLLIDING = frozenset([*_CONTAINERS, *range(0xC7, 0xCC), *range(0xD4, 0xD9)])
 """The formats of keys that may have equal hashes when decoded without a type: containers, extensions and floats."""
+_INTEGERS = frozenset([*range(0x80), *range(0xCC, 0xD4), *range(0xE0, 0x100)])
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -132,10 +139,10 @@ def is_nested_too_deep(data: bytes) -> bool:
 def require_bounded(call: bytes) -> None:
     """Raise ValidationError unless a call is safe to decode without types: see `MAX_DEPTH` and `MAX_COLLIDING_KEYS`."""
     if _may_be_deep(call) or 0xDE in call or 0xDF in call:  # other maps have at most 15 keys
-        is_too_deep, keys = _scan(call)
+        is_too_deep, has_too_many_keys = _scan(call)
         if is_too_deep:
             raise msgspec.ValidationError(f"an argument is nested more than {MAX_DEPTH} deep")
-        if keys > MAX_COLLIDING_KEYS:
+        if has_too_many_keys:
             raise msgspec.ValidationError(TOO_MANY_KEYS)
 
 
@@ -143,14 +150,14 @@ def _may_be_deep(data: bytes) -> bool:
     return len(data) - len(data.translate(None, _CONTAINERS)) > MAX_DEPTH  # each level needs such a byte
 
 
-def _scan(data: bytes) -> tuple[bool, int]:
-    """Return whether a value is too deep or malformed, and the most `_COLLIDING` keys in one map. Decodes nothing."""
-    at, most_keys, enclosing = 0, 0, list[tuple[int, bool, int]]()
-    unread, is_map, keys = 1, False, 0  # of the innermost container
+def _scan(data: bytes) -> tuple[bool, bool]:
+    """Return whether a value is too deep or malformed, and whether a map has too many keys. Decodes nothing."""
+    at, too_many, enclosing = 0, False, list[tuple[int, bool, int, int]]()
+    unread, is_map, colliding, integers = 1, False, 0, 0  # of the innermost container
     while at < len(data) and (code := data[at]) in _FORMATS:
-        if is_map and unread % 2 == 0 and code in _COLLIDING:
-            keys += 1
-            most_keys = max(most_keys, keys)
+        if is_map and unread % 2 == 0:
+            colliding, integers = colliding + (code in _COLLIDING), integers + (code in _INTEGERS)
+            too_many |= colliding > MAX_COLLIDING_KEYS or integers > MAX_INTEGER_KEYS
         width, length, values = _FORMATS[code]
         at, unread = at + 1 + width, unread - 1
         if width:
@@ -160,10 +167,10 @@ def _scan(data: bytes) -> tuple[bool, int]:
         elif length:
             if len(enclosing) > MAX_DEPTH:
                 break
-            enclosing.append((unread, is_map, keys))
-            unread, is_map, keys = length * values, values == 2, 0
+            enclosing.append((unread, is_map, colliding, integers))
+            unread, is_map, colliding, integers = length * values, values == 2, 0, 0
         while not unread:
             if not enclosing:
-                return False, most_keys
-            unread, is_map, keys = enclosing.pop()
-    return True, most_keys
+                return False, too_many
+            unread, is_map, colliding, integers = enclosing.pop()
+    return True, too_many

@@ -155,8 +155,8 @@ def _plain_map(value: Mapping[str, Any], shape: Shape | None, path: str, in_hex:
     if shape is None or shape.kind == "dict":
         keys, items = (ANY, ANY) if shape is None else shape.items
         names = [_plain(parse_bare(key, keys), keys, f"{path}[...]", in_hex) for key in value]
-        colliding = len(names) if shape is not None and shape.has_colliding_keys else sum(map(_may_collide, names))
-        if colliding > MAX_COLLIDING_KEYS:
+        limit = None if shape is None else shape.max_keys
+        if (limit and len(names) > limit) or sum(map(_may_collide, names)) > MAX_COLLIDING_KEYS:
             raise ValueError(f"{TOO_MANY_KEYS} - at `{path}`")
         with suppress(msgspec.ValidationError):  # the decoder names the key that does not fit
             if len(set(map(decoder_for(wire_type(keys)), map(dump, names)))) < len(names):

@@ -234,7 +234,7 @@ class Procedure:
         self._defaults = shape.trailing_defaults
         self._equality_is_whole = equality_is_whole(self.arguments)
         self._needs_wire_form = bool(
-            self._defaults or self.layout.has_objects or any(each.has_colliding_keys for each in shape.walk())
+            self._defaults or self.layout.has_objects or any(each.max_keys for each in shape.walk())
         )
         key = shape.attributes[self.arguments.__struct_fields__.index(self.shard_by)].name if self.shard_by else ""
         self._use(

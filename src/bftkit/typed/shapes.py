@@ -22,7 +22,7 @@ import msgspec
 from msgspec import inspect as types
 
 from bftkit.core.ids import DECODE_ERRORS
-from bftkit.typed.encoding import MAX_COLLIDING_KEYS, decode_plain, decoder_for, dump
+from bftkit.typed.encoding import MAX_COLLIDING_KEYS, MAX_INTEGER_KEYS, decode_plain, decoder_for, dump
 
 FORMER_NAME = "x-renamed-from"
 RETIRED = "x-retired"
@@ -48,8 +48,8 @@ _SCALARS: dict[type[types.Type], Any] = {
     types.UUIDType: UUID,
 }
 _BY_KIND = {each.__name__: each for each in _SCALARS.values()}
-_UNLIMITED_KEYS = frozenset({"Any", "NoneType", "bool", "bytes", "date", "enum", "int", "str"})
-"""Kinds of keys that their type does not limit. `require_bounded` counts large integers and untyped keys."""
+_DISTINCT_HASHES = frozenset({"Any", "NoneType", "bool", "bytes", "date", "enum", "int", "str"})
+"""Kinds of keys whose hashes a client cannot make equal. `require_bounded` counts large and untyped ones."""
 _CONSTRAINTS = ("ge", "gt", "le", "lt", "multiple_of", "min_length", "max_length", "pattern", "tz")
 
 
@@ -100,9 +100,12 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
         return list(filter(None, takewhile(bool, (each.default for each in reversed(self.attributes)))))[::-1]
 
     @property
-    def has_colliding_keys(self) -> bool:
-        """Return whether this is a dict whose type of keys lets a client choose many with equal hashes."""
-        return self.kind == "dict" and any(each.kind not in _UNLIMITED_KEYS for each in self.items[0].alternatives)
+    def max_keys(self) -> int | None:
+        """Return the most keys that a dict of this shape may have in an argument; None if its type sets no limit."""
+        kinds = self.items[0].alternatives if self.kind == "dict" else ()
+        if any(each.kind not in _DISTINCT_HASHES for each in kinds):
+            return MAX_COLLIDING_KEYS
+        return MAX_INTEGER_KEYS if any(each.kind == "int" or each.is_open for each in kinds) else None
 
     def walk(self) -> Iterator["Shape"]:
         """Yield this shape and all shapes in it."""
@@ -269,7 +272,7 @@ def wire_type(shape: Shape, is_strict: bool = False) -> Any:
 
     Its objects encode their attributes in the order of their names, and omit those that have their default. Unknown
     attributes are dropped. With `is_strict` they are an error, and so are missing ones without a constant default,
-    and dictionaries beyond `MAX_COLLIDING_KEYS`.
+    and dictionaries beyond `Shape.max_keys`.
     """
     items = tuple(wire_type(each, is_strict) for each in shape.items)
     kind: Any
@@ -290,8 +293,8 @@ def wire_type(shape: Shape, is_strict: bool = False) -> Any:
         case _:
             kind = _BY_KIND[shape.kind]
     constraints = dict(shape.constraints)
-    if is_strict and shape.has_colliding_keys:  # msgspec checks the length before it reads a key
-        constraints["max_length"] = min(constraints.get("max_length", MAX_COLLIDING_KEYS), MAX_COLLIDING_KEYS)
+    if is_strict and (limit := shape.max_keys):  # msgspec checks the length before it reads a key
+        constraints["max_length"] = min(constraints.get("max_length", limit), limit)
     return Annotated[kind, msgspec.Meta(**constraints)] if constraints else kind
 
 
