@@ -6,6 +6,7 @@ from datetime import datetime, timedelta
 import pytest
 
 from bftkit import CommandFailed, Rejected, Replicated, caller, command, emit, now, query, schedule
+from bftkit.batteries.locks import Locks
 from bftkit.testing import Sandbox
 
 HOUR = timedelta(hours=1)
@@ -74,3 +75,10 @@ def test_a_failed_timer_fails_the_test():
     sandbox.call(Alarms.add, 13)
     with pytest.raises(CommandFailed, match="timer"):
         sandbox.advance(24 * HOUR)
+
+
+def test_counters_follow_the_chosen_generation():
+    assert Sandbox(Locks(), generation=2).call(Locks.acquire, "door", "ann", 60).token == 2 * 10**12 + 1
+    for generation in (-1, 901):
+        with pytest.raises(ValueError, match="between 0 and 900"):
+            Sandbox(Locks(), generation=generation)

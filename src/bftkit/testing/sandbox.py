@@ -7,6 +7,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from bftkit.client.replies import value_of
 from bftkit.core.batch import CommittedBatch
+from bftkit.core.checkpoint import GENERATION_SPAN, LAST_GENERATION
 from bftkit.core.epoch import Limits
 from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.core.ids import PUBLIC_KEY_BYTES, ZERO_DIGEST
@@ -52,6 +53,7 @@ class Sandbox:
         caller: bytes = bytes(PUBLIC_KEY_BYTES),
         time: datetime = START_TIME,
         version: int | None = None,
+        generation: int = 0,
         genesis_arguments: Mapping[str, Any] | None = None,
     ) -> None:
         """Build the first state.
@@ -61,19 +63,23 @@ class Sandbox:
             caller: The first value of the attribute `caller`.
             time: What `now()` returns at first, rounded up to a millisecond. It needs a time zone.
             version: What `application_version()` returns; by default the highest `since` of the class.
+            generation: What `generation()` returns in calls, as if the first state had been restored from a backup.
             genesis_arguments: The arguments of the methods that `@genesis` marks.
 
         Raises:
             ConfigurationError: The class cannot be replicated, or its genesis fails.
             TypeError: `application` is no object of a typed class, or `time` has no time zone.
+            ValueError: No cluster can have this `generation`.
         """
         if Replicated not in type(application).__mro__:
             raise TypeError(f"a Sandbox takes an object of a Replicated class, such as Bank(), not {application!r}")
+        if not 0 <= generation <= LAST_GENERATION:
+            raise ValueError(f"a generation is between 0 and {LAST_GENERATION}, not {generation}")
         self.caller: bytes = caller
         """What `caller()` returns in the next commands. Assign to it to act as another client."""
         self._machine = TypedMachine(application)
         self._version, self._limits = version or self._machine.application_version, Limits()
-        self._header, self._hash = BlockHeader(0, milliseconds_of(time)), ZERO_DIGEST
+        self._header, self._hash = BlockHeader(generation * GENERATION_SPAN, milliseconds_of(time)), ZERO_DIGEST
         self._failures: list[FailedCall] = []
         self._events: list[BlockEvent] = []
         run_genesis(self._machine, encode_arguments(genesis_arguments), self._version, self._limits)
