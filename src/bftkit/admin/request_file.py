@@ -6,7 +6,6 @@ decoded from the very bytes that are signed. Signatures for a wrong genesis are 
 
 from collections.abc import Iterator, Sequence
 from enum import Enum
-from hashlib import sha256
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal
 
@@ -24,7 +23,14 @@ from bftkit.core.membership import Member
 from bftkit.core.statement import PrivateKey, Statement, statement_bytes
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.network.credentials import read_private_key
-from bftkit.reconfig.change import Change, ChangeRequest, cancel_statement, change_problem, unpack_schema
+from bftkit.reconfig.change import (
+    Change,
+    ChangeRequest,
+    cancel_statement,
+    change_problem,
+    short_schema_digest,
+    unpack_schema,
+)
 from bftkit.reconfig.commands import CancelChange, ProposeChange
 from bftkit.storage.plain_file import decoding_file
 from bftkit.wire.auth import verify
@@ -145,9 +151,7 @@ def _lines(request: RequestFile) -> list[str]:
         return [*lines, "cancels this change:", *_differences(old, change.config)]
     lines += _differences(old, change.config)
     if change.schema:
-        lines.append(
-            f"the schema becomes {sha256(unpack_schema(change.schema)).hexdigest()[:16]}, as `check-app` names it"
-        )
+        lines.append(f"the schema becomes {short_schema_digest(unpack_schema(change.schema))}, as `check-app` names it")
     when = "as soon as all members are ready"
     if change.at:
         when = f"with height {change.at}, or once all members are ready"

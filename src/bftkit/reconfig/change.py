@@ -5,6 +5,7 @@ The same request is in the log, in the signed transition to the next epoch, and 
 """
 
 import zlib
+from hashlib import sha256
 from typing import Any
 
 import msgspec
@@ -69,6 +70,11 @@ class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     def statement(self) -> Statement:
         """Return what operators sign to request this change."""
         return Statement(CHANGE_KIND, 0, 0, self.digest())
+
+
+def short_schema_digest(encoded: bytes) -> str:
+    """Return the digits by which operators compare the schema of a request with the schema of a program."""
+    return sha256(encoded).hexdigest()[:16]
 
 
 def unpack_schema(packed: bytes) -> bytes:

@@ -1,6 +1,5 @@
 """Compare a program with the schema of a backup or of a running cluster, before any node runs it."""
 
-from hashlib import sha256
 from pathlib import Path
 
 import anyio
@@ -12,6 +11,7 @@ from bftkit.client.config import cluster_of
 from bftkit.errors import ConfigurationError
 from bftkit.execution.state_machine import SCHEMA_QUERY, StateMachine
 from bftkit.node.backup.file import BackupFile
+from bftkit.reconfig.change import short_schema_digest
 from bftkit.typed.machine import TypedMachine
 from bftkit.typed.schema import Schema, decode_schema, differences
 
@@ -56,7 +56,7 @@ def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | 
             found.append(f"the application is named {name}, not {program.name}")
         found += differences(schema, program.schema, is_sharded=is_sharded)
         changed += machine.interface.changes_from(schema)
-    digest = sha256(program.encoded).hexdigest()[:16]
+    digest = short_schema_digest(program.encoded)
     return ProgramComparison(list(dict.fromkeys(found)), [] if found else list(dict.fromkeys(changed)), digest)
 
 
