@@ -47,6 +47,15 @@ def test_the_cause_comes_first_and_no_quorum_is_exit_code_3(monkeypatch, capsys,
     assert json.loads(capsys.readouterr().out)["can_decide"] is (code == FINE)
 
 
+def test_the_status_shows_the_application_version(monkeypatch, capsys):
+    answering = [replica(f"n{index}", application_version=version) for index, version in enumerate((2, 1, 2))]
+    answer_with(monkeypatch, [*answering, silent("n3")])
+    assert run(["cluster", "status"]) == FINE
+    assert "n0, n2: application version 2\nn1: application version 1\n" in capsys.readouterr().out
+    assert run(["cluster", "status", "--json"]) == FINE
+    assert [each["application_version"] for each in json.loads(capsys.readouterr().out)["replicas"]] == [2, 1, 2, None]
+
+
 def test_the_status_shows_the_versions_of_each_member(monkeypatch, capsys):
     newer = Versions(release="9.0", protocol=3, oldest_protocol=2, log=4, snapshot=5, configuration=6)
     answer_with(monkeypatch, [replica("n0"), replica("n1", versions=newer), replica("n2"), replica("n3")])

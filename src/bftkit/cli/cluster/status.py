@@ -22,7 +22,7 @@ from bftkit.wire.sanitize import printable
 
 SHOWN = ("id", "engine", "epoch", "view", "leader", "height", "applied", "state_root")
 """The columns of the status table."""
-COLUMNS = (*SHOWN, "waiting_for", "change", "versions", "address", "client_address")
+COLUMNS = (*SHOWN, "waiting_for", "change", "application_version", "versions", "address", "client_address")
 """The JSON keys of every replica; `change` is the phase of a pending reconfiguration."""
 ROOT_DIGITS = 12
 """Digits of a state root in the table."""
@@ -82,8 +82,10 @@ def _generation_lines(replicas: Sequence[NodeStatus | SilentNode]) -> list[str]:
 
 
 def _version_lines(replicas: Sequence[NodeStatus | SilentNode]) -> list[str]:
-    """Return a line for each set of versions, with the replicas that have it."""
-    names = grouped((replica.id, replica.versions) for replica in replicas if isinstance(replica, NodeStatus))
+    """Return a line for each application version in force and each set of bftkit's versions, with its replicas."""
+    answering = [replica for replica in replicas if isinstance(replica, NodeStatus)]
+    names = grouped((replica.id, f"application version {replica.application_version}") for replica in answering)
+    names |= grouped((replica.id, str(replica.versions)) for replica in answering)
     return [f"{', '.join(dict.fromkeys(same))}: {versions}" for versions, same in names.items()]
 
 
