@@ -18,6 +18,7 @@ from msgspec import defstruct, to_builtins
 from bftkit import (
     BftkitError,
     Client,
+    ConfigurationError,
     Node,
     ObserverNode,
     Rejected,
@@ -43,6 +44,7 @@ from bftkit.client.reconfigure import with_application_version
 from bftkit.testing import Sandbox
 from bftkit.typed.machine import TypedMachine
 from tests.admin.backup.clusters import PATIENT, new_net, restored_net, running
+from tests.web.market import until
 
 WAIT_S = 120
 State = Enum("State", ["OPEN", "PAID"])
@@ -275,3 +277,34 @@ async def test_an_upgrade_needs_its_schema_on_every_member():
             change = await operator.plan(lambda config: with_application_version(config, 2), ChangeConditions())
             problems = [node.runtime.replica.settings.upgrade_problem(change) for node in net.nodes.values()]
     assert problems == [None, "n1 does not run version 2 of rooms: its program has another schema"]
+
+
+class CountedRooms(Replicated, name="rooms"):
+    rows: Table[int, int]
+
+    @command
+    def book(self, room: int) -> None:
+        self.rows[room] = 1
+
+
+async def observe_with_other_schemas(directory: Path, caplog):
+    net = new_net(directory / "net", application="")
+    net.machines["n0"] = Rooms
+    for name in ("newer", "wrong"):
+        new_observer(directory / name, net.folder, [cluster_of(net.folder).members[0].client_address])
+    async with running(net):
+        call = net.nodes["n0"].within(WAIT_S).call
+        await call(Rooms.book, 0)
+        async with ObserverNode.open(directory / "newer", newer := LockedRooms()):
+            await until(lambda: "another schema than the group, so it waits" in caplog.text)
+            await save_backup(net.folder, directory / "backup", PATIENT)
+            await call(Rooms.book, 1)
+            await until(lambda: 1 in newer.rows)
+        with pytest.raises(ConfigurationError, match=r"rows.*(str.*int|int.*str)"):
+            await read_from(ObserverNode.open(directory / "wrong", wrong := CountedRooms()), wrong)
+
+
+@pytest.mark.full
+@pytest.mark.network
+def test_a_new_observer_with_another_schema_logs_why_it_waits_and_compares_the_first_snapshot(tmp_path, caplog):
+    anyio.run(observe_with_other_schemas, tmp_path, caplog)

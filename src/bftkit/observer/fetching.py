@@ -72,8 +72,12 @@ class Fetcher:
         if chain.reached.epoch > request.after.epoch:
             for other in self._sources.placed:
                 other.offer = None  # its certificate was judged without the later epochs
-        if not self._may_accept:  # the gate: all but the transitions is fetched again under the next lease
+        if not self._lease.is_valid:  # the gate: all but the transitions is fetched again under the next lease
             return NOT_SUPPLIED if chain.reached.epoch == request.after.epoch < source.announced_epoch else None
+        if self._lease.has_other_schema:
+            # The log would lead to another state here. The installation of a snapshot compares the schemas.
+            source.offer = supply.snapshot
+            return None if supply.snapshot is None else self._offer_problem(*supply.snapshot)
         if problem := chain.take(supply):
             return problem
         if chain.commits.executing > before:
@@ -112,14 +116,10 @@ class Fetcher:
         )
         return is_begun or (self._lease.is_valid and (is_certified or self._lease.confirms_snapshot(certificate, head)))
 
-    @property
-    def _may_accept(self) -> bool:
-        return self._lease.is_valid and not self._lease.has_other_schema
-
     def _can_supply(self, has: Reached, request: FetchSupply) -> bool:
         if has.epoch > request.after.epoch:
             return True
-        return has.exceeds(request.after) and has.position >= request.through and self._may_accept
+        return has.exceeds(request.after) and has.position >= request.through and self._lease.is_valid
 
     def ask(self) -> None:
         """Send the next requests."""
@@ -132,12 +132,13 @@ class Fetcher:
         if offering := [source for source in placed if source.offer is not None and self._is_proven(*source.offer)]:
             self._ask_for_chunk(offering)
         asked_at = [source.requested_at for source in placed if type(source.request) is FetchSupply]
-        request = self._chain.request()
+        awaits_snapshot = self._lease.has_other_schema
+        request = FetchSupply(reached, needs_state=True) if awaits_snapshot else self._chain.request()
         able = [
             source
             for source in placed
             if source.request is None and source.have is not None and self._can_supply(source.have.reached, request)
-            if source.offer is None or now >= source.requested_at + REST_MS
+            if (source.offer is None and not awaits_snapshot) or now >= source.requested_at + REST_MS
             if not asked_at or now >= max(asked_at) + max(HEDGE_MS, 2 * source.took_ms)
         ]
         if able:

@@ -71,8 +71,8 @@ class ObserverMachine:
             return self.why_unavailable() or NO_LEASE
         if self.lease.has_other_schema:
             return (
-                "its program has another schema than the group, so it waits for `bftkit cluster upgrade`; "
-                "`bftkit check-app --cluster` names the difference"
+                "its program has another schema than the group, so it waits for the group's first snapshot or for "
+                "`bftkit cluster upgrade`; `bftkit check-app --cluster` names the difference"
             )
         is_behind = sources.is_behind or self._is_busy or not sources.was_in_step
         return self.why_unavailable() or ("it catches up" if is_behind else "")

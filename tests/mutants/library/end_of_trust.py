@@ -143,7 +143,7 @@ MUTANTS = (
         "trust: an observer needs no lease",
         "An observer accepts positions only under a lease.",
         "bftkit.observer.fetching:Fetcher._on_supply",
-        rewriting("if not self._may_accept:", "if False:"),
+        rewriting("if not self._lease.is_valid:", "if False:"),
         (GroupTest(observers.test_a_member_of_an_ended_epoch_cannot_feed_an_observer, ((0,),)),),
     ),
     Mutant(

@@ -194,7 +194,7 @@ class ObserverRuntime(NodeTasks):
                 )
             was_ready = problem == ""
             if problem != (problem := self.why_not_ready()):
-                if was_ready and problem:
+                if problem and (was_ready or self.machine.lease.has_other_schema):
                     log_event(_LOGGER, logging.WARNING, self.name, "not_ready", f"is not ready: {problem}")
                 self.parts.port.announce(
                     AdminResponse(AVAILABILITY, refusal=Reason.unavailable(problem) if problem else None)
