@@ -209,16 +209,26 @@ class HistoryTrimmed(ClientError):
 
 
 class HistoryLost(HistoryTrimmed):
-    """A reader has asked for a block of an earlier generation: the cluster was restored from a backup since.
+    """A reader has asked for a block of another generation than the cluster's.
 
-    The restore may have undone blocks that the reader has already processed.
+    A restore from a backup may have undone blocks that the reader has already processed. If the reader's generation is
+    the later one, `oldest` is the first height of the cluster, and so is below `height`.
     """
 
+    def __init__(self, height: int, oldest: int, backup_blocks: int) -> None:
+        super().__init__(height, oldest)
+        self.args: tuple[int, ...] = (height, oldest, backup_blocks)
+        self.backup_blocks: int = backup_blocks
+        """How many blocks survived: the backup's height modulo 10**12. It is 0 if the cluster was not restored."""
+
     def __str__(self) -> str:
-        return (
-            f"the history at height {self.height} was lost when the cluster was restored from a backup, and blocks "
-            f"after the backup were undone: read the state again, or continue after height {self.oldest - 1}"
-        )
+        cause = "was lost when the cluster was restored from a backup"
+        if self.oldest < self.height:
+            cause = "is of a later generation than the cluster"
+        if self.oldest > 1:
+            cause += f"; the backup's history survived up to height {self.backup_blocks}, not counting generations"
+        advice = f"read the state again, or continue after height {self.oldest - 1}"
+        return f"the history at height {self.height} {cause}: {advice}"
 
 
 class Overloaded(ClientError):

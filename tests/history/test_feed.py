@@ -15,6 +15,7 @@ from bftkit.client.following.feed import Feed
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.execution.command_proof import NotProved
 from bftkit.execution.requests import Reason
+from tests.execution.test_command_proof import GENESIS
 from tests.history.diary import chain_of
 from tests.virtual_time import in_virtual_time
 
@@ -35,7 +36,7 @@ class Group(Subscriptions):
             self.gaps[member] = range(first := random.randint(1, BLOCKS), first + random.randint(1, 20))
         self.chain = TRUE
         self.queries = AdminQueries(quorum, [f"n{member}" for member in range(quorum.members)])
-        self.feed = Feed(self.queries, self.send, lambda: None)
+        self.feed = Feed(self.queries, self.send, lambda: None, GENESIS)
 
     def _feed(self) -> Feed:
         return self.feed
@@ -68,7 +69,7 @@ class Group(Subscriptions):
             last = min(BLOCKS if lie else self.heights[member], gap.start - 1 if first < gap.stop else BLOCKS)
             last = first if lie == "trickle" else last
             listed = BlockList(gap.stop if first in gap else first, tuple(each for each, _ in chain[first - 1 : last]))
-            body = BLOCK_LISTS.encode(BlockList(10**9, ()) if lie == "trimmed" else listed)
+            body = BLOCK_LISTS.encode(BlockList(10**13, ()) if lie == "trimmed" else listed)
         else:
             bodies = b"".join(body for _, body in (FALSE if "forge" in lie else self.chain)[asked.first - 1 :])
             body = bodies[asked.offset : asked.offset + asked.length]

@@ -362,6 +362,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             list(self._keys),
             lambda name: next((node.runtime for node in self._nodes if node.name == name), None),
             self._require_running,
+            self.genesis,
         )
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:

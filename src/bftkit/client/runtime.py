@@ -102,7 +102,7 @@ class ClientRuntime:
             self._queries, self._send_query, self._replicas, self._epochs, proofs, self._barrier, self.require_open
         )
         """Sends the requests of tools."""
-        self.feed: Feed = Feed(self._queries, self._send_query, self.require_open)
+        self.feed: Feed = Feed(self._queries, self._send_query, self.require_open, settings.genesis)
         """Serves the subscriptions."""
         self.failure: Exception | None = None
         """The defect that has ended the client, if there was one."""

@@ -113,7 +113,7 @@ class Node(BackgroundNode, TypedCalls, RowProofs, Subscriptions):
 
     def _feed(self) -> Feed:
         self.runtime.parts()
-        return own_feed([self.name], lambda name: self._runtime, self._runtime.parts)
+        return own_feed([self.name], lambda name: self._runtime, self._runtime.parts, self._first_genesis)
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         parts, deadline = self.runtime.parts(), anyio.current_time() + timeout

@@ -137,7 +137,9 @@ class CallRoutes:
         if not re.fullmatch("[1-9][0-9]{0,18}", text):
             raise HttpProblem(ProblemCode.MALFORMED, f"a block has a height from 1, not {text!r}")
         group = group_for(self._client, request)
-        if (height := int(text)) > self._newest[group]:
+        height = int(text)
+        group._feed().refuse_later_generation(height - 1)
+        if height > self._newest[group]:
             self._newest[group] = max(await group.newest_height(timeout=timeout), self._newest[group])
         if height > self._newest[group]:
             raise HttpProblem(ProblemCode.NOT_FOUND, f"the newest block has the height {self._newest[group]}")

@@ -35,7 +35,7 @@ class ProblemCode(Enum):
     TOO_SLOW = 408, "The body has not arrived in time, or the reader of a stream does not keep up."
     REJECTED = 409, "The application has refused the call, which has changed nothing."
     TRIMMED = 410, "The members no longer keep this block; `oldest` is the next one that they have."
-    HISTORY_LOST = 410, "The cluster was restored from a backup since this block; its history continues at `oldest`."
+    HISTORY_LOST = 410, "The block is of another generation; `backup_blocks` survived, and `oldest` is the next one."
     RESULT_NOT_KEPT = 410, "The command with this key was executed, but its result was too long to keep."
     TOO_LARGE = 413, "The body, or the encoded call, is too long."
     NOT_JSON = 415, "The body is not declared as `application/json`."
@@ -100,7 +100,9 @@ def problem_of(error: HttpProblem | BftkitError) -> HttpProblem:
         case CommandFailed():
             return HttpProblem(ProblemCode.FAILED, str(error), exception=error.kind)
         case HistoryLost():
-            return HttpProblem(ProblemCode.HISTORY_LOST, str(error), oldest=error.oldest)
+            return HttpProblem(
+                ProblemCode.HISTORY_LOST, str(error), oldest=error.oldest, backup_blocks=error.backup_blocks
+            )
         case HistoryTrimmed():
             return HttpProblem(ProblemCode.TRIMMED, str(error), oldest=error.oldest)
         case Overloaded():

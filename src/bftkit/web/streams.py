@@ -229,6 +229,7 @@ class StreamRoutes:
         reader = _Reader(request, visit, send, place or (0, WHOLE))
         reader.kinds = frozenset(request.query_params.getlist("kind"))
         group = group_for(self._client, request)
+        group._feed().refuse_later_generation(reader.place[0])
         make = partial(BlockUpstream, group, self._documents, self._timeout_s)
         async with (
             self._reading(reader, request, receive),

@@ -1,5 +1,6 @@
 """A restored cluster reuses no number of its origin, and can reset an agreed time that is ahead."""
 
+import pickle
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -17,7 +18,9 @@ from bftkit import (
     Node,
     ObserverNode,
     SystemClock,
+    blocking,
     command,
+    emit,
     generation,
     now,
     query,
@@ -32,7 +35,7 @@ from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.batteries.locks import Locks
 from bftkit.batteries.queue import Queue
 from bftkit.batteries.store import Store
-from bftkit.cli.main import FINE, run
+from bftkit.cli.main import CHECK_FAILED, FINE, run
 from bftkit.client.config import cluster_of
 from bftkit.client.reconfigure import SwapRequest
 from bftkit.config.genesis_schema import LimitsSection
@@ -41,8 +44,10 @@ from bftkit.execution.blocks import milliseconds_of
 from bftkit.node.backup.file import BackupFile
 from bftkit.typed.idempotency import KeyedCall, KeyState, decode_outcome
 from bftkit.typed.procedures import procedure_of
+from bftkit.web import Right, Tokens
 from bftkit.web.problems import problem_of
 from tests.admin.backup.clusters import PATIENT, contents
+from tests.web.market import bearer, code_of, site_of
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -55,6 +60,7 @@ def anyio_backend():
 class Office(Store, name="office"):
     @command
     def remind(self) -> int:
+        emit(b"reminded")
         return schedule(now() + timedelta(days=1), Office.remind)
 
     @query
@@ -122,7 +128,44 @@ async def test_numbers_rise_with_each_restore_and_a_subscriber_learns_of_it(tmp_
             assert (await node.block_at(lost.value.oldest, timeout=60)).height == restored.height + 1
             assert "restored from a backup" in str(lost.value)
             assert problem_of(lost.value).document()["code"] == "history_lost"
+            with anyio.fail_after(60), pytest.raises(HistoryLost, match="later generation") as later:
+                await anext(node.blocks(after=3 * GENERATION_SPAN))
+            saved = BackupFile(tmp_path / "backup").manifest.checkpoint.height
+            for error in (lost.value, pickle.loads(pickle.dumps(later.value))):
+                assert (error.backup_blocks, error.oldest) == (saved, restored.height + 1)
+                assert f"survived up to height {saved}," in str(error)
         old = new
+
+
+async def test_the_gateway_reports_a_lost_history_and_serves_the_new_one(tmp_path):
+    *_, earlier = await lose_a_cluster(tmp_path)
+    folder, later = new_cluster(tmp_path / "new"), 2 * GENERATION_SPAN + 1
+    start = restore_backup(tmp_path / "backup", folder).height
+    token = bearer(Tokens.of_client(folder).add("reader", Right))
+    async with (
+        Node.open(folder / "n0", Office()) as node,
+        Client.open(folder, sessions=0, open_timeout_s=60) as client,
+        site_of(folder, client) as site,
+    ):
+        for route in ("/blocks/", "/blocks?after=", "/events?after="):
+            for height in (earlier, later):
+                with anyio.fail_after(60):
+                    response = await site.http.get(f"{route}{height}", headers=token)
+                assert code_of(response) == (410, "history_lost")
+                problem = response.json()
+                assert (problem["oldest"], problem["backup_blocks"]) == (start + 1, start - GENERATION_SPAN)
+        await node.within(60).call(Office.remind)
+        for kind in ("block", "event"):
+            async with site.stream(f"/{kind}s?after={start}", **token) as messages:
+                assert [(await anext(messages))["type"] for _ in range(2)] == ["position", kind]
+        assert (await site.http.get(f"/blocks/{start + 1}", headers=token)).json()["height"] == start + 1
+
+
+def test_the_command_line_refuses_a_height_of_a_later_generation(tmp_path, capsys):
+    folder = new_cluster(tmp_path / "net")
+    with blocking.Node.open(folder / "n0", Office()):
+        assert run(["blocks", f"--cluster={folder}", f"--after={GENERATION_SPAN}", "--timeout=60"]) == CHECK_FAILED
+    assert "later generation" in capsys.readouterr().err
 
 
 @pytest.mark.full

@@ -60,8 +60,8 @@ MUTANTS = (
         "a lost history counts as trimmed",
         "A subscriber learns that a restore may have undone its blocks.",
         "client.following.feed:Feed._agreed_after",
-        "raise HistoryLost",
-        "raise HistoryTrimmed",
+        "generation_of(after) < generation_of(self._start)",
+        "False",
         _NUMBERS,
     ),
     _mutant(

@@ -52,6 +52,7 @@ async def _read(
     client: "Client", after: int | None, last: int | None, timeout: float, show: Callable[["Block"], None]
 ) -> None:
     height = after or 0
+    client._feed().refuse_later_generation(height)
     stream = client.blocks(after=height)
     while last is None or height < last:
         try:

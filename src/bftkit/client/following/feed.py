@@ -15,7 +15,8 @@ import anyio
 from bftkit.client.admin_messages import BODIES_BYTES, MAX_SUMMARIES, AwaitChange, GetBlocks, GetBodies
 from bftkit.client.admin_queries import LONGEST_AGAIN_S, AdminQueries, SendQuery
 from bftkit.client.following.agreement import judge
-from bftkit.core.checkpoint import generation_of
+from bftkit.core.checkpoint import block_count, generation_of
+from bftkit.core.epoch import Genesis
 from bftkit.errors import HistoryLost, HistoryTrimmed, Rejected
 from bftkit.execution.blocks import BlockSummary
 
@@ -27,16 +28,25 @@ LONGEST_BODIES_S = 32.0
 class Feed:
     """The subscriptions of one client, node or cluster."""
 
-    def __init__(self, queries: AdminQueries, send: SendQuery, require_open: Callable[[], object]) -> None:
-        """`require_open` raises NotReady once the owner is closed."""
+    def __init__(
+        self, queries: AdminQueries, send: SendQuery, require_open: Callable[[], object], first: Genesis | None = None
+    ) -> None:
+        """`require_open` raises NotReady once the owner is closed; `first` is the genesis of epoch 0, if known."""
+        self._start = None if first is None else first.start.height
         self._queries = queries
         self._send = send
         self._require_open = require_open
         self._spent_s = defaultdict[int, float](float)
         """The time spent on the bodies of each member. The one with the least is next, so a slow one gets few."""
 
+    def refuse_later_generation(self, after: int) -> None:
+        """Raise HistoryLost if the cluster will never reach a height. The genesis decides this, and no member."""
+        if self._start is not None and generation_of(after) > generation_of(self._start):
+            raise HistoryLost(after + 1, self._start + 1, block_count(self._start))
+
     async def blocks_after(self, after: int, most: int = MAX_SUMMARIES) -> list[tuple[BlockSummary, bytes]]:
         """Wait for the next blocks, and return at least one, with their bodies; raises as `Subscriptions.blocks`."""
+        self.refuse_later_generation(after)
         timeout = BODIES_S
         while True:
             blocks = (await self._agreed_after(after))[:most]
@@ -66,8 +76,8 @@ class Feed:
             if verdict.blocks:
                 return verdict.blocks
             if verdict.oldest is not None:
-                if generation_of(after) < generation_of(verdict.oldest):
-                    raise HistoryLost(after + 1, verdict.oldest)
+                if self._start is not None and generation_of(after) < generation_of(self._start):
+                    raise HistoryLost(after + 1, verdict.oldest, block_count(self._start))
                 raise HistoryTrimmed(after + 1, verdict.oldest)
             if verdict.refusal:
                 raise Rejected(verdict.refusal)

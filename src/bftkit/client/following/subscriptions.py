@@ -100,7 +100,7 @@ class Subscriptions(Routed, ABC):
 
         Raises:
             HistoryTrimmed: the members no longer have the next block; `oldest` says where their history goes on.
-            HistoryLost: a subclass of HistoryTrimmed; the cluster was restored from a backup since height `after`.
+            HistoryLost: a subclass of HistoryTrimmed; `after` is of another generation, as after a restore.
             Rejected: this client is no reader: see `bftkit clients add --reader`.
             NotProved: a block does not follow the one before, so the members' states have differed.
             ValueError: `after` is no height.

@@ -6,11 +6,14 @@ from functools import partial
 from bftkit.client.admin_messages import AdminRequest
 from bftkit.client.admin_queries import AdminQueries
 from bftkit.client.following.feed import Feed
+from bftkit.core.epoch import Genesis
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.node.runtime import NodeTasks
 
 
-def own_feed(names: Sequence[str], find: Callable[[str], NodeTasks | None], require_open: Callable[[], object]) -> Feed:
+def own_feed(
+    names: Sequence[str], find: Callable[[str], NodeTasks | None], require_open: Callable[[], object], first: Genesis
+) -> Feed:
     """Return a feed from the nodes with these names; `find` returns None for one that is not there."""
     queries = AdminQueries(Quorum.of(FaultModel.CRASH, len(names)), names)
 
@@ -18,4 +21,4 @@ def own_feed(names: Sequence[str], find: Callable[[str], NodeTasks | None], requ
         runtime = find(names[index])
         return runtime is not None and runtime.ask(request, partial(queries.on_answer, index))
 
-    return Feed(queries, send, require_open)
+    return Feed(queries, send, require_open, first)

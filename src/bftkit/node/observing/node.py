@@ -149,8 +149,7 @@ class ObserverNode(BackgroundNode, TypedCalls, RowProofs, Subscriptions):
         return (await self._readable(timeout)).apply_loop.executor.height
 
     def _feed(self) -> Feed:
-        self._running()
-        return own_feed([self.name], lambda name: self._runtime, self._running)
+        return own_feed([self.name], lambda name: self._runtime, self._running, self._running().parts.first)
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         deadline, runtime = anyio.current_time() + timeout, await self._readable(timeout)
