@@ -6,7 +6,12 @@ import json
 
 import pytest
 
+from bftkit import blocking
+from bftkit.admin.backup.compare_program import compare_program
+from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.cli.main import CHECK_FAILED, FINE, USAGE, run
+from bftkit.typed.machine import TypedMachine
+from tests.typed.test_schema_paths import LockedRooms, Rooms
 
 WRONG = "tests.testing.determinism.wrong_applications"
 
@@ -55,3 +60,20 @@ def test_a_line_that_cannot_be_read_is_named(tmp_path, capsys):
     commands.write_text("put a 1\n\nput note it's\n")
     assert run(["check-app", "bftkit.batteries.dictionary:Dict", "--commands", str(commands)]) == USAGE
     assert "commands.txt, line 3: No closing quotation" in capsys.readouterr().err
+
+
+@pytest.mark.full
+@pytest.mark.network
+def test_a_program_is_compared_with_a_running_cluster(tmp_path, capsys):
+    net, module = tmp_path / "net", Rooms.__module__
+    write_testnet(net, NewCluster(replicas=1, engine="raft", base_port=0, application=f"{module}:Rooms"))
+    arguments = ["check-app", "--cluster", str(net)]
+    with blocking.Node.open(net / "n0", Rooms()):
+        assert run([*arguments, "bftkit.batteries.locks:Locks"]) == CHECK_FAILED
+        assert "rows is missing" in capsys.readouterr().out
+        assert run([*arguments, "bftkit.batteries.locks:Locks", "--json"]) == CHECK_FAILED
+        assert json.loads(capsys.readouterr().out)["schema"]["differences"]
+        # The verb would now start the check for determinism, which takes seconds.
+        found = compare_program(TypedMachine(LockedRooms()), net, None)
+    assert not found.differences
+    assert any("locks.leases" in change for change in found.changes)

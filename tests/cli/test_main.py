@@ -12,7 +12,7 @@ import click
 import pytest
 
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE, UNSAFE, USAGE, Bftkit, cli, run
+from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE, UNSAFE, USAGE, Bftkit, cli, run, run_command
 from bftkit.errors import ConfigurationError, NotReady, OutcomeUnknown, Rejected, StateDiverged
 
 
@@ -147,3 +147,20 @@ def test_a_result_that_cannot_be_written_is_an_error(line):
     command = ["/bin/sh", "-c", f'"$0" -m bftkit {line}', sys.executable]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, len(done.stderr.splitlines())) == (USAGE, 1), done.stderr
+
+
+@pytest.mark.parametrize(("value", "has_color"), [("", True), ("1", False)])
+def test_no_color_removes_the_colors_in_a_terminal(monkeypatch, capsys, value, has_color):
+    monkeypatch.setenv("NO_COLOR", value)
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    assert run_command(click.Command("verb", callback=lambda: click.secho("PASS", fg="green")), "verb", []) == FINE
+    assert ("\x1b[" in capsys.readouterr().out) is has_color
+
+
+def test_a_broken_pipe_is_a_failure_without_a_message():
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "wb") as pipe:
+        arguments = [sys.executable, "-m", "bftkit", "engine", "list"]
+        done = subprocess.run(arguments, stdout=pipe, stderr=subprocess.PIPE, check=False)
+    assert (done.returncode, done.stderr) == (CHECK_FAILED, b"")
