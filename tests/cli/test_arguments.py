@@ -82,6 +82,11 @@ def test_an_empty_path_is_not_the_current_directory(refusal):
         ("sim twins --trace", "needs --scenario"),
         ("sim twins --scenario /dev/null --restarts", "--restarts does not apply"),
         ("gateway token add ann --group 1", "valid in all groups"),
+        ("gateway token list --group 1", "valid in all groups"),
+        ("snapshot restore /dev/null net --allow-mixed", "sharded cluster"),
+        ("snapshot save file --from-folder . --wait 1", "--wait does not apply"),
+        ("snapshot save file --from-folder . --timeout 1", "--timeout does not apply"),
+        ("cluster kubernetes . --offline --timeout 1", "--timeout does not apply"),
         ("gateway --group 1 token add ann", "the last verb"),
     ],
 )

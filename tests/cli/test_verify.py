@@ -122,3 +122,10 @@ def test_an_existing_proof_is_not_overwritten(tmp_path, capsys):
     earlier.write_text("earlier")
     assert run(["prove", "2", "put", "a", "1", "--out", str(earlier)]) == USAGE
     assert "already exists" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("option", ["--application=shop:Shop", "--group=0"])
+def test_options_for_rows_are_refused_with_the_proof_of_a_command(tmp_path, capsys, option):
+    write_proof(tmp_path / "proof.json", proof_of())
+    assert run(["verify-proof", str(tmp_path / "proof.json"), option]) == USAGE
+    assert "is for the proof of a row" in capsys.readouterr().err

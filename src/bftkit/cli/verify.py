@@ -6,7 +6,16 @@ from typing import TYPE_CHECKING
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import EXISTING_FILE, Decorator, Integer, as_plain, emit, json_option, value_as_text
+from bftkit.cli.options import (
+    EXISTING_FILE,
+    Decorator,
+    Integer,
+    as_plain,
+    emit,
+    json_option,
+    refuse_options,
+    value_as_text,
+)
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -98,8 +107,7 @@ def verify_proof(proof: Path, anchor: Path | None, application: str, group: int 
         anchor = beside.parent
     if has_kind(proof, ROW_PROOF_FORMAT):
         return _verify_row(proof, anchor, application, group, as_json)
-    if group is not None:
-        raise click.UsageError("--group is for the proof of a row")
+    refuse_options(("--group", "--application"), "is for the proof of a row")
     verdict = judge_proof(read_proof(proof), anchor)
     if verdict.problem is not None:
         text = f"not proved: {verdict.problem}"

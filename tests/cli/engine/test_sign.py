@@ -61,3 +61,12 @@ def test_without_an_operators_key_nothing_is_signed(folder, capsys):
 def test_an_incomplete_request_is_not_submitted(folder, capsys):
     assert run(["engine", "submit", "change.json", "change.json"]) == CHECK_FAILED
     assert "2 operators must sign this change, and 0 did: 2 more of" in capsys.readouterr().err
+
+
+def test_a_request_of_another_group_is_not_signed(folder, capsys):
+    sign = ["engine", "sign", "change.json", "--key", "ann.key", "--yes"]
+    for arguments in (sign, ["engine", "cancel", "--of", "change.json", "--out", "cancel.json"]):
+        assert run([*arguments, "--group", "1"]) == USAGE
+        assert "is for group 0, not for group 1" in capsys.readouterr().err
+    assert read_request(folder / "change.json") == REQUEST
+    assert run([*sign, "--group", "0"]) == FINE

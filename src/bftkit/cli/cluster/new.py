@@ -13,6 +13,7 @@ from bftkit.cli.options import (
     genesis_argument_option,
     json_option,
     named_values,
+    refuse_options,
     table,
     timeout_option,
 )
@@ -152,6 +153,8 @@ def kubernetes(directory: Path, offline: bool, timeout: float, as_json: bool) ->
     from bftkit.admin.kubernetes import KUBERNETES_FOLDER, record_running, write_chart_files
     from bftkit.admin.node_folder import has_run
 
+    if offline:
+        refuse_options(("--timeout",), "does not apply with --offline")
     try:
         if not offline:
             anyio.run(record_running, directory, timeout)

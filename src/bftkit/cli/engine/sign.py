@@ -53,13 +53,23 @@ def sign_change(*, file: Path, key_files: tuple[Path, ...], yes: bool, cluster: 
     """
     from bftkit.admin.request_file import in_words, merged, read_request
 
-    request = read_request(file)
+    request = _request_of_group(file, cluster)
     signed = request.signed(operator_keys(cluster, key_files, request.genesis))
     print_progress("\n".join(in_words(request)))
     if not yes:
         click.confirm("Sign this?", abort=True, err=True)
     # Read the file again: another operator may have signed it meanwhile.
     return write_draft(file, merged([read_request(file), signed]), as_json=as_json)
+
+
+def _request_of_group(file: Path, cluster: ClusterLocation) -> "RequestFile":
+    """Read a request; raise UsageError if `--group` names another group."""
+    from bftkit.admin.request_file import read_request
+
+    request = read_request(file)
+    if cluster.group not in (None, group := request.genesis.config.group):
+        raise click.UsageError(f"{file} is for group {group}, not for group {cluster.group}")
+    return request
 
 
 def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Genesis") -> "Sequence[PrivateKey]":
@@ -149,15 +159,13 @@ def cancel_change(*, requested: Path | None, out: Path | None, cluster: ClusterL
     """
     import msgspec
 
-    from bftkit.admin.request_file import read_request
-
     if (requested is None) != (out is None):
         raise click.UsageError("--of and --out belong together")
     if requested is None or out is None:
         with explain_interruption(MAY_BE_TAKEN_BACK):
             in_turn(cluster, partial(_take_back, cluster), as_json=as_json, persists=True)
         return FINE
-    request = msgspec.structs.replace(read_request(requested), cancels=True, signatures={})
+    request = msgspec.structs.replace(_request_of_group(requested, cluster), cancels=True, signatures={})
     return write_draft(out, request.signed(operator_keys(cluster, (), request.genesis)), as_json=as_json)
 
 

@@ -156,6 +156,7 @@ def add(*, name: str, rights: tuple[str, ...], cluster: ClusterLocation, file: P
 @json_option
 def list_all(*, cluster: ClusterLocation, file: Path | None, as_json: bool) -> None:
     """List the tokens, each with its rights and the key that `caller()` returns for it."""
+    refuse_options(("--group",), _ALL_GROUPS)
     known = list(_documents(_tokens(cluster, file)).values())
     rows = [(each["name"], " ".join(each["rights"]), each["caller"]) for each in known]
     emit({"tokens": known}, table(("name", "rights", "caller"), rows) if rows else "no token", as_json=as_json)

@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import rich_click as click
 
-from bftkit.cli.options import Integer, emit, json_option
+from bftkit.cli.options import Integer, emit, json_option, refuse_options
 
 
 @click.command()
@@ -58,6 +58,7 @@ def restore(
         documents = [{"group": group, **msgspec.to_builtins(each)} for group, each in enumerate(groups)]
         emit({"groups": documents}, "\n".join(lines), as_json=as_json)
         return
+    refuse_options(("--allow-mixed",), "is for the backup of a sharded cluster, which is a directory")
     restored = restore_backup(
         file, directory, allow_uncertified=allow_uncertified, generation=generation, reset_time=reset_time
     )

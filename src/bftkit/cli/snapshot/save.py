@@ -11,7 +11,17 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, exit_code_of
-from bftkit.cli.options import SECONDS, emit, in_a_folder, json_option, print_progress, table, timeout_option, wrapped
+from bftkit.cli.options import (
+    SECONDS,
+    emit,
+    in_a_folder,
+    json_option,
+    print_progress,
+    refuse_options,
+    table,
+    timeout_option,
+    wrapped,
+)
 from bftkit.errors import ConfigurationError
 from bftkit.wire.sanitize import printable
 
@@ -67,6 +77,8 @@ def save(
         raise click.UsageError("--from and --from-folder exclude each other")
     if replay and folder is None:
         raise click.UsageError("--replay needs --from-folder")
+    if folder is not None:
+        refuse_options(("--wait", "--timeout"), "does not apply with --from-folder")
     options = BackupOptions(application=application, timeout_s=timeout, wait_s=wait)
 
     async def save_one(path: Path, group: int | None, address: str) -> "SavedBackup":
