@@ -26,7 +26,7 @@ TRUSTED = {
     ),
     "types of the application, within the limits on commands and rows": (
         *("batteries.", "typed.machine", "typed.procedures", "typed.schema", "typed.samples", "typed.encoding"),
-        *("core.genesis_arguments", "web.documents", "web.page.last_blocks"),
+        *("typed.shapes", "core.genesis_arguments", "web.documents", "web.page.last_blocks"),
     ),
     "tools for tests and measurements": ("bench.", "testing."),
 }

@@ -222,12 +222,14 @@ class HistoryLost(HistoryTrimmed):
         """How many blocks survived: the backup's height modulo 10**12. It is 0 if the cluster was not restored."""
 
     def __str__(self) -> str:
-        cause = "was lost when the cluster was restored from a backup"
+        cause = "is unavailable because the cluster was restored from a backup"
         if self.oldest < self.height:
             cause = "is of a later generation than the cluster"
         if self.oldest > 1:
-            cause += f"; the backup's history survived up to height {self.backup_blocks}, not counting generations"
-        advice = f"read the state again, or continue after height {self.oldest - 1}"
+            cause += (
+                f"; the restored state reflects the blocks up to height {self.backup_blocks}, not counting generations"
+            )
+        advice = f"read the state again and continue after height {self.oldest - 1}"
         return f"the history at height {self.height} {cause}: {advice}"
 
 

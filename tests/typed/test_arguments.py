@@ -4,11 +4,12 @@ import json
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from enum import Enum, Flag
+from enum import Enum, Flag, IntEnum
 from functools import cache
 from types import GenericAlias
 from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
@@ -116,6 +117,10 @@ VALUES: dict[Any, st.SearchStrategy[Any]] = {
     Options: st.fixed_dictionaries({}, optional={"limit": INTEGERS}),
     Card | None: st.none() | st.builds(Card, INTEGERS),
     Cash: st.builds(Cash),
+    bytearray: st.binary().map(bytearray),
+    time | None: st.times(timezones=ZONES),
+    list[Any]: st.lists(st.none() | TEXTS | st.integers(-9, 9) | st.booleans(), max_size=3),
+    list[int | str]: st.lists(TEXTS | st.integers(-9, 9), max_size=3),
 }
 
 
@@ -326,3 +331,36 @@ def test_a_result_is_written_as_its_argument_was(kind, text):
 
 def test_keys_with_the_same_text_are_both_shown():
     assert as_plain({1: "a", "1": "b"}) == [[1, "a"], ["1", "b"]]
+
+
+Status = IntEnum("Status", "OPEN CANCELLED")
+OtherStatus = IntEnum("OtherStatus", "OPEN PAID")
+
+
+class Swapped(NamedTuple):
+    y: int
+    x: int
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [(time, time(1, tzinfo=ZoneInfo("Asia/Tokyo"))), (Status, OtherStatus(2)), (Point, Swapped(1, 2)), (Right, -1)],
+)
+def test_an_equal_value_with_another_meaning_is_refused(kind, value):
+    with pytest.raises(TypeError, match="would arrive"):
+        echo_of(kind)[1].procedure.encode((value,), {})
+
+
+@pytest.mark.parametrize("value", [{"1": "sNaN"}, {"NaN": "1"}])
+def test_a_decimal_nan_is_refused(value):
+    machine, http = echo_of(dict[Decimal, Decimal])
+    with pytest.raises(Rejected):
+        machine.apply(dump(["echo", value]))
+    with pytest.raises(TypeError, match="NaN"):
+        http.procedure.encode((value,), {})
+
+
+@pytest.mark.parametrize(("kind", "text", "value"), [(bytes | None, "null", None), (str | None, '"null"', "null")])
+def test_a_url_can_express_none(kind, text, value):
+    _, http = echo_of(kind)
+    assert http.from_parameters([("value", text)]) == http.procedure.encode((value,), {})

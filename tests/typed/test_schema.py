@@ -355,3 +355,27 @@ def test_an_upgrade_reports_the_genesis_that_it_does_not_run(load):
     part = "from bftkit import genesis\nclass Fees(Replicated):\n    @genesis\n    def fill(self) -> None: ...\n"
     new = load("class Bank", part + "class Bank", "    total:", "    fees: Fees\n    total:")
     assert running(new, load())._machine.pending_changes() == ["does not run the @genesis of fees"]
+
+
+def test_an_upgrade_reports_the_initial_value_that_it_does_not_store(load):
+    new = load("    total:", "    limit: int = 0\n    def __init__(self): self.limit = 5\n    total:")
+    assert "`__init__` gives to limit" in running(new, load())._machine.pending_changes()[-1]
+
+
+def test_a_dictionary_as_a_result_is_paired_with_its_class_by_name(load):
+    base = "int) -> None:\n", "int) -> Changed:\n        return {'row': Account(1, None)}\n"
+    old, new = load(*base), load(*base, *COMPATIBLE["new attribute of an event"])
+    assert running(old)._run_block(0, [dump(CALLS[0])]) == running(new, old)._run_block(0, [dump(CALLS[0])])
+
+
+def test_a_type_of_keys_with_a_lower_limit_is_incompatible(load):
+    assert compared(*(load("day: int", f"day: dict[{keys}, int]") for keys in ("int", "int | tuple[int, int]")))
+
+
+def test_an_upgrade_does_not_decode_the_arguments_of_timers(load):
+    base = "import Struct", "import Struct, Raw", "emit,", "emit, now, schedule,", "day: int", "day: Raw"
+    timer = "self.rate = amount", "schedule(now().replace(year=2100), Bank.later, Raw(bytes([0xD4, 5, 0])))"
+    sandbox = running(new := load(*base, *timer, *COMPATIBLE["retired command"]), load(*base))
+    sandbox.call(new.deposit, "eve", 5)
+    upgrade(sandbox)
+    assert decode_schema(sandbox._machine.schema.encoded()).methods["later"].is_retired

@@ -13,7 +13,7 @@ import anyio
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
-from msgspec import defstruct, to_builtins
+from msgspec import defstruct, json, to_builtins
 
 from bftkit import (
     BftkitError,
@@ -42,7 +42,8 @@ from bftkit.batteries.locks import Locks
 from bftkit.client.config import cluster_of
 from bftkit.client.reconfigure import with_application_version
 from bftkit.testing import Sandbox
-from bftkit.typed.machine import TypedMachine
+from bftkit.typed.machine import TypedMachine, interface_of
+from bftkit.web.documents import BlockDocuments
 from tests.admin.backup.clusters import PATIENT, new_net, restored_net, running
 from tests.web.market import until
 
@@ -130,7 +131,9 @@ def meeting(old, new, values, *, may_lack=False):
     try:
         yield check
     except (BftkitError, NotProved) as error:
-        if not any(f".{name}" in str(error) for name in old | present if old.get(name) != present.get(name)):
+        changed = [name for name in old | present if old.get(name) != present.get(name)]
+        only_adds_defaults = all(name not in old and present[name][1] is not REQUIRED for name in changed)
+        if only_adds_defaults or not any(f".{name}" in str(error) for name in changed):
             raise
 
 
@@ -163,6 +166,25 @@ async def read_from(node, owner):
     raise runtime.failure
 
 
+async def compare_gateway_and_new_arguments(client, pair, old, new, new_row):
+    async with aclosing(client.blocks()) as blocks:
+        while not (block := await anext(blocks)).events:
+            pass
+    schema = await client._schema.schema(WAIT_S)
+    right, shown = (
+        json.decode(json.encode(BlockDocuments(interface_of(each)).block(block, schema))) for each in (old, new)
+    )
+    sent = right["commands"][0]["arguments"]["value"]
+    assert shown["events"][0]["data"] == sent
+    for name, value in shown["commands"][0].get("arguments", {}).get("value", {}).items():
+        assert sent.get(name, value) == value
+    values = {name: VALUES[kind][-1] if default is REQUIRED else default for name, (kind, default) in pair[1].items()}
+    with meeting(*pair):
+        await client.within(WAIT_S).call(new.put, new_row(**values))
+        stored = await client.within(WAIT_S).call(old.get)
+        assert all(meaning(getattr(stored, name.lower(), value)) == meaning(value) for name, value in values.items())
+
+
 async def by_all_paths(directory: Path, pair):
     (old, row), (new, new_row) = program(pair[0]), program(pair[1])
     net, backup = new_net(directory / "net", application=""), directory / "backup"
@@ -176,6 +198,8 @@ async def by_all_paths(directory: Path, pair):
         with meeting(*pair, may_lack=True) as check:
             async with aclosing(client.emitted(new_row)) as events:
                 check(await anext(events))
+        await compare_gateway_and_new_arguments(client, pair, old, new, new_row)
+        await client.within(WAIT_S).call(old.put, row(**pair[2]))
         proof = await client.prove(old.rows, 0, timeout=WAIT_S)
         with meeting(*pair, may_lack=True) as check:
             check(RowProof.decode(proof.encode(), new.rows).verify(net.folder))

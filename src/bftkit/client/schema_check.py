@@ -1,6 +1,7 @@
 """Compare each method that a client calls with the schema of the cluster, before the call is sent (decision 0101)."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 
 import anyio
 
@@ -41,18 +42,32 @@ class SchemaCheck:
         if self._read_in == self._version() and (procedure in self._matching or not self._problem(procedure, call)):
             return
         begun = self._reads
+        async with self._locked(timeout) as remaining:
+            # Only a read that has begun after this call proves that there was no upgrade before it.
+            if self._last_read <= begun and (self._read_in != self._version() or self._problem(procedure, call)):
+                await self._read(remaining, stale_ok)
+        if problem := self._problem(procedure, call):
+            raise Rejected(problem)
+
+    async def schema(self, timeout: float) -> Schema | None:
+        """Return the schema of the newest known version; raise NotReady after `timeout` seconds."""
+        if self._read_in != self._version():
+            async with self._locked(timeout) as remaining:
+                if self._read_in != self._version():
+                    await self._read(remaining, False)
+        return self._schema
+
+    @asynccontextmanager
+    async def _locked(self, timeout: float) -> AsyncIterator[float]:
+        """Hold the lock, and yield the seconds that remain of the timeout."""
         with anyio.move_on_after(timeout) as waiting:
             await self._lock.acquire()
         if waiting.cancelled_caught:
             raise NotReady(f"the cluster has not sent its schema within {timeout:g} s")
         try:
-            # Only a read that has begun after this call proves that there was no upgrade before it.
-            if self._last_read <= begun and (self._read_in != self._version() or self._problem(procedure, call)):
-                await self._read(max(0, round(waiting.deadline - anyio.current_time(), 2)), stale_ok)
+            yield max(0, round(waiting.deadline - anyio.current_time(), 2))
         finally:
             self._lock.release()
-        if problem := self._problem(procedure, call):
-            raise Rejected(problem)
 
     async def _read(self, timeout: float, stale_ok: bool) -> None:
         self._reads, version = self._reads + 1, self._version()

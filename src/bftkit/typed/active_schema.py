@@ -26,12 +26,12 @@ from bftkit.typed.schema import (
     Schema,
     decode_schema,
     differences,
-    method_differences,
+    method_conflicts,
     schema_row_of,
 )
 from bftkit.typed.shapes import wire_type
 from bftkit.typed.transaction import ObjectState
-from bftkit.typed.values import ValueCodec
+from bftkit.typed.values import ValueCodec, refuse_decimal_nan
 
 ReadRow = Callable[[bytes], bytes | None]
 """Returns the encoded row of a key in some state, or None."""
@@ -74,6 +74,8 @@ class Calls:
             if procedure.may_nest:
                 require_bounded(data)
                 wire = self._after_scan[procedure](data)
+            if procedure.has_decimals:
+                refuse_decimal_nan(wire)
             # Not the client's bytes: classes differ in how they treat a missing tag or a repeated name.
             return procedure, procedure.decode(dump(wire) if procedure.has_maps else data)
         except Exception as error:
@@ -132,15 +134,16 @@ class Program:
         """Raise Rejected if a method of another class has the name of one of this program, but another meaning."""
         name, other = procedure.name, procedure.schema
         own = self.schema.methods.get(name, other)
-        if own != other and method_differences(name, other, own) and (found := method_differences(name, own, other)):
+        if found := method_conflicts(name, own, other):
             raise Rejected(f"{procedure.method.__qualname__} does not match the node's program: {'; '.join(found)}")
 
     def require_extends(self, schema: Schema, *, is_sharded: bool) -> None:
         """Raise ConfigurationError, which names each difference, unless this program extends a schema."""
         if found := list(differences(schema, self.schema, is_sharded=is_sharded)):
             raise ConfigurationError(
-                f"the program of {self.name} does not match the schema of its state: {'; '.join(found)}. Run the "
-                "program of the cluster, or keep these definitions and add new ones"
+                f"the program of {self.name} does not match the schema of its state, so it is older than the state or "
+                f"has an incompatible change: {'; '.join(found)}. Run the program of the cluster, or keep these "
+                "definitions and add new ones"
             )
 
 

@@ -11,7 +11,7 @@ from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ApplicationError, ConfigurationError
 from bftkit.execution.events import BlockEvent, current_events
 from bftkit.typed.schema import event_differences
-from bftkit.typed.shapes import Shape
+from bftkit.typed.shapes import decode_shape
 from bftkit.typed.timers import executing_schema
 from bftkit.typed.values import ValueCodec
 
@@ -97,7 +97,7 @@ def _decoder(kind: Any, encoded_shape: bytes) -> Callable[[bytes], Any]:
     """Return the decoder for events of a shape. The subscriber's class may be older or newer than that shape."""
     if kind is bytes:
         return bytes
-    name, codec, shape = kind.__name__, event_codec(kind), msgspec.msgpack.decode(encoded_shape, type=Shape)
+    name, codec, shape = kind.__name__, event_codec(kind), decode_shape(encoded_shape)
     own = codec.layout.shape
     if event_differences(name, own, shape) and (found := event_differences(name, shape, own)):
         raise ApplicationError(f"this subscriber does not match the schema of the cluster: {'; '.join(found)}")

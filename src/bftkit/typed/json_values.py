@@ -72,6 +72,14 @@ def parse_bare(text: str, shape: Shape) -> Any:
         return text  # the type then says what it expects
 
 
+def parse_word(text: str, shape: Shape) -> Any:
+    """Return the JSON value of an argument in a URL or on the command line; raises as `parse_json`."""
+    # Where `null` is None, `"null"` is that string, and each further pair of quotes escapes the last one.
+    if any(each.kind in ("NoneType", "Any") for each in shape.alternatives) and re.fullmatch(r'("*)null\1', text):
+        return None if text == "null" else text[1:-1]
+    return parse_bare(text, shape)
+
+
 def call_from_json(procedure: Procedure, arguments: Any, *, in_hex: bool = False) -> bytes:
     """Encode a call.
 

@@ -20,7 +20,7 @@ from bftkit.typed.events import declared_events
 from bftkit.typed.first_state import GenesisMethod, call_genesis, genesis_methods
 from bftkit.typed.hooks import END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE, marked_hooks
 from bftkit.typed.idempotency import IdempotencyKeys, keyed_call_in
-from bftkit.typed.keys import shown_key
+from bftkit.typed.keys import decode_key, shown_key
 from bftkit.typed.procedures import Procedure, procedures_of, sampler_of
 from bftkit.typed.replicated import PART, Part, Replicated, StateField
 from bftkit.typed.samples import random_call
@@ -84,11 +84,6 @@ class Interface:
         self.own_commands: Callable[[Random], bytes] | None = sampler_of(owner, "command")
         """The function of the class that makes commands for tests, if it has one."""
         self.own_queries: Callable[[Random], bytes] | None = sampler_of(owner, "query")
-
-    def changes_from(self, schema: Schema) -> list[str]:
-        """Describe what an upgrade from a schema to this program would change."""
-        skipped = dict.fromkeys(part.prefix[:-1] for part, _ in self.genesis if part.prefix not in schema.parts)
-        return changes(schema, self.program.schema) + [f"does not run the @genesis of {name}" for name in skipped]
 
     def table(self, name: str) -> StateField:
         """Return a table by name; raise Rejected, with the tables that there are, if there is none."""
@@ -202,9 +197,20 @@ class TypedMachine:
         """Return the calls with evidence."""
         return self._hooks(ON_EVIDENCE)
 
+    def changes_from(self, schema: Schema) -> list[str]:
+        """Describe what an upgrade from a schema to this program would change, and which initial values it skips."""
+        interface = self.interface
+        parts = {part.prefix[:-1] for part, _ in interface.genesis if part.prefix not in schema.parts}
+        fields = {decode_key(key)[0] for key in self._state.initial or ()} - schema.fields.keys()
+        return [
+            *changes(schema, interface.program.schema),
+            *(f"does not run the @genesis of {name}" for name in sorted(parts)),
+            *(f"does not store the value that `__init__` gives to {name}" for name in sorted(fields)),
+        ]
+
     def pending_changes(self) -> list[str]:
         """Describe what an upgrade of the present state to this program would change."""
-        return self.interface.changes_from(decode_schema(data)) if (data := self.schema.encoded()) else []
+        return self.changes_from(decode_schema(data)) if (data := self.schema.encoded()) else []
 
     def report_large_fields(self, report: ReportLargeField) -> None:
         """Name the function that is called, in the thread of the commands, when a plain field has become large."""

@@ -24,7 +24,15 @@ from bftkit.state.rows import StateFailure
 from bftkit.typed.encoding import dump, require_bounded
 from bftkit.typed.schema import MethodSchema
 from bftkit.typed.transaction import STATE, ObjectState
-from bftkit.typed.values import Layout, ValueCodec, equality_is_whole, require_encodable, require_unchanged, type_hints
+from bftkit.typed.values import (
+    Layout,
+    ValueCodec,
+    equality_is_whole,
+    refuse_decimal_nan,
+    require_encodable,
+    require_unchanged,
+    type_hints,
+)
 
 P = ParamSpec("P")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -232,7 +240,9 @@ class Procedure:
         self.decode: Callable[[bytes], msgspec.Struct] = self.layout.decode
         shape = self.layout.shape
         self._defaults = shape.trailing_defaults
-        self._equality_is_whole = equality_is_whole(self.arguments)
+        # `==` ignores the class of an IntEnum or a NamedTuple, and a time zone without a fixed offset.
+        is_lenient = any(each.kind in ("array", "enum", "time") for each in list(shape.walk())[1:])
+        self._equality_is_whole = equality_is_whole(self.arguments) and not is_lenient
         self._needs_wire_form = bool(
             self._defaults or self.layout.has_objects or any(each.max_keys for each in shape.walk())
         )
@@ -248,6 +258,7 @@ class Procedure:
         self.since: int = schema.since
         self.is_internal: bool = schema.is_internal or schema.is_retired
         """Whether only timers can call it."""
+        self.has_decimals: bool = any(each.kind == "Decimal" for each in schema.arguments.walk())
         self.has_maps: bool = any(each.kind in ("object", "dict") for each in schema.arguments.walk())
         self.may_nest: bool = any(each.kind in ("Any", "Raw") for each in schema.arguments.walk())
         """Whether the types of its arguments do not bound their depth."""
@@ -320,7 +331,10 @@ class Procedure:
                 require_bounded(data)
             if self._needs_wire_form:
                 data = without_defaults(self.name, self.layout.decode_wire(data), self._defaults)
-            if (arrived := msgspec.structs.astuple(self.decode(data))) != arguments or not self._equality_is_whole:
+            arrived = msgspec.structs.astuple(self.decode(data))
+            if self.has_decimals:
+                refuse_decimal_nan(arrived)
+            if not self._equality_is_whole or arrived != arguments:
                 require_unchanged(arguments, arrived)
         except (msgspec.MsgspecError, ArithmeticError, RecursionError, TypeError, UnicodeError) as error:
             names = self.arguments.__struct_fields__

@@ -1,6 +1,5 @@
 """Calls of a typed class from random values, for tests, and from words that a user has typed."""
 
-import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -13,7 +12,7 @@ from msgspec import inspect as types
 
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import Rejected
-from bftkit.typed.json_values import call_from_json, parse_bare
+from bftkit.typed.json_values import call_from_json, parse_word
 from bftkit.typed.procedures import Procedure
 from bftkit.typed.shapes import Attribute
 
@@ -114,14 +113,13 @@ def call_from_words(procedures: Mapping[str, Procedure], words: Sequence[str]) -
 def _argument(word: str, parameter: Attribute) -> Any:
     """Return the JSON value that a word stands for."""
     kinds = {each.kind for each in parameter.shape.alternatives}
-    # Where `null` is None, `"null"` is that text, and each further pair of quotes escapes the last one.
-    if kinds & {"NoneType", "Any"} and re.fullmatch(r'("*)null\1', word):
-        return None if word == "null" else word[1:-1]
+    if (value := parse_word(word, parameter.shape)) is None:
+        return None
     if "bytes" in kinds:
         return _value(word, bytes, parameter.name)
     if kinds <= {"bool", "NoneType"}:
         return _value(word, bool, parameter.name)
-    return parse_bare(word, parameter.shape)
+    return value
 
 
 def key_from_words(annotation: Any, words: Sequence[str]) -> Any:

@@ -129,10 +129,17 @@ def method_differences(name: str, old: MethodSchema, new: MethodSchema) -> list[
     return found + list(_shape_differences(f"the result of {name}", old.result, new.result))
 
 
+def method_conflicts(name: str, theirs: MethodSchema, own: MethodSchema) -> list[str]:
+    """Return the differences between two definitions of a method, unless one of them extends the other."""
+    return method_differences(name, theirs, own) if theirs != own and method_differences(name, own, theirs) else []
+
+
 def _shape_differences(place: str, old: Shape, new: Shape) -> Iterator[str]:
     if old == new:
         return
-    if "union" in (old.kind, new.kind):
+    if any(each.kind in ("Raw", "Ext") for each in old.walk()):
+        yield f"{place} has changed, but a type that contains a Raw or an Ext cannot change"
+    elif "union" in (old.kind, new.kind):
         yield from _union_differences(place, old, new)
     elif _outline(old) != _outline(new):
         yield f"{place} was {_text(old)}, and is {_text(new)}"
@@ -149,7 +156,7 @@ def _shape_differences(place: str, old: Shape, new: Shape) -> Iterator[str]:
 
 
 def _outline(shape: Shape) -> tuple[object, ...]:
-    return shape.kind, len(shape.items), shape.tag, shape.constraints, shape.is_open
+    return shape.kind, len(shape.items), shape.tag, shape.constraints, shape.is_open, shape.max_keys
 
 
 def _union_differences(place: str, old: Shape, new: Shape) -> Iterator[str]:

@@ -7,7 +7,7 @@ classes therefore accept, refuse and encode alike if they use the `wire_type` of
 import dataclasses
 import operator
 from collections import namedtuple
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -134,6 +134,7 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
 
 
 ANY = Shape("Any")
+decode_shape: Callable[[bytes], Shape] = msgspec.msgpack.Decoder(Shape).decode
 
 
 def renamed_from(name: str) -> msgspec.Meta:
@@ -259,6 +260,22 @@ def rename(value: Any, shape: Shape, *, to_aliases: bool = False) -> Any:
         if old in rest:
             renamed[new] = inner(rest.pop(old), each.shape)
     return rest | renamed
+
+
+def fill_defaults(value: Any, shape: Shape) -> Any:
+    """Add the omitted attributes to a value that was decoded without a type."""
+    own = shape.alternative_for(value) if isinstance(value, dict | list | tuple) else None
+    if own is None:
+        return value
+    if own.kind == "dict":
+        return {key: fill_defaults(item, own.items[1]) for key, item in value.items()}
+    if own.kind != "object":
+        return list(map(fill_defaults, value, own.item_shapes(len(value))))
+    given = {each.name: decode_plain(each.default) for each in own.attributes if each.default} | value
+    attributes = {
+        each.name: fill_defaults(given[each.name], each.shape) for each in own.attributes if each.name in given
+    }
+    return dict([own.tag] if own.tag else []) | attributes
 
 
 def normalized(data: bytes, shape: Shape) -> bytes:

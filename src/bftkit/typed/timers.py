@@ -9,7 +9,7 @@ import msgspec
 from bftkit.execution.blocks import current_block, milliseconds_of, next_number, require_time
 from bftkit.execution.context import command_context
 from bftkit.typed.active_schema import ActiveSchema, Program
-from bftkit.typed.encoding import decode_plain
+from bftkit.typed.encoding import decode_plain, decoder_for
 from bftkit.typed.keys import KeyCodec, field_key
 from bftkit.typed.procedures import Procedure, procedure_of
 from bftkit.typed.table import Table
@@ -41,6 +41,7 @@ _TIMERS, _QUEUE, _COUNT = (LIBRARY_FIELDS + name for name in ("timers", "timers_
 _NUMBER = ValueCodec(int, _COUNT)
 _BY_NUMBER = _TIMERS, KeyCodec(_TIMERS, int, _TIMERS), ValueCodec(Timer, _TIMERS)
 _BY_TIME = _QUEUE, KeyCodec(_QUEUE, tuple[int, int], _QUEUE), _NUMBER
+_split = decoder_for(list[msgspec.Raw])
 _ZERO = _NUMBER.encode(0)
 
 
@@ -101,7 +102,7 @@ class Timers:
 
     def names(self) -> set[str]:
         """Return the names of the commands that are scheduled; this reads all timers."""
-        return {decode_plain(timer.call)[0] for timer in self._by_number.values()}
+        return {decode_plain(_split(timer.call)[0]) for timer in self._by_number.values()}
 
     def remove(self, number: int) -> bool:
         """Delete a timer in the running transaction; return whether it was waiting."""

@@ -11,6 +11,7 @@ import reprlib
 from collections.abc import Callable, Iterator
 from copy import copy as copy_of
 from datetime import UTC, datetime, time, timedelta
+from decimal import Decimal
 from enum import Enum
 from types import UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
@@ -108,7 +109,7 @@ class ValueCodec:
             if self._may_nest and is_nested_too_deep(data):
                 raise ValueError(f"it is nested more than {MAX_DEPTH} deep")
             copy = self.decode(data)
-            if not self._equality_is_whole or copy != value:
+            if not (self._equality_is_whole and _is_equal(copy, value)):
                 _require_same_types(value, copy, is_strict=self._is_stored)
                 data = encode(copy)  # as `__post_init__` has left it
                 if self._is_stored and encode(self.decode(data)) != data:
@@ -127,6 +128,13 @@ class ValueCodec:
         # Msgspec discards what the `_missing_` of an enum raises.
         raised = raised_by_user(error)
         return error if raised is None and self._has_open_enum else raised
+
+
+def _is_equal(one: Any, other: Any) -> bool:
+    try:
+        return bool(one == other)
+    except ArithmeticError:  # a signaling NaN
+        return False
 
 
 def _class_of(part: types.Type) -> Any:
@@ -154,6 +162,15 @@ def _require_same_types(value: Any, copy: Any, *, is_strict: bool) -> None:
             raise TypeError(f"{type(one).__name__} would come back as {type(other).__name__}")
         if is_strict and len(inner) != len(inner_copy):
             raise TypeError("it has keys that its type does not know")
+        if _is_object(other) or (isinstance(one, dict) and isinstance(other, dict) and one.keys() == other.keys()):
+            # By name: the order and the number of attributes differ among compatible programs.
+            given, found = (_attributes_of(each) if _is_object(each) else each for each in (one, other))
+            if isinstance(given, dict):
+                keys = {key: key for key in found}
+                waiting += [
+                    pair for key in given if key in keys for pair in ((key, keys[key]), (given[key], found[key]))
+                ]
+                continue
         waiting += zip(inner, inner_copy if len(inner) == len(inner_copy) else inner, strict=True)
 
 
@@ -177,6 +194,8 @@ def _paired_contents(sent: Any, arrived: Any) -> list[tuple[Any, Any]] | None:
         return [(item, found[name]) for name, item in given.items()] if given.keys() <= found.keys() else None
     if isinstance(sent, dict) and isinstance(arrived, dict) and sent.keys() == arrived.keys():
         return [(item, arrived[key]) for key, item in sent.items()]
+    if hasattr(sent, "_fields") and sent._fields != getattr(arrived, "_fields", sent._fields):
+        return None
     if isinstance(sent, dict | list | tuple):
         items = contents_of(sent)
         copies = list(_attributes_of(arrived).values()) if _is_object(arrived) else contents_of(arrived)
@@ -199,10 +218,22 @@ def _is_same(one: Any, other: Any) -> bool:
     if type(one) is str and type(other) is not str:
         return not (isinstance(other, datetime | time | timedelta) and BELOW_A_MICROSECOND.search(one))
     if type(one) is int and isinstance(other, Enum):
-        return True
+        return bool(one == other.value)
+    if isinstance(one, Enum) and isinstance(other, Enum):
+        return one is other or type(other).__members__.get(one.name) is other
+    if isinstance(one, time) and one.tzinfo is not None and one.utcoffset() is None:
+        return False  # its zone has no offset without a date
     if isinstance(one, datetime) and one.tzinfo is not None:
         one = one.astimezone(UTC)  # an hour that its zone repeats equals no time of another zone
     return repr(one) == repr(other) or bool(one == other)  # NaN equals nothing
+
+
+def refuse_decimal_nan(value: Any) -> None:
+    """Raise TypeError if a value contains a Decimal NaN. Comparing one can raise, and it can repeat as a key."""
+    if isinstance(value, Decimal) and value.is_nan():
+        raise TypeError("a Decimal argument cannot be NaN")
+    for item in contents_of(value):
+        refuse_decimal_nan(item)
 
 
 def equality_is_whole(annotation: Any) -> bool:

@@ -144,7 +144,8 @@ class CallRoutes:
         if height > self._newest[group]:
             raise HttpProblem(ProblemCode.NOT_FOUND, f"the newest block has the height {self._newest[group]}")
         try:
-            return json_response(self._documents.block(await group.block_at(height, timeout=timeout)))
+            block = await group.block_at(height, timeout=timeout)
+            return json_response(self._documents.block(block, await group._schema.schema(timeout)))
         except ClientError as error:
             raise block_problem(error) from None
 

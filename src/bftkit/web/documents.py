@@ -4,6 +4,7 @@ import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from typing import Any, cast
 
 import msgspec
@@ -11,17 +12,17 @@ from msgspec import inspect as types
 
 from bftkit.client.following.subscriptions import Block
 from bftkit.core.ids import DECODE_ERRORS
-from bftkit.errors import ApplicationError
 from bftkit.execution.events import BlockEvent
 from bftkit.execution.requests import CommandFailure
 from bftkit.execution.user_code import failure_of
 from bftkit.typed.calls import value_in
 from bftkit.typed.encoding import decode_plain
-from bftkit.typed.events import event_codec, events_of
 from bftkit.typed.idempotency import KeyState, decode_outcome, keyed_call_in
-from bftkit.typed.json_values import call_from_json, parse_bare, parse_json, value_as_json
+from bftkit.typed.json_values import call_from_json, parse_json, parse_word, value_as_json
 from bftkit.typed.machine import Interface
 from bftkit.typed.procedures import Procedure
+from bftkit.typed.schema import Schema, method_conflicts
+from bftkit.typed.shapes import decode_shape, fill_defaults
 from bftkit.web.problems import HttpProblem, ProblemCode
 from bftkit.wire.sanitize import printable
 
@@ -102,7 +103,7 @@ class JsonCalls:
 
     def _value(self, name: str, text: str) -> Any:
         try:
-            return parse_bare(text, self._plain[name]) if name in self._plain else parse_json(text)
+            return parse_word(text, self._plain[name]) if name in self._plain else parse_json(text)
         except ValueError as error:
             raise ValueError(f"{name} is written as JSON: {error}") from None
 
@@ -132,6 +133,8 @@ class CommandDocument(msgspec.Struct, omit_defaults=True):
     reason: str | None = None
     skipped: str | None = None
     """Why its idempotency key has kept it from being executed."""
+    mismatch: str | None = None
+    """How the gateway's program differs from the schema of the cluster. The command and its result are then bytes."""
 
 
 class EventDocument(msgspec.Struct):
@@ -159,37 +162,40 @@ class BlockDocuments:
 
     def __init__(self, interface: Interface | None) -> None:
         self._interface = interface
-        self._classes: dict[str, type[Any]] = {kind.__name__: kind for kind in (interface.events if interface else ())}
 
-    def block(self, block: Block) -> BlockDocument:
-        """Return the document of a block."""
-        commands = list(map(self._command, block.callers, block.commands, block.results))
+    def block(self, block: Block, schema: Schema | None) -> BlockDocument:
+        """Return the document of a block, given the schema of its group."""
+        commands = list(map(partial(self._command, schema), block.callers, block.commands, block.results))
         events = list(map(self.event, block.events))
         return BlockDocument(
             block.height, block.time, block.hash.hex(), block.parent.hex(), block.origin, commands, events
         )
 
     def event(self, event: BlockEvent) -> EventDocument:
-        """Return the document of an event. Without its class, it lacks the attributes that have their default."""
-        if event.kind in self._classes:
-            with suppress(ApplicationError, TypeError):  # the gateway's class does not match the event
-                (value,) = events_of(kind := self._classes[event.kind], [event])
-                return EventDocument(event.command, event.kind, value_as_json(value, event_codec(kind).layout))
+        """Return the document of an event. The event carries its shape, so the program is not needed."""
         with suppress(TypeError, *DECODE_ERRORS):
             if event.kind:
-                return EventDocument(event.command, event.kind, value_as_json(decode_plain(event.data)))
+                value = fill_defaults(decode_plain(event.data), decode_shape(event.shape))
+                return EventDocument(event.command, event.kind, value_as_json(value))
         return EventDocument(event.command, event.kind, event.data)
 
-    def _command(self, caller: bytes, command: bytes, result: bytes | CommandFailure) -> CommandDocument:
+    def _command(
+        self, schema: Schema | None, caller: bytes, command: bytes, result: bytes | CommandFailure
+    ) -> CommandDocument:
         document = CommandDocument(caller.hex(), data=command)
         if isinstance(result, CommandFailure):
             document.raised, document.reason = result.exception, result.reason or None
         else:
             document.result = result
-        if self._interface is None:
+        if self._interface is None or schema is None:
             return document
         keyed = keyed_call_in(command)
         procedure, arguments = self._interface.commands.decode(command if keyed is None else keyed.call)
+        if procedure is not None:
+            theirs = schema.methods.get(procedure.name, procedure.schema)
+            if found := method_conflicts(procedure.name, theirs, procedure.schema):
+                document.mismatch = "; ".join(found)
+                return document
         # Any client chooses these bytes. What JSON cannot hold stays in base64, and must not end the stream of others.
         with suppress(ValueError, TypeError, RecursionError):
             if procedure is not None:

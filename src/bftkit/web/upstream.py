@@ -19,6 +19,7 @@ from bftkit.client.following.subscriptions import FIRST_PAUSE_S, LONGEST_PAUSE_S
 from bftkit.embedding.background import BackgroundTask
 from bftkit.errors import BftkitError, ClientError, HistoryTrimmed, NotReady
 from bftkit.typed.procedures import Procedure
+from bftkit.typed.schema import Schema
 from bftkit.web.documents import BlockDocuments, result_json
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 
@@ -184,6 +185,7 @@ class BlockUpstream(Upstream):
         self._documents = documents
         self._timeout_s = timeout_s
         self._height = 0
+        self._schema: Schema | None = None
 
     async def join(self, name: str) -> Backlog:
         """Return the backlog of "block" or "event"."""
@@ -196,8 +198,10 @@ class BlockUpstream(Upstream):
             if self._height:
                 # The members may deny this gateway their blocks: the first reader gets that as its status.
                 await self._probe()
+            self._schema = await self._client._schema.schema(self._timeout_s)
             self._current.set()
             async for block in self._client.blocks(after=self._height):
+                self._schema = await ReadTimeout().repeat(self._client._schema.schema, self._client._feed)
                 self._height = block.height
                 if "block" in self.backlogs and not self.backlogs["block"].readers:
                     del self.backlogs["block"]  # the readers of events need not wait while every command is encoded
@@ -238,7 +242,7 @@ class BlockUpstream(Upstream):
     def _messages(self, name: str, block: Block) -> list[PushMessage]:
         height, asdict = block.height, msgspec.structs.asdict
         if name == "block":
-            return [PushMessage((height, WHOLE), name, asdict(self._documents.block(block)))]
+            return [PushMessage((height, WHOLE), name, asdict(self._documents.block(block, self._schema)))]
         return [
             PushMessage((height, index), name, {"height": height} | asdict(self._documents.event(event)))
             for index, event in enumerate(block.events)

@@ -133,7 +133,7 @@ async def test_numbers_rise_with_each_restore_and_a_subscriber_learns_of_it(tmp_
             saved = BackupFile(tmp_path / "backup").manifest.checkpoint.height
             for error in (lost.value, pickle.loads(pickle.dumps(later.value))):
                 assert (error.backup_blocks, error.oldest) == (saved, restored.height + 1)
-                assert f"survived up to height {saved}," in str(error)
+                assert f"blocks up to height {saved}," in str(error)
         old = new
 
 

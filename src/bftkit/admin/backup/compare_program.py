@@ -55,7 +55,7 @@ def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | 
         if name not in ("", program.name):
             found.append(f"the application is named {name}, not {program.name}")
         found += differences(schema, program.schema, is_sharded=is_sharded)
-        changed += machine.interface.changes_from(schema)
+        changed += machine.changes_from(schema)
     digest = short_schema_digest(program.encoded)
     return ProgramComparison(list(dict.fromkeys(found)), [] if found else list(dict.fromkeys(changed)), digest)
 

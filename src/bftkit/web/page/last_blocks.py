@@ -5,8 +5,10 @@ from typing import Any
 
 import msgspec
 
-from bftkit.client.following.subscriptions import Block, Subscriptions
+from bftkit.client.client import Client
+from bftkit.client.following.subscriptions import Block
 from bftkit.errors import BftkitError, HistoryTrimmed
+from bftkit.typed.schema import Schema
 from bftkit.web.documents import BlockDocuments, CommandDocument, EventDocument
 from bftkit.wire.sanitize import printable
 
@@ -31,7 +33,7 @@ class BlockExcerpt(msgspec.Struct, frozen=True):
 class LastBlocks:
     """Fetches the newest blocks when asked, and skips all between."""
 
-    def __init__(self, source: Subscriptions, documents: BlockDocuments) -> None:
+    def __init__(self, source: Client, documents: BlockDocuments) -> None:
         self.excerpts: list[BlockExcerpt] = []
         """The newest first."""
         self.problem: str | None = None
@@ -43,8 +45,11 @@ class LastBlocks:
         """Fetch the blocks up to a height that are not here yet."""
         known, excerpts = {each.height: each for each in self.excerpts}, []
         try:
+            schema = await self._source._schema.schema(timeout=5.0)
             for each in range(height, max(0, height - BLOCKS_SHOWN), -1):
-                excerpts.append(known.get(each) or excerpt_of(await self._source.block_at(each), self._documents))
+                excerpts.append(
+                    known.get(each) or excerpt_of(await self._source.block_at(each), self._documents, schema)
+                )
         except BftkitError as error:
             if not (excerpts and isinstance(error, HistoryTrimmed)):
                 self.problem = _line(str(error))
@@ -52,10 +57,10 @@ class LastBlocks:
         self.excerpts, self.problem = excerpts, None
 
 
-def excerpt_of(block: Block, documents: BlockDocuments) -> BlockExcerpt:
+def excerpt_of(block: Block, documents: BlockDocuments, schema: Schema | None) -> BlockExcerpt:
     """Return the excerpt of a block; only what it shows is decoded."""
     first = {name: getattr(block, name)[:LINES_SHOWN] for name in ("commands", "callers", "results", "events")}
-    document = documents.block(msgspec.structs.replace(block, **first))
+    document = documents.block(msgspec.structs.replace(block, **first), schema)
     return BlockExcerpt(
         block.height,
         block.time.timestamp(),
