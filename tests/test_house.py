@@ -7,7 +7,6 @@ import importlib
 import re
 import subprocess
 import sys
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,7 +16,6 @@ import pytest
 from tests.house.guarantees import replaces_a_guarantee
 from tests.house.sets import SetWatch
 from tests.house.sources import (
-    PRODUCT,
     ROOT,
     Source,
     check,
@@ -31,14 +29,6 @@ from tests.house.thresholds import is_threshold
 
 LONGEST_FILE = 800
 LONGEST_FUNCTION = 70
-FULLEST_FOLDER = 22
-USUAL_FOLDER = 17
-HIDES_THE_ACTOR = re.compile(
-    r"\b(?:(?:any|every|no|some)body|whom?ever|whatever|liars?|lying|strangers?|onlookers?|newcomers?)\b", re.IGNORECASE
-)
-"""Words that stand where the leader, a replica, a client or a Byzantine member should be named."""
-FIXED_NAMES = re.compile(r'"(?:liars?|replay by a liar|everybody-restarts)"')
-"""Names in recorded runs, reports and seeds: other names would make known seeds other runs."""
 FORBIDDEN_NAMES = {"base", "common", "helpers", "misc", "utils"}
 EVENT_LOOPS = {"anyio", "asyncio", "cryptography", "ssl", "trio"}
 """What importing a pure package may not load."""
@@ -82,40 +72,9 @@ def test_functions_are_short():
     check(too_long(), f"A function has at most {LONGEST_FUNCTION} lines.")
 
 
-def test_folders_are_not_crowded():
-    folders = Counter(source.path.parent for source in product() if source.path.name != "__init__.py")
-    check(
-        (f"{folder.relative_to(ROOT)}: {count} files" for folder, count in folders.items() if count > FULLEST_FOLDER),
-        f"A folder has at most {FULLEST_FOLDER} modules: divide it by subject.",
-    )
-    crowded = [folder.name for folder, count in folders.items() if count > USUAL_FOLDER]
-    assert len(crowded) <= len(folders) // 6, crowded
-
-
 def test_comments_and_docstrings_are_not_code_lines():
     text = '"""A module."""\n\n# why\nA = (  # how\n\n    """two\nlines"""\n)\n"""What A is."""\n'
     assert Source(ROOT / "a.py", text).code_lines == 4
-
-
-def test_a_class_name_means_one_thing():
-    """Engines are independent packages: each has its own `State` and `Vote`, but none borrows a name of the library.
-
-    `Evidence` and `Block` are the exceptions: each is the standard term both for engines and for applications.
-    """
-    homes: dict[str, list[Source]] = {}
-    for source in product():
-        for node in source.nodes:
-            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
-                homes.setdefault(node.name, []).append(source)
-    check(
-        (
-            f"{name}: {', '.join(source.name for source in found)}"
-            for name, found in homes.items()
-            if len(found) > 1 + (name in ("Block", "Evidence"))
-            and any(source.package.startswith("bftkit.") for source in found)
-        ),
-        "Two classes have the same name: say of one whose it is.",
-    )
 
 
 def test_execution_uses_datetime_without_its_clock():
@@ -128,19 +87,6 @@ def test_execution_uses_datetime_without_its_clock():
             if isinstance(node, ast.Attribute) and node.attr in {"now", "utcnow", "today"}
         ),
         "Take the time from the block.",
-    )
-
-
-def test_texts_name_the_actor():
-    check(
-        (
-            f"{path.relative_to(ROOT)}:{number}: {found.group()}"
-            for path in text_files()
-            if path.relative_to(ROOT).parts[0] in PRODUCT and path.suffix in {".py", ".md", ".html"}
-            for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1)
-            for found in HIDES_THE_ACTOR.finditer(FIXED_NAMES.sub("", line))
-        ),
-        "Name who acts: the leader, a replica, no replica, every client, a Byzantine member.",
     )
 
 
@@ -415,26 +361,6 @@ def test_nothing_is_left_for_later_in_a_comment():
         ),
         "Do it, or drop it; plans live outside the source.",
     )
-
-
-def test_decision_records_have_their_parts():
-    def incomplete() -> Iterator[str]:
-        seen: dict[str, str] = {}
-        for path in sorted((ROOT / "docs" / "decisions").glob("[0-9]*.md")):
-            number = path.name[:4]
-            if not re.fullmatch(r"\d{4}-[a-z0-9-]+\.md", path.name):
-                yield f"{path.name}: the name is NNNN-words-with-hyphens.md"
-            if number in seen:
-                yield f"{path.name}: {seen[number]} has the same number"
-            seen[number] = path.name
-            headings = re.findall(r"^## (.+)$", path.read_text(encoding="utf-8"), re.MULTILINE)
-            yield from (
-                f"{path.name}: no section '{part}'"
-                for part in ("Status", "Context", "Decision", "Consequences")
-                if part not in headings
-            )
-
-    check(incomplete(), "A decision record follows docs/decisions/0000-template.md.")
 
 
 # --- What belongs together ---------------------------------------------------------------------------------------

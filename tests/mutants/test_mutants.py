@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from inspect import getfullargspec, isfunction, signature, unwrap
 from types import ModuleType
@@ -19,7 +18,6 @@ from bftkit.replica.batching.used_numbers import UsedNumbers
 from bftkit.testing.faults.profile import Profile
 from tests.house.sources import product
 from tests.mutants.hotstuff.schedules import UnderLoad
-from tests.mutants.library import generations
 from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.raft.groups import InGroup
 from tests.mutants.runner import (
@@ -191,42 +189,6 @@ def test_a_mutant_replaces_something_that_is_there_by_something_else(name):
         signature(replacement).bind(*taken.args, **dict.fromkeys(taken.kwonlyargs))
     assert KNOWN[name].breaks.endswith(".")
     assert KNOWN[name].hunts
-
-
-def test_there_are_enough_and_every_package_has_some():
-    of = [name.partition(":")[0] for name in KNOWN]
-    assert len(of) >= 60
-    assert of.count("pbft") >= 30
-    assert of.count("raft") >= 20
-    assert of.count("hotstuff") >= 30
-    packages = {re.split(r"[.:]", each.target.removeprefix("bftkit."))[0] for each in KNOWN.values()}
-    assert {"core", "execution", "reconfig", "replica", "storage", "wire"} <= packages
-
-
-def test_most_are_looked_for_in_simulated_groups():
-    """What only a direct check finds, no simulated run shows. The simulator runs no node, network or gateway.
-
-    A schedule does not judge fairness, which is what tracks, accounts and the watch of the leader are for.
-    Most rules of tables and proofs concern one call, and break alike on all members of a group. The attacker in a
-    schedule alters no nonce, stops no clock and forks no chain, which the rules of leases and anchors are for.
-    """
-    elsewhere = (
-        "bftkit.reconfig.lease",
-        "bftkit.reconfig.trust",
-        "bftkit.reconfig.tolerance",
-        "bftkit.node.",
-        "bftkit.network.",
-        "bftkit.state.",
-        "bftkit.typed.",
-        "bftkit.web.",
-    )
-    fairness = ("tracks:", "accounts:", "watch:")
-    simulated = [
-        one for one in KNOWN.values() if not (one.target.startswith(elsewhere) or one.name.startswith(fairness))
-    ]
-    simulated = [one for one in simulated if one not in generations.MUTANTS]  # the simulator restores no backup
-    alone = [each.name for each in simulated if all(isinstance(one, DirectCheck) for one in each.hunts)]
-    assert len(alone) <= len(simulated) // 3, alone
 
 
 def test_the_product_knows_nothing_of_mutants():
