@@ -29,7 +29,7 @@ PYTHONS = ["3.11", "3.12", "3.13", "3.14"]
 """The versions that the project supports."""
 THIS_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 """The interpreter that runs nox. It runs every test, whatever its version."""
-PURE = ["core", "execution", "reconfig", "state", "typed", "wire"]
+PURE = ["core", "app", "protocol"]
 """The test folders that the other installed interpreters run: quick ones, which depend most on the interpreter."""
 LANES = [("tests",), ("lint", "typing", "examples"), ("docs", "package", "pure")]
 """Lanes run at the same time, the sessions of one lane in turn: `examples` uses the cache of `typing`."""

@@ -18,10 +18,7 @@ import anyio
 from anyio.abc import TaskStatus
 
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.client.client import Client
-from bftkit.client.retry_policy import SessionPolicy
-from bftkit.core.ids import canonical
-from bftkit.execution.requests import (
+from bftkit.app.execution.requests import (
     CloseSession,
     OpenSession,
     Reply,
@@ -30,10 +27,13 @@ from bftkit.execution.requests import (
     SignedCommands,
     decode_request,
 )
+from bftkit.client.client import Client
+from bftkit.client.retry_policy import SessionPolicy
+from bftkit.core.ids import canonical
 from bftkit.node.from_files import node_parts
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.process import die_with_parent
-from bftkit.wire.framing import Frame, FrameType, encode_frame
+from bftkit.protocol.wire.framing import Frame, FrameType, encode_frame
 
 COMMAND = b"c" * 128
 TASKS_ALONE = 6_400

@@ -29,10 +29,10 @@ import msgspec
 
 from bftkit import Client, Node
 from bftkit.admin.testnet import NewCluster, member_names, write_testnet
-from bftkit.clock import SystemClock
-from bftkit.execution.user_code import run_near_fixed_depth
-from bftkit.member.health import Health
+from bftkit.app.execution.user_code import run_near_fixed_depth
+from bftkit.host.clock import SystemClock
 from bftkit.node.components import NodeComponents
+from bftkit.replication.member.health import Health
 
 COMMAND = b"c" * 128
 WARM_UP_CALLS = 20

@@ -1,7 +1,7 @@
 """What is left to correct members while f others attack: `python -m benchmarks.fair_share --help`.
 
-Everything is in the simulator's virtual time, at the prices of `bftkit.core.batch` and `bftkit.replica.message_cost`.
-So the figures are the same on every machine.
+Everything is in the simulator's virtual time, at the prices of `bftkit.core.batch` and
+`bftkit.replication.replica.message_cost`. So the figures are the same on every machine.
 """
 
 import argparse

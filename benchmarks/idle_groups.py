@@ -11,8 +11,8 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
+from bftkit.admin.processes.cluster import NodeProcess, stop_nodes
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.bench.load.cluster import NodeProcess, stop_nodes
 
 FEW, MANY, MEMBERS, RUNS = 2, 8, 4, 5
 

@@ -26,11 +26,11 @@ import anyio
 
 from bftkit import Client, Replicated, Table, command, encode_call, query
 from bftkit.admin import Operator, SwapRequest
+from bftkit.admin.processes.cluster import LocalCluster, NodeProcess, cpu_seconds, node_folders
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.bench.load.cluster import LocalCluster, NodeProcess, cpu_seconds, node_folders
+from bftkit.client.status.node_status import NodeStatus
 from bftkit.node import process
 from bftkit.node.state.in_database import StateInDatabase
-from bftkit.observability.node_status import NodeStatus
 
 SMALL_ROWS = 1_000
 ROW_BYTES = 200

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import msgspec
 
+from bftkit.admin.processes.cluster import NodeProcess
 from bftkit.bench.load import multi_node
-from bftkit.bench.load.cluster import NodeProcess
 from bftkit.bench.results import Run
 from bftkit.bench.run import ClusterSetup, RunPlan, run_once
 from bftkit.node.components import NodeComponents

@@ -22,8 +22,8 @@ import anyio
 from bftkit import Client
 from bftkit.admin.observers import new_observer
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.app.typed.procedures import procedure_of
 from bftkit.batteries.counter import Counter
-from bftkit.typed.procedures import procedure_of
 
 STEP_S = 0.02
 """Time between two sends, and between two looks at the last observer."""

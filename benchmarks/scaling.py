@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from benchmarks.groups import BULK, checked, measured
-from bftkit.bench.load.cluster import PROC, NodeProcess, cpu_seconds
+from bftkit.admin.processes.cluster import PROC, NodeProcess, cpu_seconds
 from bftkit.bench.load.environment import environment
 from bftkit.bench.run import ClusterSetup, RunPlan, run_once
 from bftkit.core.ids import MAX_GROUPS

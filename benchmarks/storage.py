@@ -27,9 +27,9 @@ from bftkit.cli.bench.output import as_text
 from bftkit.cli.main import CHECK_FAILED, FINE, run_command
 from bftkit.cli.options import Number, emit, html_option, json_option, print_progress
 from bftkit.cli.signals import ends_on_signals
-from bftkit.replica.records import RecordKind
-from bftkit.storage.files import FileStorage
-from bftkit.storage.wal.log import Log
+from bftkit.host.storage.files import FileStorage
+from bftkit.host.storage.wal.log import Log
+from bftkit.replication.replica.records import RecordKind
 
 Load = Literal["quiet", "busy"]
 

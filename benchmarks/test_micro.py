@@ -9,17 +9,17 @@ import itertools
 
 import pytest
 
+from bftkit.core.channel import CLIENTS, PROPOSALS, PriorityChannel
 from bftkit.core.inputs import BatchesAvailable, Received
 from bftkit.core.outputs import Commit
 from bftkit.core.shard_router import CACHED_LANES, ShardRouter
 from bftkit.core.statement import Statement
 from bftkit.core.votes import VoteTally
-from bftkit.replica.records import RecordKind
-from bftkit.storage.files import FileStorage
-from bftkit.storage.memory import MemoryStorage
-from bftkit.storage.wal.log import Log
-from bftkit.wire.codec import Codec
-from bftkit.wire.priority_channel import CLIENTS, PROPOSALS, PriorityChannel
+from bftkit.host.storage.files import FileStorage
+from bftkit.host.storage.memory import MemoryStorage
+from bftkit.host.storage.wal.log import Log
+from bftkit.protocol.wire.codec import Codec
+from bftkit.replication.replica.records import RecordKind
 from bftkit_pbft.engine import SPEC, build
 from bftkit_pbft.messages import CommitVote, Prepare, PrePrepare, proposal_digest
 from tests.plugins.pbft.parts import START, batch, context_of, genesis_of, signature_of, signed

@@ -10,10 +10,10 @@ from collections.abc import Callable
 
 from py_arkworks_bls12381 import GT, G1Point, G2Point, Scalar
 
-from bftkit.member.codec import PeerCodec
+from bftkit.protocol.wire.auth import SigningKey, verify
+from bftkit.protocol.wire.framing import FrameDecoder
+from bftkit.replication.member.codec import PeerCodec
 from bftkit.testing.sim.world import World
-from bftkit.wire.auth import SigningKey, verify
-from bftkit.wire.framing import FrameDecoder
 from bftkit_pbft.messages import Prepare
 
 ROUNDS = 60

@@ -13,24 +13,24 @@ from typing import Any
 
 import msgspec
 
+from bftkit.admin.processes.cluster import NodeProcess, node_folders
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench.load import multi_node
-from bftkit.bench.load.cluster import NodeProcess, node_folders
 from bftkit.bench.load.generator import ENVELOPE_COMMANDS
 from bftkit.bench.run import ClusterSetup, RunPlan
 from bftkit.client.retry_policy import SessionPolicy
-from bftkit.config.loader import NODE_FILE, LimitsSection
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import SIGNATURE_BYTES
 from bftkit.errors import ConfigurationError
-from bftkit.network.connection import NetworkTuning
+from bftkit.host.config.loader import NODE_FILE, LimitsSection
+from bftkit.host.network.connection import NetworkTuning
+from bftkit.host.storage.files import PosixAppendFile
+from bftkit.host.storage.wal.log import Log
 from bftkit.node import from_files as node_files
 from bftkit.node import runtime
 from bftkit.node.components import CustomizeComponents, NodeComponents
 from bftkit.plugins import load_engine
-from bftkit.storage.files import PosixAppendFile
-from bftkit.storage.wal.log import Log
-from bftkit.wire.auth import SignatureVerifier, SigningKey
+from bftkit.protocol.wire.auth import SignatureVerifier, SigningKey
 
 SMALLEST_CACHE = 2
 """The smallest possible number of cached signatures: too few for any hit."""

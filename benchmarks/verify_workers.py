@@ -10,12 +10,12 @@ import time
 import anyio
 import anyio.lowlevel
 
-from bftkit.member.effects import Verified, Verify
 from bftkit.node.cores import cores
 from bftkit.node.lane_workers import LaneWorkers
-from bftkit.wire.auth import SigningKey
-from tests.member.parts import Driven, only
-from tests.replica.parts import open_session
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.replication.member.effects import Verified, Verify
+from tests.replication.member.parts import Driven, only
+from tests.replication.replica.parts import open_session
 
 CLIENTS = 64
 REQUESTS = 10

@@ -16,7 +16,7 @@ import pytest
 from bftkit.testing.conformance.case import Case
 
 WHOLE_CLUSTERS = tuple(
-    f"tests/{place}/" for place in ("admin", "batteries", "bench", "client", "history", "integration", "node", "typed")
+    f"tests/{place}/" for place in ("admin", "batteries", "bench", "client", "integration", "node", "app/typed")
 )
 """Where tests run whole clusters, so that each of them uses all that depends on the event loop."""
 
@@ -25,7 +25,7 @@ LOOP_IN_A_NAME = re.compile(r"(?<=[\[-])(?:asyncio(?:\+uvloop)?|trio)(?=[\]-])")
 NOT_FAST = tuple(
     f"tests/{place}"
     for place in (
-        *("bench/", "benchmarks/", "cli/bench/", "cli/sim/", "docs/", "examples/", "failpoints/", "hostile/"),
+        *("bench/", "benchmarks/", "cli/bench/", "cli/sim/", "docs/", "examples/", "node/failpoints/", "hostile/"),
         *("integration/", "mutants/", "namespaces/", "trust/"),
         *("outside/", "releases/", "testing/", "test_house.py", "test_public_names.py"),
     )

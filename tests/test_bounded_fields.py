@@ -13,34 +13,48 @@ import pytest
 
 from bftkit.core.bounds import unbounded_fields
 from bftkit.plugins import load_engines
-from bftkit.replica.messages import AnyReplicaMessage
+from bftkit.replication.replica.messages import AnyReplicaMessage
 from tests.house.sources import Source, check, product
 
 DECODERS = re.compile(r"\b(?:(?:msgpack|json)\.(?:Decoder|decode)|Codec|read_answer)\b")
 
 TRUSTED = {
     "the process's own files or its own child processes": (
-        *("admin.doctor.files", "admin.signers", "audit.entry", "execution.external_state", "replica.recovery"),
-        *("network.addresses.exchange", "node.groups.supervisor", "node.lane_process", "node.lane_workers"),
-        *("node.safety.", "node.signing.guard_log", "node.state.program_file", "state.versions", "web.tokens"),
+        *(
+            "admin.doctor.files",
+            "admin.processes.cluster",
+            "admin.signers",
+            "node.audit.entry",
+            "app.execution.external_state",
+            "replication.replica.recovery",
+        ),
+        *("host.network.addresses.exchange", "node.groups.supervisor", "node.lane_process", "node.lane_workers"),
+        *("node.safety.", "node.signing.guard_log", "node.state.program_file", "protocol.state.versions", "web.tokens"),
     ),
     "types of the application, within the limits on commands and rows": (
-        *("batteries.", "typed.machine", "typed.procedures", "typed.schema", "typed.samples", "typed.encoding"),
-        *("typed.shapes", "core.genesis_arguments", "web.documents", "web.page.last_blocks"),
+        *(
+            "batteries.",
+            "app.typed.machine",
+            "app.typed.procedures",
+            "app.typed.schema",
+            "app.typed.samples",
+            "app.typed.encoding",
+        ),
+        *("app.typed.shapes", "core.genesis_arguments", "web.documents", "web.page.last_blocks"),
     ),
     "tools for tests and measurements": ("bench.", "testing."),
 }
 """Modules that decode no message of another party, by what they decode instead."""
 
 EXEMPT = {
-    ("wire.codec", "union_type"): "`Codec` checks its type itself",
-    ("member.codec", "messages"): "so does this one",
+    ("protocol.wire.codec", "union_type"): "`Codec` checks its type itself",
+    ("replication.member.codec", "messages"): "so does this one",
     ("client.admin", "kind"): "the calls of `read_answer` name the types",
-    ("replica.settings", "spec.options_type"): "the conformance kit checks that options have ranges",
+    ("replication.replica.settings", "spec.options_type"): "the conformance kit checks that options have ranges",
     ("node.reconfig.dry_run", "spec.options_type"): "the same options",
     ("admin.request_file", "Any"): "the same options, only to be shown",
-    ("audit.events", "dict[str, bool | int | float | str | None]"): "the same options, only to be shown",
-    ("config.file_format", "_Head"): "it reads one key of a file whose own decoder follows",
+    ("node.audit.events", "dict[str, bool | int | float | str | None]"): "the same options, only to be shown",
+    ("host.config.file_format", "_Head"): "it reads one key of a file whose own decoder follows",
     ("node.monitoring.traces", "list[msgspec.Raw]"): "it splits a batch that the member has made",
     ("node.observing.source_links", "tuple[str, ...]"): "the observer's own file",
 }
@@ -72,7 +86,7 @@ def type_expressions(source: Source) -> Iterator[str]:
 def decoded_types() -> Iterator[tuple[str, Any]]:
     """Yield each type that the product decodes from the bytes of another party, with the module that does it."""
     trusted = tuple(prefix for prefixes in TRUSTED.values() for prefix in prefixes)
-    yield "member.codec", AnyReplicaMessage
+    yield "replication.member.codec", AnyReplicaMessage
     yield from ((name, spec.messages) for name, spec in load_engines().items())
     for source in product():
         module = source.module.removeprefix("bftkit.")

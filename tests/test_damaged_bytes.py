@@ -9,14 +9,14 @@ import msgspec
 import pytest
 
 from bftkit import Replicated, command
+from bftkit.app.execution.blocks import LastBlock
+from bftkit.app.execution.requests import CommandFailure, Reason, Refusal
+from bftkit.app.execution.snapshot_codec import _LENGTH_BYTES, SnapshotHeader, open_image
+from bftkit.app.typed.machine import Interface
 from bftkit.client.replies import ReplyHead, answer_in, decode_reply, results_of
 from bftkit.core.ids import canonical
 from bftkit.errors import CommandFailed, MalformedMessage, Rejected, StorageError
-from bftkit.execution.blocks import LastBlock
-from bftkit.execution.requests import CommandFailure, Reason, Refusal
-from bftkit.execution.snapshot_codec import _LENGTH_BYTES, SnapshotHeader, open_image
-from bftkit.reconfig.commands import ChangeState
-from bftkit.typed.machine import Interface
+from bftkit.protocol.reconfig.commands import ChangeState
 
 FAILURE = CommandFailure("KeyError", "why")
 

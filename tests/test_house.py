@@ -82,7 +82,7 @@ def test_execution_uses_datetime_without_its_clock():
         (
             f"{source.name}:{node.lineno}: {node.attr}"
             for source in product()
-            if source.package == "bftkit.execution"
+            if source.package == "bftkit.app.execution"
             for node in source.nodes
             if isinstance(node, ast.Attribute) and node.attr in {"now", "utcnow", "today"}
         ),
@@ -120,13 +120,13 @@ def test_parts_of_a_replica_get_what_they_use():
     """Only what builds or exports a replica may name it, and no part changes the fields of another."""
 
     def offences() -> Iterator[str]:
-        folder = ROOT / "src/bftkit/replica"
+        folder = ROOT / "src/bftkit/replication/replica"
         for source in product():
             if folder not in source.path.parents:
                 continue
             parts = source.path.name not in {"__init__.py", "recovery.py"}
             for node in source.nodes:
-                if parts and isinstance(node, ast.ImportFrom) and node.module == "bftkit.replica.replica":
+                if parts and isinstance(node, ast.ImportFrom) and node.module == "bftkit.replication.replica.replica":
                     yield f"{source.at(node)} imports the replica"
                 is_set = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
                 if parts and is_set and isinstance(node.value, ast.Attribute):
@@ -147,7 +147,7 @@ def test_parts_of_the_simulator_get_what_they_use():
             if isinstance(node, ast.ImportFrom)
             if node.module == "bftkit.testing.sim.world"
             or (
-                node.module == "bftkit.replica.replica"
+                node.module == "bftkit.replication.replica.replica"
                 and source.path.parent.name == "sim"
                 and source.path.stem != "node"
             )
@@ -183,7 +183,7 @@ def test_a_handler_for_malformed_bytes_catches_all_errors_of_a_decoder():
         (
             source.at(node)
             for source in product()
-            if source.module not in ("bftkit.core.ids", "bftkit.state.nodes", "bftkit.typed.transaction")
+            if source.module not in ("bftkit.core.ids", "bftkit.protocol.state.nodes", "bftkit.app.typed.transaction")
             for node in source.nodes
             if isinstance(node, ast.Attribute) and node.attr == "DecodeError"
         ),
@@ -206,7 +206,7 @@ def test_only_the_runtime_and_what_stands_on_it_awaits():
         (
             source.at(node)
             for source in product()
-            if source.is_pure or source.package.startswith(("bftkit.wire", "bftkit.storage"))
+            if source.is_pure or source.package.startswith(("bftkit.protocol.wire", "bftkit.host.storage"))
             for node in source.nodes
             if isinstance(node, ast.AsyncFunctionDef | ast.Await | ast.AsyncFor | ast.AsyncWith)
         ),

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from bftkit.bench.load import cluster, environment
-from bftkit.storage import file_system
-from bftkit.storage.files import FileStorage
+from bftkit.admin.processes import cluster
+from bftkit.bench.load import environment
+from bftkit.host.storage import file_system
+from bftkit.host.storage.files import FileStorage
 
 
 @pytest.fixture(autouse=True)
@@ -43,7 +44,7 @@ def test_a_process_is_recognized_for_as_long_as_it_runs():
 
 
 def test_a_benchmark_describes_the_machine(tmp_path, monkeypatch):
-    monkeypatch.setattr("bftkit.storage.file_system.MOUNT_TABLE", Path("/no such file"))
+    monkeypatch.setattr("bftkit.host.storage.file_system.MOUNT_TABLE", Path("/no such file"))
     monkeypatch.setenv("PATH", str(tmp_path))  # nor the program `mount`
     found = environment.environment(tmp_path)
     assert found["file_system"]

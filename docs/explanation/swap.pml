@@ -25,7 +25,7 @@
 #ifdef TOO_FEW_SIGNERS
 #define SIGNERS FAULTS
 #elif !defined(SIGNERS)
-#define SIGNERS QUORUM /* reconfig/epoch_chain.py, thresholds */
+#define SIGNERS QUORUM /* protocol/reconfig/epoch_chain.py, thresholds */
 #endif
 
 /* Whether a member refuses to vote. */
@@ -34,28 +34,28 @@
 #elif defined(FENCE_IN_MEMORY)
 #define FENCED(m) ended[m]
 #else
-#define FENCED(m) (ended[m] || HANDOFF(epoch[m], m)) /* replica/signing_guard.py, SigningGuard.restore */
+#define FENCED(m) (ended[m] || HANDOFF(epoch[m], m)) /* replication/replica/signing_guard.py, SigningGuard.restore */
 #endif
 
 /* Whether it executes what is decided next. */
 #ifdef SEAL_PASSED
 #define GOES_ON(m) true
 #else
-#define GOES_ON(m) (!ended[m]) /* replica/epochs/epoch_end.py, follow */
+#define GOES_ON(m) (!ended[m]) /* replication/replica/epochs/epoch_end.py, follow */
 #endif
 
 /* Behind which height it knows the commands that were executed. */
 #ifdef SESSIONS_LEFT_BEHIND
 #define REMEMBERED_FROM(m) genesis[epoch[m]]
 #else
-#define REMEMBERED_FROM(m) 0 /* execution/sessions.py: the table is part of the state that is handed over */
+#define REMEMBERED_FROM(m) 0 /* app/execution/sessions.py: the table is part of the state that is handed over */
 #endif
 
 /* Whether it may sign that its epoch ends where it began, because it decides nothing. */
 #ifdef GIVEN_UP_AFTER_A_VOTE
 #define HAS_NO_PART(m) true
 #else
-#define HAS_NO_PART(m) (VOTE(epoch[m], 0, m) == 0 && VOTE(epoch[m], 1, m) == 0) /* replica/epochs/fallback.py, _may_sign */
+#define HAS_NO_PART(m) (VOTE(epoch[m], 0, m) == 0 && VOTE(epoch[m], 1, m) == 0) /* replication/replica/epochs/fallback.py, _may_sign */
 #endif
 
 /* -- what there is --------------------------------------------------------------------------------------------- */
@@ -117,7 +117,7 @@ inline vote(e, slot, what) {
 
 #define MAY_VOTE(e, slot) (!FENCED(m) && epoch[m] == e && VOTE(e, slot, m) == 0)
 
-/* replica/decisions.py, execute_ready; with a SEAL replica/epochs/epoch_end.py, _end: the epoch is cut at this height. */
+/* replication/replica/decisions.py, execute_ready; with a SEAL replication/replica/epochs/epoch_end.py, _end: the epoch is cut at this height. */
 inline execute(what) {
     executed[m]++;
     ended[m] = ended[m] || what == SEAL;
@@ -145,7 +145,7 @@ inline execute(what) {
     height = 0
 }
 
-/* reconfig/epoch_chain.py: as soon as enough have signed, there is a link of the chain, and anybody may have it. */
+/* protocol/reconfig/epoch_chain.py: as soon as enough have signed, there is a link of the chain, and anybody may have it. */
 inline certify(e, cut) {
     if
     :: SIGNATURES(e, cut) >= SIGNERS ->
@@ -156,21 +156,21 @@ inline certify(e, cut) {
     fi
 }
 
-/* replica/epochs/transition.py, on_end_executed. */
+/* replication/replica/epochs/transition.py, on_end_executed. */
 inline sign_handoff(cut) {
     printf("n%d signs HANDOFF of epoch %d at height %d\n", m, epoch[m], cut);
     HANDOFF(epoch[m], m) = cut;
     certify(epoch[m], cut)
 }
 
-/* replica/epochs/fallback.py, join: the epoch ends where it began, and this member votes in it no more. */
+/* replication/replica/epochs/fallback.py, join: the epoch ends where it began, and this member votes in it no more. */
 inline abandon() {
     printf("n%d gives epoch %d up at height %d\n", m, epoch[m], genesis[epoch[m]]);
     HANDOFF(epoch[m], m) = genesis[epoch[m]];
     certify(epoch[m], genesis[epoch[m]])
 }
 
-/* replica/epochs/transition.py, try_enter: behind the HANDOFF record, which holds the cut and the epoch. */
+/* replication/replica/epochs/transition.py, try_enter: behind the HANDOFF record, which holds the cut and the epoch. */
 inline enter(next) {
     epoch[m] = next;
     ended[m] = 0;
@@ -194,7 +194,7 @@ inline forget(e) {
     fi
 }
 
-/* replica/epochs/transition.py, skip_to: to an epoch whose state can be taken over. All handoffs on the way are recorded at once. */
+/* replication/replica/epochs/transition.py, skip_to: to an epoch whose state can be taken over. All handoffs on the way are recorded at once. */
 inline leap(next) {
 #ifdef FIRST_LINK_ONLY
     leapt[m] = next == epoch[m] + 2;
@@ -206,7 +206,7 @@ inline leap(next) {
     enter(next)
 }
 
-/* replica/recovery.py, recover: what was executed is executed once more, from where the epoch of the log started. */
+/* replication/replica/recovery.py, recover: what was executed is executed once more, from where the epoch of the log started. */
 inline restart() {
     ended[m] = 0;
 #ifdef EPOCH_APART

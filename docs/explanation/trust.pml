@@ -18,7 +18,7 @@
 #define HOSTILE 1
 #endif
 
-/* reconfig/trust.py, hostile_keys */
+/* protocol/reconfig/trust.py, hostile_keys */
 #ifdef REMOVED_KEYS_IGNORED
 #define COUNTED 1
 #else
@@ -37,7 +37,7 @@
 #define HAS_LEASE (lease > 0)
 #endif
 
-/* reconfig/tolerance.py, tolerance_of */
+/* protocol/reconfig/tolerance.py, tolerance_of */
 #define CLOSED (lagging + COUNTED < QUORUM)
 #ifdef TOLERATED_AT_ONCE
 #define MAY_LIE CLOSED
@@ -92,11 +92,11 @@ end:
         lease = lease - (lease > 0)
     }
 
-    /* replica/epochs/transition.py, try_enter */
+    /* replication/replica/epochs/transition.py, try_enter */
     :: d_step { lagging > answers_here -> lagging--; printf("a member enters the next epoch\n") }
     :: d_step { answers_here > 0 -> lagging--; answers_here--; printf("a member that has confirmed enters it\n") }
 
-    /* reconfig/lease.py, EpochLease.nonce */
+    /* protocol/reconfig/lease.py, EpochLease.nonce */
     :: d_step {
         !knows_handoff -> printf("the party sends a nonce\n");
 #ifndef NONCE_REUSED
@@ -105,10 +105,10 @@ end:
         is_requesting = 1; request_age = 0
     }
 
-    /* replica/epochs/confirmations.py, Confirmations.confirm */
+    /* replication/replica/epochs/confirmations.py, Confirmations.confirm */
     :: d_step { is_requesting && answers_here < lagging -> answers++; answers_here++; printf("a member confirms\n") }
 
-    /* reconfig/lease.py, EpochLease.add. The hostile keys confirm every nonce. */
+    /* protocol/reconfig/lease.py, EpochLease.add. The hostile keys confirm every nonce. */
     :: d_step {
         is_requesting && (answers + HOSTILE >= NEEDED || keys_stolen) -> printf("a quorum of confirmations arrives\n");
 #ifdef LEASE_FROM_ARRIVAL
@@ -118,7 +118,7 @@ end:
 #endif
     }
 
-    /* replica/epochs/commit_gate.py, CommitGate.release; client/epochs/gate.py, EpochGate.admits */
+    /* replication/replica/epochs/commit_gate.py, CommitGate.release; client/epochs/gate.py, EpochGate.admits */
     :: d_step { MAY_LIE -> holds_lie = 1; printf("the Byzantine member sends a forged message\n") }
     :: d_step { holds_lie && !knows_handoff && HAS_LEASE -> accept(holds_lie) }
 
@@ -138,7 +138,7 @@ end:
     /* Later reconfigurations remove the old members. The guarantee then covers only a party with a trust anchor. */
     :: d_step { has_verified_handoff && MAY_LIE -> keys_stolen = 1; printf("a quorum of the old keys is hostile\n") }
 
-    /* replica/sync/certified_log.py, CertifiedLog.add. The attacker chooses a page: a parent hash and one position. */
+    /* replication/replica/sync/certified_log.py, CertifiedLog.add. The attacker chooses a page: a parent hash and one position. */
     :: atomic {
         knows_handoff && missing > 0 -> select(parent : 0 .. 2); select(entry : TRUE .. FALSE);
         printf("a page arrives for position %d\n", missing);
@@ -149,7 +149,7 @@ end:
         parent = 0; entry = 0
     }
 
-    /* reconfig/trust.py, TrustAnchor.proof_problem. The attacker can forge a proof only with a quorum of its epoch. */
+    /* protocol/reconfig/trust.py, TrustAnchor.proof_problem. The attacker can forge a proof only with a quorum of its epoch. */
     :: atomic {
         true -> select(signed_in : 0 .. 1); printf("a proof of epoch %d arrives\n", signed_in);
         if

@@ -8,12 +8,12 @@ import msgspec
 
 from bftkit import load_engine
 from bftkit.client.config import ClientFile
-from bftkit.config.genesis_schema import GenesisConfig
-from bftkit.config.node_schema import NodeFile
-from bftkit.config.observer_file import ObserverFile
-from bftkit.config.render import toml_value, type_in_words
-from bftkit.config.schema import CLUSTER_CHANGE, meta_of
-from bftkit.config.signer_file import SignerFile
+from bftkit.host.config.genesis_schema import GenesisConfig
+from bftkit.host.config.node_schema import NodeFile
+from bftkit.host.config.observer_file import ObserverFile
+from bftkit.host.config.render import toml_value, type_in_words
+from bftkit.host.config.schema import CLUSTER_CHANGE, meta_of
+from bftkit.host.config.signer_file import SignerFile
 from docs.generators.markdown import definition, escaped
 from docs.generators.source import attribute_docstrings
 

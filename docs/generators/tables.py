@@ -2,11 +2,11 @@
 
 from bftkit.admin.monitoring.alert_rules import duration
 from bftkit.admin.monitoring.signals import ALERTS
-from bftkit.failpoints.registry import registered
+from bftkit.node.failpoints.registry import registered
 from bftkit.node.monitoring.metrics import METRICS
+from bftkit.protocol.wire.permissions import PERMISSIONS
 from bftkit.testing.faults.plan import NOT_SIMULATED
 from bftkit.web.problems import ProblemCode
-from bftkit.wire.permissions import PERMISSIONS
 from docs.generators.markdown import escaped
 
 

@@ -9,7 +9,24 @@ from typing import TYPE_CHECKING
 from bftkit.lazy_exports import lazy_exports
 
 if TYPE_CHECKING:
-    from bftkit.admin.cluster import Cluster
+    from bftkit.app.execution.blocks import BlockHeader, block, generation, next_number, now
+    from bftkit.app.execution.command_proof import NotProved
+    from bftkit.app.execution.context import application_version, caller
+    from bftkit.app.execution.events import BlockEvent
+    from bftkit.app.execution.governing import Evidence, change_engine, change_members, members
+    from bftkit.app.execution.requests import CommandFailure
+    from bftkit.app.execution.shard import Shard, shard
+    from bftkit.app.execution.state_machine import StateMachine
+    from bftkit.app.typed.calls import HasResult, TypedCalls
+    from bftkit.app.typed.events import emit
+    from bftkit.app.typed.first_state import genesis
+    from bftkit.app.typed.hooks import end_of_block, on_change, on_evidence
+    from bftkit.app.typed.procedures import CommandMethod, command, encode_call, query, sample_command, sample_query
+    from bftkit.app.typed.replicated import Replicated
+    from bftkit.app.typed.row_proof import RowProof
+    from bftkit.app.typed.shapes import renamed_from, retired
+    from bftkit.app.typed.table import Scan, Table
+    from bftkit.app.typed.timers import schedule, unschedule
     from bftkit.client.client import Client
     from bftkit.client.config import ClientSettings
     from bftkit.client.following.subscriptions import Block, Subscriptions
@@ -17,7 +34,7 @@ if TYPE_CHECKING:
     from bftkit.client.receipt import Receipt
     from bftkit.client.repeated import RepeatedCommand
     from bftkit.client.retry_policy import SessionPolicy
-    from bftkit.clock import Clock, SystemClock
+    from bftkit.client.status.node_status import NodeStatus
     from bftkit.core.engine import ConsensusEngine, EngineSpec
     from bftkit.core.membership import Member
     from bftkit.core.shard_router import ShardRouter
@@ -39,15 +56,10 @@ if TYPE_CHECKING:
         StateDamaged,
         StorageError,
     )
-    from bftkit.execution.blocks import BlockHeader, block, generation, next_number, now
-    from bftkit.execution.command_proof import NotProved
-    from bftkit.execution.context import application_version, caller
-    from bftkit.execution.events import BlockEvent
-    from bftkit.execution.governing import Evidence, change_engine, change_members, members
-    from bftkit.execution.requests import CommandFailure
-    from bftkit.execution.shard import Shard, shard
-    from bftkit.execution.state_machine import StateMachine
-    from bftkit.network.transport import LinkStatistics, PeerHandler, Transport
+    from bftkit.host.clock import Clock, SystemClock
+    from bftkit.host.network.transport import LinkStatistics, PeerHandler, Transport
+    from bftkit.host.storage.interface import AppendFile, FileLock, Storage
+    from bftkit.node.cluster import Cluster
     from bftkit.node.components import CustomizeComponents, NodeComponents
     from bftkit.node.events import (
         Committed,
@@ -67,23 +79,11 @@ if TYPE_CHECKING:
     from bftkit.node.observing.node import ObserverNode
     from bftkit.node.observing.status import ObserverStatus
     from bftkit.node.setup import NodeSetup
-    from bftkit.observability.node_status import NodeStatus
     from bftkit.plugins import hookimpl, installed_engines, load_engine, load_engines
-    from bftkit.reconfig.governance import ChangeOutcome, EngineChoice, RequestedChange
-    from bftkit.state.database import Database
-    from bftkit.storage.interface import AppendFile, FileLock, Storage
-    from bftkit.typed.calls import HasResult, TypedCalls
-    from bftkit.typed.events import emit
-    from bftkit.typed.first_state import genesis
-    from bftkit.typed.hooks import end_of_block, on_change, on_evidence
-    from bftkit.typed.procedures import CommandMethod, command, encode_call, query, sample_command, sample_query
-    from bftkit.typed.replicated import Replicated
-    from bftkit.typed.row_proof import RowProof
-    from bftkit.typed.shapes import renamed_from, retired
-    from bftkit.typed.table import Scan, Table
-    from bftkit.typed.timers import schedule, unschedule
-    from bftkit.wire.auth import SigningKey
-    from bftkit.wire.framing import Frame, FrameType
+    from bftkit.protocol.reconfig.governance import ChangeOutcome, EngineChoice, RequestedChange
+    from bftkit.protocol.state.database import Database
+    from bftkit.protocol.wire.auth import SigningKey
+    from bftkit.protocol.wire.framing import Frame, FrameType
 else:
     __getattr__, __dir__ = lazy_exports()
 

@@ -19,7 +19,7 @@ import pluggy
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import EngineError
 from bftkit.extras import EXTRAS, needs
-from bftkit.reconfig.policy import PolicySpec
+from bftkit.protocol.reconfig.policy import PolicySpec
 
 ENTRY_POINT_GROUP = "bftkit"
 """Entry-point group of engines."""

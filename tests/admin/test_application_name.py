@@ -9,13 +9,13 @@ from bftkit import Client, ConfigurationError, Node, Replicated, command
 from bftkit.admin.backup.from_members import save_backup
 from bftkit.admin.operator import Operator
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.app.execution.state_machine import application_name
 from bftkit.batteries.counter import Counter
 from bftkit.client.reconfigure import SwapRequest
-from bftkit.execution.state_machine import application_name
 from bftkit.node.from_files import node_parts
 from tests.admin.backup.clusters import PATIENT, new_net, restored_net, running
+from tests.host.network.loopback_net import loopback_net
 from tests.machines import KeyValue, add, result
-from tests.network.loopback_net import loopback_net
 
 pytestmark = pytest.mark.anyio
 

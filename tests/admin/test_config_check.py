@@ -11,9 +11,9 @@ from bftkit import Node
 from bftkit.admin.config_check import check_cluster_files
 from bftkit.admin.testnet import AUTHORITY_FOLDER, NewCluster, write_testnet
 from bftkit.batteries.counter import Counter
-from bftkit.config.chain_file import read_chain
 from bftkit.errors import ConfigurationError
-from bftkit.network.credentials import create_authority, issue, read_authority
+from bftkit.host.config.chain_file import read_chain
+from bftkit.host.network.credentials import create_authority, issue, read_authority
 from bftkit.plugins import load_engines
 
 

@@ -20,14 +20,14 @@ from bftkit.client.admin_messages import (
     SubmitChange,
 )
 from bftkit.client.reconfigure import ChangeConditions, ChangePending
+from bftkit.client.status.node_status import NodeStatus
 from bftkit.errors import ConfigurationError, NotReady, Rejected
 from bftkit.node.node import Node
 from bftkit.node.reconfig.rotated_keys import read_rotated_keys
-from bftkit.observability.node_status import NodeStatus
-from bftkit.reconfig.commands import ProposeChange
+from bftkit.protocol.reconfig.commands import ProposeChange
+from tests.host.network.answers import status_of_all
+from tests.host.network.loopback_net import loopback_net
 from tests.machines import KeyValue, add, get, result
-from tests.network.answers import status_of_all
-from tests.network.loopback_net import loopback_net
 from tests.portions import one_in
 
 pytestmark = pytest.mark.anyio

@@ -11,7 +11,7 @@ from bftkit.admin.retirement import retire
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.core.membership import Member
 from bftkit.errors import ConfigurationError, Rejected
-from bftkit.reconfig.change import Change, change_problem
+from bftkit.protocol.reconfig.change import Change, change_problem
 from tests.client.client_world import make_genesis
 
 GENESIS = make_genesis(4)

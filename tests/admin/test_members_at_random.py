@@ -12,9 +12,9 @@ from bftkit.admin.cluster_folder import ClusterFolder
 from bftkit.admin.member_changes import join, leave, rotate
 from bftkit.admin.operator import Operator
 from bftkit.client.reconfigure import ChangeConditions
+from tests.host.network.answers import status_of_all
+from tests.host.network.loopback_net import LoopbackNet, loopback_net
 from tests.machines import add, result
-from tests.network.answers import status_of_all
-from tests.network.loopback_net import LoopbackNet, loopback_net
 
 pytestmark = [pytest.mark.anyio, pytest.mark.timeout(290)]
 

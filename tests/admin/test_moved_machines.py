@@ -13,9 +13,9 @@ from bftkit.admin.testnet import NewCluster, choose_ports
 from bftkit.client.reconfigure import ChangeConditions
 from bftkit.errors import ConfigurationError
 from tests.admin.test_member_changes import equal
+from tests.host.network.answers import status_of_all
+from tests.host.network.loopback_net import LoopbackNet, loopback_net
 from tests.machines import add, result
-from tests.network.answers import status_of_all
-from tests.network.loopback_net import LoopbackNet, loopback_net
 
 pytestmark = pytest.mark.anyio
 

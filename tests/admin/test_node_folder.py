@@ -10,9 +10,9 @@ from pathlib import Path
 
 from bftkit.admin.node_folder import consensus_key, write_identity, write_node
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.config.loader import load_node_config
 from bftkit.errors import ConfigurationError
-from bftkit.network.credentials import read_authority, read_credentials
+from bftkit.host.config.loader import load_node_config
+from bftkit.host.network.credentials import read_authority, read_credentials
 from bftkit.plugins import load_engines
 
 

@@ -18,19 +18,19 @@ from bftkit import Client
 from bftkit.admin import operator as operator_module
 from bftkit.admin.member_changes import with_weight
 from bftkit.admin.operator import Operator, next_engine
+from bftkit.app.execution.requests import Reason
 from bftkit.client.admin import ClientAdmin
 from bftkit.client.admin_messages import AdminResponse, ChangePhase, ChangeStep, EpochHistory, OperatorsCommand
 from bftkit.client.admin_queries import AdminQueries
 from bftkit.client.connector import Reachability
 from bftkit.client.reconfigure import ChangeConditions, ChangePending, SwapRequest, cancel
 from bftkit.errors import ConfigurationError, EngineError, NotReady, Rejected
-from bftkit.execution.requests import Reason
 from bftkit.plugins import load_engine
-from bftkit.reconfig.commands import ProposeChange
+from bftkit.protocol.reconfig.commands import ProposeChange
 from tests.client.epoch_chain import chain_of
+from tests.host.network.loopback_net import LoopbackNet, loopback_net
 from tests.machines import put
-from tests.network.loopback_net import LoopbackNet, loopback_net
-from tests.replica.epochs.changes import change_of
+from tests.replication.replica.epochs.changes import change_of
 
 pytestmark = pytest.mark.anyio
 

@@ -11,10 +11,10 @@ from bftkit.core.epoch import Operators
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.errors import ConfigurationError, Rejected
-from bftkit.reconfig.commands import control_claims, control_problem
-from bftkit.storage.plain_file import write_json
-from bftkit.wire.auth import SigningKey, verify
-from tests.replica.epochs.changes import change_of, governed, next_config
+from bftkit.host.storage.plain_file import write_json
+from bftkit.protocol.reconfig.commands import control_claims, control_problem
+from bftkit.protocol.wire.auth import SigningKey, verify
+from tests.replication.replica.epochs.changes import change_of, governed, next_config
 
 ANN, BOB, EVE = (SigningKey(letter * 32) for letter in (b"a", b"b", b"e"))
 THREE = governed(operators=(ANN, BOB, SigningKey(b"c" * 32)))

@@ -5,10 +5,10 @@ import pytest
 
 from bftkit.admin.retirement import removed_folders
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.config.loader import epoch_config
 from bftkit.core.membership import Member
+from bftkit.host.config.loader import epoch_config
 from bftkit.plugins import load_engine
-from bftkit.wire.auth import SigningKey
+from bftkit.protocol.wire.auth import SigningKey
 
 
 @pytest.mark.full

@@ -9,9 +9,9 @@ from bftkit.admin import testnet
 from bftkit.admin.testnet import NewCluster, choose_ports, member_names, write_testnet
 from bftkit.client.client import Client
 from bftkit.client.config import cluster_of, find_client_file, read_client_file
-from bftkit.config.loader import check_files, load_genesis, load_node_config
 from bftkit.errors import ConfigurationError
-from bftkit.network.credentials import read_authority, read_credentials, read_signing_key
+from bftkit.host.config.loader import check_files, load_genesis, load_node_config
+from bftkit.host.network.credentials import read_authority, read_credentials, read_signing_key
 from bftkit.plugins import load_engines
 
 

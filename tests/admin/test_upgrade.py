@@ -10,8 +10,8 @@ from bftkit.admin.operator import Operator
 from bftkit.batteries.counter import Counter
 from bftkit.client.reconfigure import ChangeConditions, with_application_version
 from bftkit.errors import ApplicationError, ConfigurationError, Rejected
+from tests.host.network.loopback_net import LoopbackNet, loopback_net
 from tests.machines import KeyValue, put
-from tests.network.loopback_net import LoopbackNet, loopback_net
 
 pytestmark = pytest.mark.anyio
 

@@ -6,12 +6,12 @@ import pytest
 
 from bftkit.admin.wal_inspect import inspect_folder, inspect_log, log_place
 from bftkit.errors import ConfigurationError, CorruptLog, StorageError, UnsupportedFormat
+from bftkit.host.storage.file_header import encode_preamble
+from bftkit.host.storage.files import FileStorage
+from bftkit.host.storage.wal.log import Log
+from bftkit.host.storage.wal.segment import MAGIC, VERSION, segment_name
 from bftkit.node.safety.first_start import open_log
-from bftkit.replica.records import RecordKind
-from bftkit.storage.file_header import encode_preamble
-from bftkit.storage.files import FileStorage
-from bftkit.storage.wal.log import Log
-from bftkit.storage.wal.segment import MAGIC, VERSION, segment_name
+from bftkit.replication.replica.records import RecordKind
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode
 from tests.node.safety.disk_damage import damage_somewhere

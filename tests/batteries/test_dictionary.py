@@ -5,11 +5,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bftkit import Rejected, encode_call
+from bftkit.app.execution.blocks import milliseconds_of
+from bftkit.app.typed.machine import TypedMachine
+from bftkit.app.typed.timers import TIMERS_PER_BLOCK
 from bftkit.batteries.dictionary import LONGEST_SCAN, Dict
 from bftkit.cli.options import to_command, to_query, to_text
-from bftkit.execution.blocks import milliseconds_of
-from bftkit.typed.machine import TypedMachine
-from bftkit.typed.timers import TIMERS_PER_BLOCK
 from tests.batteries.timed import Timed, at
 
 KEYS = st.sampled_from("abc")

@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bftkit import Cluster, Rejected
+from bftkit.app.execution.context import executing
+from bftkit.app.typed.machine import interface_of
+from bftkit.app.typed.procedures import procedure_of
 from bftkit.batteries.ledger import MOST_MONEY, MOST_OWNERS, Ledger, Transfer
-from bftkit.execution.context import executing
+from bftkit.protocol.wire.auth import SigningKey
 from bftkit.testing import simulate
-from bftkit.typed.machine import interface_of
-from bftkit.typed.procedures import procedure_of
-from bftkit.wire.auth import SigningKey
 
 BANK, OTHER_BANK, *OWNERS = [SigningKey(bytes([number]) * 32) for number in range(1, 6)]
 PUBLIC = [owner.public_key for owner in OWNERS]

@@ -11,10 +11,10 @@ import anyio
 import pytest
 
 from bftkit import Cluster, NotReady, Rejected, TypedCalls
+from bftkit.app.execution.requests import CommandFailure
 from bftkit.batteries.counter import Counter
 from bftkit.batteries.lock import Lock, LockLost
 from bftkit.batteries.locks import Locks
-from bftkit.execution.requests import CommandFailure
 from tests.batteries.timed import Timed, at
 from tests.virtual_time import in_virtual_time
 

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bftkit import encode_call
+from bftkit.app.typed.timers import TIMERS_PER_BLOCK
 from bftkit.batteries.locks import Lease, Locks
-from bftkit.typed.timers import TIMERS_PER_BLOCK
 from tests.batteries.timed import Timed, at
 
 

@@ -7,7 +7,7 @@ import pytest
 from bftkit.batteries.revert_policy import RevertOptions, decide
 from bftkit.errors import EngineError
 from bftkit.plugins import load_policy
-from bftkit.reconfig.policy import LogFigures
+from bftkit.protocol.reconfig.policy import LogFigures
 
 OPTIONS = RevertOptions(engine="pbft", engine_options={"view_timeout_ms": 900}, lost_views=5)
 

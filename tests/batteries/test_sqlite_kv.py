@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
+from bftkit.app.execution.state_machine import DurableStateMachine
 from bftkit.batteries.sqlite_kv import SqliteKeyValue
-from bftkit.execution.state_machine import DurableStateMachine
 
 
 @pytest.fixture

@@ -1,6 +1,7 @@
 """The ready classes together."""
 
 from bftkit import Replicated
+from bftkit.app.typed.machine import TypedMachine
 from bftkit.batteries.counter import Counter
 from bftkit.batteries.dictionary import Dict
 from bftkit.batteries.ledger import Ledger
@@ -10,7 +11,6 @@ from bftkit.batteries.store import Store
 from bftkit.cli.options import to_command, to_text
 from bftkit.node.load_application import load_application
 from bftkit.testing import simulate
-from bftkit.typed.machine import TypedMachine
 from tests.batteries.timed import Timed
 
 

@@ -5,13 +5,13 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from bftkit import Rejected, Replicated, encode_call
+from bftkit.app.execution.blocks import BlockHeader, after_block, milliseconds_of
+from bftkit.app.execution.requests import CommandFailure, Result
+from bftkit.app.execution.user_code import CommandRunner, FailedCall
+from bftkit.app.typed.machine import TypedMachine
+from bftkit.app.typed.procedures import procedure_of
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.epoch import Limits
-from bftkit.execution.blocks import BlockHeader, after_block, milliseconds_of
-from bftkit.execution.requests import CommandFailure, Result
-from bftkit.execution.user_code import CommandRunner, FailedCall
-from bftkit.typed.machine import TypedMachine
-from bftkit.typed.procedures import procedure_of
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
 

@@ -8,18 +8,18 @@ from bftkit.bench.load.generator import ENVELOPE_COMMANDS
 from bftkit.bench.load.workload import LONGEST_PAYLOAD, SHORTEST_PAYLOAD, make_lanes
 from bftkit.bench.run import RunPlan
 from bftkit.client.retry_policy import SessionPolicy
-from bftkit.config.loader import load_node_config
 from bftkit.core.ids import canonical
 from bftkit.errors import ConfigurationError
-from bftkit.network.connection import NetworkTuning
+from bftkit.host.config.loader import load_node_config
+from bftkit.host.network.connection import NetworkTuning
+from bftkit.host.storage.files import FileStorage, PosixAppendFile
+from bftkit.host.storage.memory import MemoryStorage
+from bftkit.host.storage.wal.log import Log
 from bftkit.node import from_files as node_files
 from bftkit.node import runtime
 from bftkit.node.from_files import node_parts
 from bftkit.plugins import load_engine, load_engines
-from bftkit.storage.files import FileStorage, PosixAppendFile
-from bftkit.storage.memory import MemoryStorage
-from bftkit.storage.wal.log import Log
-from bftkit.wire.auth import SignatureVerifier
+from bftkit.protocol.wire.auth import SignatureVerifier
 
 PLAIN = NewCluster(replicas=1, engine="raft", base_port=0)
 

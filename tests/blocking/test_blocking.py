@@ -14,7 +14,7 @@ from bftkit import CommandFailed, NotReady, Rejected
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.blocking import Client, Node
 from bftkit.errors import ConfigurationError
-from tests.typed.bank import Bank
+from tests.app.typed.bank import Bank
 
 pytestmark = pytest.mark.network
 HANG_S = 60

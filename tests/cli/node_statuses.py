@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 
+from bftkit.client.status.node_status import NodeStatus, SilentNode
 from bftkit.core.quorum import FaultModel
 from bftkit.node.monitoring.versions import own_versions
-from bftkit.observability.node_status import NodeStatus, SilentNode
 
 _EMPTY = {"StrType": "", "IntType": 0, "BoolType": False, "DictType": {}, "VarTupleType": ()}
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from bftkit.audit.entry import Anchor
 from bftkit.cli.main import CHECK_FAILED, FINE, USAGE, run
-from bftkit.config.chain_file import write_chain
-from tests.audit.audit_logs import lines_of
+from bftkit.host.config.chain_file import write_chain
+from bftkit.node.audit.entry import Anchor
 from tests.client.epoch_chain import chain_of
+from tests.node.audit.audit_logs import lines_of
 
 
 def write_log(folder: Path, lines: list[bytes], *, per_file: int = 3) -> Path:

@@ -8,7 +8,7 @@ import pytest
 
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.cli.main import FINE, USAGE, run
-from bftkit.network.credentials import client_context, read_credentials
+from bftkit.host.network.credentials import client_context, read_credentials
 
 
 @pytest.fixture

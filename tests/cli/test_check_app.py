@@ -9,9 +9,9 @@ import pytest
 from bftkit import blocking
 from bftkit.admin.backup.compare_program import compare_program
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.app.typed.machine import TypedMachine
 from bftkit.cli.main import CHECK_FAILED, FINE, USAGE, run
-from bftkit.typed.machine import TypedMachine
-from tests.typed.test_schema_paths import LockedRooms, Rooms
+from tests.app.typed.test_schema_paths import LockedRooms, Rooms
 
 WRONG = "tests.testing.determinism.wrong_applications"
 

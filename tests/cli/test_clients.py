@@ -16,13 +16,13 @@ from bftkit import Client, Node, NotReady, OutcomeUnknown
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.batteries.dictionary import Dict
 from bftkit.cli.main import FINE, USAGE, run
-from bftkit.config.genesis_schema import LimitsSection
 from bftkit.errors import HandshakeRefused
-from bftkit.network.credentials import read_credentials, read_signing_key
+from bftkit.host.config.genesis_schema import LimitsSection
+from bftkit.host.network.credentials import read_credentials, read_signing_key
 from bftkit.node.apply_loop import ApplyLoop
-from bftkit.replica.settings import ReplicaTuning
-from bftkit.wire.handshake import LocalIdentity
-from tests.network.tcp_members import connect_client
+from bftkit.protocol.wire.handshake import LocalIdentity
+from bftkit.replication.replica.settings import ReplicaTuning
+from tests.host.network.tcp_members import connect_client
 
 pytestmark = pytest.mark.network
 PATIENCE_S = 120

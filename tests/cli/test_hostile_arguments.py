@@ -123,7 +123,7 @@ def nothing_starts(files, tmp_path, monkeypatch):
 
 
 STARTS = (
-    "bench.load.cluster.write_testnet",
+    "admin.processes.cluster.write_testnet",
     "bench.run.datapath_limit",
     "node.process.run_node",
     "testing.campaign.dask_executor.dask_executor",

@@ -14,8 +14,8 @@ from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.cli.main import FINE, USAGE
 from bftkit.cli.node import report_text, write_profile
 from bftkit.errors import ConfigurationError
-from bftkit.observability.cpu_profile import CpuProfile
-from tests.observability.stand_in_sampler import system_allows_it
+from bftkit.node.monitoring.cpu_profile import CpuProfile
+from tests.node.monitoring.stand_in_sampler import system_allows_it
 
 PROFILE = CpuProfile(
     "n0",

@@ -52,7 +52,7 @@ def test_an_interrupted_request_may_still_take_effect(words, outcome, tmp_path, 
 def test_a_signal_is_a_success_only_for_an_endless_verb(line, is_endless, number, tmp_path, monkeypatch):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     monkeypatch.chdir(tmp_path)
-    for name in ("anyio.run", "bftkit.bench.load.cluster.NodeProcess.start"):
+    for name in ("anyio.run", "bftkit.admin.processes.cluster.NodeProcess.start"):
         monkeypatch.setattr(name, lambda *_: signal.raise_signal(number))
     assert run(line.split()) == (0 if is_endless else 128 + number)
 

@@ -9,20 +9,20 @@ import pytest
 
 from bftkit.admin.proof_file import write_proof
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.app.execution.command_proof import ClientCommand, CommandProof, NotProved, verify_command_proof
+from bftkit.app.execution.requests import client_domain, request_statement
 from bftkit.cli.main import CHECK_FAILED, FINE, USAGE, run
-from bftkit.config.chain_file import write_chain
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import ZERO_DIGEST
 from bftkit.core.log import extend_log_root
-from bftkit.execution.command_proof import ClientCommand, CommandProof, NotProved, verify_command_proof
-from bftkit.execution.requests import client_domain, request_statement
+from bftkit.host.config.chain_file import write_chain
 from bftkit.node.from_files import node_parts
-from bftkit.reconfig.inclusion_proof import InclusionPath, InclusionProof
-from bftkit.wire.auth import SigningKey, verify
+from bftkit.protocol.reconfig.inclusion_proof import InclusionPath, InclusionProof
+from bftkit.protocol.wire.auth import SigningKey, verify
+from tests.app.execution.test_command_proof import CLIENT, GENESIS, proof_of
 from tests.client.epoch_chain import chain_of
-from tests.execution.test_command_proof import CLIENT, GENESIS, proof_of
-from tests.replica.parts import batch_of, envelope
+from tests.replication.replica.parts import batch_of, envelope
 
 
 def test_a_chain_is_verified(tmp_path, capsys):

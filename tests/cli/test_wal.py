@@ -8,9 +8,9 @@ import pytest
 
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.cli.main import CHECK_FAILED, FINE, USAGE, run
-from bftkit.replica.records import RecordKind
-from bftkit.storage.files import FileStorage
-from bftkit.storage.wal.log import Log
+from bftkit.host.storage.files import FileStorage
+from bftkit.host.storage.wal.log import Log
+from bftkit.replication.replica.records import RecordKind
 
 
 @pytest.fixture

@@ -2,18 +2,8 @@
 
 from random import Random
 
-from bftkit.client.replies import decode_reply
-from bftkit.client.retry_policy import SessionPolicy
-from bftkit.client.session import ClientSession
-from bftkit.core.batch import make_batch
-from bftkit.core.checkpoint import EMPTY_CHECKPOINT
-from bftkit.core.epoch import EpochConfig, Genesis, Limits
-from bftkit.core.ids import canonical
-from bftkit.core.membership import Member
-from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.errors import Rejected
-from bftkit.execution.executor import Executor
-from bftkit.execution.requests import (
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.requests import (
     OVERLOADED,
     Busy,
     ReadReply,
@@ -26,7 +16,17 @@ from bftkit.execution.requests import (
     decode_request,
     missing_session_problem,
 )
-from bftkit.wire.auth import SigningKey, verify
+from bftkit.client.replies import decode_reply
+from bftkit.client.retry_policy import SessionPolicy
+from bftkit.client.session import ClientSession
+from bftkit.core.batch import make_batch
+from bftkit.core.checkpoint import EMPTY_CHECKPOINT
+from bftkit.core.epoch import EpochConfig, Genesis, Limits
+from bftkit.core.ids import canonical
+from bftkit.core.membership import Member
+from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.errors import Rejected
+from bftkit.protocol.wire.auth import SigningKey, verify
 
 BAD = b"bad"
 """A command that every replica refuses before it is ordered."""

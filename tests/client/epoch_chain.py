@@ -7,9 +7,9 @@ from functools import cache
 import anyio
 
 from bftkit.admin import SwapRequest, swap_engine
-from bftkit.admin.cluster import Cluster
 from bftkit.core.epoch import Genesis
-from bftkit.reconfig.epoch_chain import EpochTransition
+from bftkit.node.cluster import Cluster
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.testing.sim.workload import Sum
 
 

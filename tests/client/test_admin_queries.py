@@ -8,6 +8,7 @@ import anyio
 import msgspec
 import pytest
 
+from bftkit.app.execution.requests import OVERLOADED, STILL_READING, Reason, RefusalCode
 from bftkit.client import admin_queries
 from bftkit.client.admin import STILL_HEARD, ClientAdmin, explanations, status_reports
 from bftkit.client.admin_messages import (
@@ -18,10 +19,9 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.client.admin_queries import AdminQueries
 from bftkit.client.connector import NO_ANSWER, Reachability
+from bftkit.client.status.node_status import Silence, SilentNode
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ClientError
-from bftkit.execution.requests import OVERLOADED, STILL_READING, Reason, RefusalCode
-from bftkit.observability.node_status import Silence, SilentNode
 from tests.cli.node_statuses import replica
 
 pytestmark = pytest.mark.anyio

@@ -2,9 +2,9 @@
 
 import pytest
 
+from bftkit.app.execution.requests import Reason, RefusalCode
 from bftkit.client.session import NoAnswer, RunExecuted, RunRefused
 from bftkit.core.quorum import FaultModel
-from bftkit.execution.requests import Reason, RefusalCode
 from tests.client.client_world import opened
 
 REFUSAL = Reason(RefusalCode.CHECKED, "no money"), 0

@@ -8,6 +8,14 @@ import anyio.to_thread
 import pytest
 from anyio import TASK_STATUS_IGNORED
 
+from bftkit.app.execution import ordered_queries as log_reads
+from bftkit.app.execution.requests import (
+    OVERLOADED,
+    UNKNOWN_SESSION,
+    Busy,
+    Reason,
+    decode_request,
+)
 from bftkit.client.client import Client
 from bftkit.client.config import ClientSettings
 from bftkit.client.memory import ITEM_BYTES
@@ -16,14 +24,6 @@ from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.errors import ClientError, CommandFailed, NotReady, OutcomeUnknown, Overloaded, Rejected
-from bftkit.execution import ordered_queries as log_reads
-from bftkit.execution.requests import (
-    OVERLOADED,
-    UNKNOWN_SESSION,
-    Busy,
-    Reason,
-    decode_request,
-)
 from tests.client.client_world import BAD, World, envelope_of
 from tests.node.patience import refusal_says
 

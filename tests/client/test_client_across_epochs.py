@@ -8,8 +8,8 @@ import pytest
 from bftkit import Client
 from bftkit.admin.operator import Operator
 from bftkit.client.reconfigure import SwapRequest
+from tests.host.network.loopback_net import LoopbackNet, loopback_net
 from tests.machines import add, get, result
-from tests.network.loopback_net import LoopbackNet, loopback_net
 from tests.portions import one_in
 
 pytestmark = pytest.mark.anyio

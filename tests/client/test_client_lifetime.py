@@ -6,8 +6,8 @@ from functools import partial
 import anyio
 import pytest
 
+from bftkit.app.execution.requests import Reason, RefusalCode
 from bftkit.errors import NotReady, OutcomeUnknown
-from bftkit.execution.requests import Reason, RefusalCode
 from tests.client.test_client import make
 
 pytestmark = pytest.mark.anyio

@@ -1,9 +1,9 @@
 """Requests that replicas refuse: where they are sent next, when they are retried, and when a refusal is final."""
 
+from bftkit.app.execution.requests import OVERLOADED, Busy, Reason, Reply
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.client.session import NotAccepted, RunExecuted, RunRefused, Split
 from bftkit.core.quorum import FaultModel
-from bftkit.execution.requests import OVERLOADED, Busy, Reason, Reply
 from tests.client.client_world import BAD, World, opened, outcome_of, reply_to
 
 CRASH = FaultModel.CRASH

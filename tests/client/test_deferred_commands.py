@@ -2,13 +2,13 @@
 
 import pytest
 
+from bftkit.app.execution.requests import Deferred
 from bftkit.client.memory import ClientMemory
 from bftkit.client.repeated import EarlierSession
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.client.session import NotAccepted, RunExecuted
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import FaultModel
-from bftkit.execution.requests import Deferred
 from tests.client.client_world import envelope_of, opened, outcome_of, reply_to
 
 SMALL = {"limits": Limits(session_reply_bytes=20), "policy": SessionPolicy(run_commands=5)}

@@ -4,23 +4,23 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
+from bftkit.app.execution.command_proof import NotProved
+from bftkit.app.execution.requests import Reason, RefusalCode, Reply, SessionOpened, decode_request
 from bftkit.client.admin_messages import CONFIRMATION, AdminRequest, AdminResponse, GetBlocks, GetStatus, StaleQuery
 from bftkit.client.config import ClientSettings
 from bftkit.client.epochs.store import EpochStore
 from bftkit.client.runtime import ClientRuntime
-from bftkit.clock import SystemClock
-from bftkit.config.chain_file import ChainFile, advance_chain, read_chain
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.errors import ConfigurationError, MalformedMessage
-from bftkit.execution.command_proof import NotProved
-from bftkit.execution.requests import Reason, RefusalCode, Reply, SessionOpened, decode_request
-from bftkit.reconfig.lease import LEASE_MS
-from bftkit.replica.messages import EpochConfirmation
+from bftkit.host.clock import SystemClock
+from bftkit.host.config.chain_file import ChainFile, advance_chain, read_chain
+from bftkit.protocol.reconfig.lease import LEASE_MS
+from bftkit.replication.replica.messages import EpochConfirmation
 from tests.client.test_epoch_tracker import CRASH, history
 from tests.client.test_runtime import Recorder
-from tests.replica.epochs.changes import SPECS, chain_from, governed, replacing
-from tests.replica.parts import CLIENT, DOMAIN, KEYS
+from tests.replication.replica.epochs.changes import SPECS, chain_from, governed, replacing
+from tests.replication.replica.parts import CLIENT, DOMAIN, KEYS
 from tests.virtual_time import in_virtual_time
 
 pytestmark = pytest.mark.anyio

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bftkit.app.execution.requests import Reason
 from bftkit.client.admin_messages import (
     EPOCH_HISTORIES,
     NOTIFICATION,
@@ -22,7 +23,6 @@ from bftkit.client.epochs.tracker import EpochTracker, changed_indices, stable_i
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import MalformedMessage
-from bftkit.execution.requests import Reason
 from tests.client.client_world import make_genesis
 from tests.client.epoch_chain import chain_of
 

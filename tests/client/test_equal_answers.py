@@ -1,8 +1,8 @@
 """The client's rule for answers to a read that is not ordered: when they count, and how long it waits."""
 
+from bftkit.app.execution.requests import OVERLOADED, Reason
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.client.equal_answers import AGREEING_MS, DIFFERING_MS, EqualAnswers
-from bftkit.execution.requests import OVERLOADED, Reason
 
 
 def judged(*said: bytes | Reason, heights: tuple[int, ...] = (5, 5, 5, 5), now: int = 0) -> EqualAnswers:

@@ -4,13 +4,7 @@ from functools import partial
 
 import pytest
 
-from bftkit.client.retry_policy import SessionPolicy
-from bftkit.client.session import NoAnswer, NotAccepted, RunExecuted
-from bftkit.core.batch import make_batch
-from bftkit.core.epoch import Limits
-from bftkit.core.ids import canonical
-from bftkit.core.quorum import FaultModel
-from bftkit.execution.requests import (
+from bftkit.app.execution.requests import (
     EVICTED,
     OVERLOADED,
     UNKNOWN_SESSION,
@@ -20,7 +14,13 @@ from bftkit.execution.requests import (
     Refusal,
     open_session_statement,
 )
-from bftkit.wire.auth import SigningKey
+from bftkit.client.retry_policy import SessionPolicy
+from bftkit.client.session import NoAnswer, NotAccepted, RunExecuted
+from bftkit.core.batch import make_batch
+from bftkit.core.epoch import Limits
+from bftkit.core.ids import canonical
+from bftkit.core.quorum import FaultModel
+from bftkit.protocol.wire.auth import SigningKey
 from tests.client.client_world import World, opened, reply_to
 
 OTHER = SigningKey(bytes([9]) * 32)
@@ -101,7 +101,7 @@ def test_refusals_that_the_client_has_counted_move_no_command(fault_model):
 @BOTH_MODELS
 @pytest.mark.parametrize("evictions", [0, 5])
 def test_an_idle_caller_needs_no_tombstone(fault_model, evictions, monkeypatch):
-    monkeypatch.setattr("bftkit.execution.sessions.LEAST_TOMBSTONES", 1)
+    monkeypatch.setattr("bftkit.app.execution.sessions.LEAST_TOMBSTONES", 1)
     check_an_idle_caller(crowded(fault_model=fault_model), evictions)
 
 

@@ -7,7 +7,7 @@ from bftkit.client import introduction
 from bftkit.client.admin_messages import EpochHistory
 from bftkit.node.frontend import admin_handler
 from tests.client.epoch_chain import chain_of
-from tests.network.loopback_net import loopback_net
+from tests.host.network.loopback_net import loopback_net
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 

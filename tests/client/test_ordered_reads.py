@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from bftkit.client.ordered_reads import LONGEST_RETRY_MS, RETRY_MS, OrderedReads
-from bftkit.core.ids import canonical
-from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.execution.requests import (
+from bftkit.app.execution.requests import (
     OVERLOADED,
     Busy,
     ReadReply,
@@ -15,8 +12,11 @@ from bftkit.execution.requests import (
     decode_request,
     request_statement,
 )
-from bftkit.wire.auth import verify
-from tests.replica.parts import CLIENT, DOMAIN
+from bftkit.client.ordered_reads import LONGEST_RETRY_MS, RETRY_MS, OrderedReads
+from bftkit.core.ids import canonical
+from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.protocol.wire.auth import verify
+from tests.replication.replica.parts import CLIENT, DOMAIN
 
 NONCE = b"n" * 16
 

@@ -10,9 +10,10 @@ import msgspec
 import pytest
 
 from bftkit import Client
-from bftkit.admin.cluster import Cluster
 from bftkit.admin.operator import Operator
 from bftkit.admin.proof_file import judge_proof, read_proof, write_proof
+from bftkit.app.execution.command_proof import verify_command_proof
+from bftkit.app.execution.requests import Reason, RefusalCode
 from bftkit.cli.main import FINE, run
 from bftkit.client.admin_messages import (
     AdminRequest,
@@ -20,16 +21,15 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.client.epochs.tracker import EpochTracker
 from bftkit.client.reconfigure import SwapRequest
-from bftkit.config.loader import LimitsSection
 from bftkit.core.epoch import Limits
 from bftkit.errors import NotReady, Rejected
-from bftkit.execution.command_proof import verify_command_proof
-from bftkit.execution.requests import Reason, RefusalCode
+from bftkit.host.config.loader import LimitsSection
+from bftkit.node.cluster import Cluster
 from bftkit.node.frontend import proofs as proving
-from bftkit.replica.settings import ReplicaTuning
-from bftkit.wire.auth import verify
+from bftkit.protocol.wire.auth import verify
+from bftkit.replication.replica.settings import ReplicaTuning
+from tests.host.network.loopback_net import LoopbackNet, loopback_net
 from tests.machines import KeyValue, put
-from tests.network.loopback_net import LoopbackNet, loopback_net
 from tests.node.parts import admin_answer
 from tests.node.patience import refusal_says
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from bftkit.app.execution.requests import OVERLOADED, Busy, Reason, RefusalCode
 from bftkit.client.reply_quorum import (
     DIGEST_BYTES,
     has_refusal_quorum,
@@ -11,7 +12,6 @@ from bftkit.client.reply_quorum import (
     reply_digest,
 )
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.execution.requests import OVERLOADED, Busy, Reason, RefusalCode
 
 BYZANTINE, CRASH = Quorum.of(FaultModel.BYZANTINE, 4), Quorum.of(FaultModel.CRASH, 3)
 

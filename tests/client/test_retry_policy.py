@@ -8,6 +8,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bftkit.app.execution.requests import Reason, RefusalCode
 from bftkit.client.retry_policy import (
     AVOIDED_MS,
     COMMAND_HEADER_BYTES,
@@ -23,7 +24,6 @@ from bftkit.client.retry_policy import (
 )
 from bftkit.core.epoch import Limits
 from bftkit.errors import NotReady, Overloaded
-from bftkit.execution.requests import Reason, RefusalCode
 
 POLICY = SessionPolicy(open_retry_ms=250, longest_retry_ms=10_000)
 

@@ -6,15 +6,15 @@ from contextlib import nullcontext
 import anyio
 import pytest
 
+from bftkit.app.execution.requests import Reason, Reply, SessionOpened, decode_request
 from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminResponse
 from bftkit.client.config import ClientSettings
 from bftkit.client.runtime import ClientRuntime
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import NotReady
-from bftkit.execution.requests import Reason, Reply, SessionOpened, decode_request
 from tests.client.client_world import make_genesis
-from tests.replica.parts import CLIENT, DOMAIN
+from tests.replication.replica.parts import CLIENT, DOMAIN
 
 pytestmark = pytest.mark.anyio
 

@@ -7,6 +7,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bftkit.app.execution.requests import (
+    SESSION_NOT_OPEN_YET,
+    Reason,
+    Refusal,
+    RefusalCode,
+    Reply,
+    SessionOpened,
+)
 from bftkit.client.replies import decode_reply
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.client.session import (
@@ -18,14 +26,6 @@ from bftkit.client.session import (
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import MalformedMessage
-from bftkit.execution.requests import (
-    SESSION_NOT_OPEN_YET,
-    Reason,
-    Refusal,
-    RefusalCode,
-    Reply,
-    SessionOpened,
-)
 from tests.client.client_world import World, envelope_of, opened, outcome_of, reply_to
 
 CRASH = FaultModel.CRASH

@@ -4,14 +4,14 @@ from collections import Counter
 
 import pytest
 
+from bftkit.app.execution.requests import SessionOpened, decode_request
 from bftkit.client.config import ClientSettings
 from bftkit.client.connector import Reachability
 from bftkit.client.retry_policy import AVOIDED_AT_OPENING_MS, SessionPolicy
 from bftkit.client.session_pool import SessionPool
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.execution.requests import SessionOpened, decode_request
-from tests.replica.parts import CLIENT, DOMAIN
+from tests.replication.replica.parts import CLIENT, DOMAIN
 
 
 def open_pool(sessions: int, *, opened_at: int = 0) -> SessionPool:

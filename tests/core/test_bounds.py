@@ -11,7 +11,7 @@ from bftkit.core.bounds import Digest, Integer, Name, Number, Text, bounds_probl
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.plugins import load_engine
-from bftkit.reconfig.governance import RequestedChange
+from bftkit.protocol.reconfig.governance import RequestedChange
 
 SHORT = Meta(max_length=2)
 

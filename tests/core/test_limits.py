@@ -8,11 +8,11 @@ import msgspec
 import pytest
 
 from bftkit.client.config import ClientSettings
-from bftkit.config.genesis_schema import LimitsSection
 from bftkit.core.epoch import Limits
 from bftkit.core.limits import FIXED, HIGHEST, limits_problems, longest_reply, raise_problem
+from bftkit.host.config.genesis_schema import LimitsSection
 from bftkit.node.frontend.client_listener import CLIENT_OUTBOX_BYTES, CLIENT_UNREAD_BYTES
-from bftkit.wire.framing import CAPS, FrameType
+from bftkit.protocol.wire.framing import CAPS, FrameType
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "limits.md"
 

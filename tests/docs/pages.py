@@ -29,7 +29,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from bftkit.bench.load.cluster import stop_recorded
+from bftkit.admin.processes.cluster import stop_recorded
 from bftkit.errors import ConfigurationError
 from tests.ports import base_port
 

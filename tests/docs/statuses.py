@@ -6,7 +6,7 @@ from pathlib import Path
 import anyio
 
 from bftkit import Client
-from bftkit.observability.node_status import NodeStatus
+from bftkit.client.status.node_status import NodeStatus
 
 
 def wait_until(net: Path, is_so: Callable[[NodeStatus, NodeStatus], object]) -> NodeStatus:

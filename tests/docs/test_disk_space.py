@@ -12,9 +12,9 @@ import pytest
 from bftkit import Node
 from bftkit.admin import DiskScarce
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.config.loader import LimitsSection
+from bftkit.host.config.loader import LimitsSection
 from bftkit.node.from_files import node_parts
-from bftkit.replica.sync.log_budget import needed_bytes, wanted_log_bytes
+from bftkit.replication.replica.sync.log_budget import needed_bytes, wanted_log_bytes
 from tests.docs.pages import blocks_of, text_of
 
 pytestmark = [pytest.mark.network, pytest.mark.anyio]

@@ -12,7 +12,7 @@ import pytest
 from bftkit.core.engine import MAX_WINDOW_CHECKPOINTS, EngineSpec
 from bftkit.core.inputs import EngineInput
 from bftkit.core.outputs import EngineOutput
-from bftkit.replica.messages import MAX_LISTED
+from bftkit.replication.replica.messages import MAX_LISTED
 from tests.docs.pages import ROOT, Command, Page, text_of
 
 pytestmark = pytest.mark.processes

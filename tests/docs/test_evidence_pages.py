@@ -6,8 +6,8 @@ from hashlib import sha256
 
 import pytest
 
-from bftkit.audit.entry import AuditAction
-from bftkit.observability.code_areas import AREAS
+from bftkit.node.audit.entry import AuditAction
+from bftkit.node.monitoring.code_areas import AREAS
 from tests.docs.pages import text_of
 
 

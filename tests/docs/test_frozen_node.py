@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.config.loader import LimitsSection
+from bftkit.host.config.loader import LimitsSection
 from tests.docs.edits import set_keys
 from tests.docs.pages import Page
 from tests.docs.statuses import wait_until

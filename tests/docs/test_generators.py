@@ -11,7 +11,7 @@ import pytest
 
 from bftkit import load_engine
 from bftkit.cli import main
-from bftkit.failpoints.registry import registered
+from bftkit.node.failpoints.registry import registered
 from docs.generators import api, command_line, configuration, tables
 from docs.generators.markdown import escaped
 from docs.generators.pages import DOCS, GENERATE, complete

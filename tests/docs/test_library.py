@@ -12,8 +12,8 @@ from typing import Any, get_args
 import pytest
 
 from bftkit import NodeEvent, Rejected, blocking
+from bftkit.admin.processes.cluster import read_record
 from bftkit.batteries.dictionary import Dict
-from bftkit.bench.load.cluster import read_record
 from tests.docs.pages import BLOCK, Page, blocks_of, text_of
 from tests.docs.statuses import wait_until
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from bftkit.admin.processes import joining
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.bench.load import joining
 from bftkit.cli.main import FINE, UNREACHABLE, USAGE, run
 
 # `up --detach` leaves its children running on purpose.

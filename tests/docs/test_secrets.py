@@ -7,13 +7,13 @@ import anyio
 import anyio.to_thread
 import pytest
 
+from bftkit.admin.processes.cluster import LOG_FILE, NodeProcess, read_record, stop_recorded
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.bench.load.cluster import LOG_FILE, NodeProcess, read_record, stop_recorded
 from bftkit.cli.main import FINE, run
 from bftkit.client.client import Client
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.network import certificate_watch
-from bftkit.network.credentials import read_credentials
+from bftkit.host.network import certificate_watch
+from bftkit.host.network.credentials import read_credentials
 from bftkit.node.events import CertificateRenewed
 from bftkit.node.node import Node
 from bftkit.node.reconfig.rotated_keys import read_rotated_keys

@@ -21,10 +21,10 @@ import anyio
 import pytest
 
 from bftkit import Client, Rejected, blocking, encode_call
+from bftkit.admin.processes.cluster import read_record
 from bftkit.admin.testnet import choose_ports
 from bftkit.batteries.counter import Counter
 from bftkit.batteries.queue import Queue
-from bftkit.bench.load.cluster import read_record
 from tests.docs.pages import ROOT, Page, text_of
 from tests.house.sources import Source
 from tests.integration import equivocator

@@ -14,18 +14,20 @@ import msgspec
 from msgspec.structs import replace
 
 from bftkit import EngineChoice, encode_call
+from bftkit.app.execution.blocks import UNIX_EPOCH, BlockBody, BlockSummary
+from bftkit.app.execution.checks import check_requests
+from bftkit.app.execution.executor import Answer, Executor
+from bftkit.app.execution.requests import AnyReply, CloseSession, OpenSession, ReadRequest, SignedCommands, decode_batch
+from bftkit.app.typed.idempotency import KeyedCall
+from bftkit.app.typed.machine import TypedMachine, interface_of
 from bftkit.batteries.store import Store
 from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import Governed, Limits
 from bftkit.core.ids import DECODE_ERRORS, canonical
-from bftkit.execution.blocks import UNIX_EPOCH, BlockBody, BlockSummary
-from bftkit.execution.checks import check_requests
-from bftkit.execution.executor import Answer, Executor
-from bftkit.execution.requests import AnyReply, CloseSession, OpenSession, ReadRequest, SignedCommands, decode_batch
 from bftkit.plugins import load_engine
-from bftkit.reconfig.change import cancel_statement
-from bftkit.reconfig.commands import (
+from bftkit.protocol.reconfig.change import cancel_statement
+from bftkit.protocol.reconfig.commands import (
     CancelChange,
     CommitChange,
     ProposeChange,
@@ -33,13 +35,11 @@ from bftkit.reconfig.commands import (
     decode_control,
     ready_statement,
 )
-from bftkit.typed.idempotency import KeyedCall
-from bftkit.typed.machine import TypedMachine, interface_of
-from tests.execution.test_governing import evidence_of
+from tests.app.execution.test_governing import evidence_of
 from tests.hostile.application import Target
 from tests.hostile.moves import ANYTHING, replaced_inside
-from tests.replica.epochs.changes import change_of, governed, request_of
-from tests.replica.parts import KEYS
+from tests.replication.replica.epochs.changes import change_of, governed, request_of
+from tests.replication.replica.parts import KEYS
 
 CONTROL, READS, LATER, FROM_SNAPSHOT, FALSE_COUNT = 1, 2, 4, 8, 16
 _FIRST = governed(5)

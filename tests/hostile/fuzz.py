@@ -10,7 +10,7 @@ from random import Random
 import atheris  # type: ignore[import-not-found, import-untyped, unused-ignore]
 
 with atheris.instrument_imports(include=["bftkit"]):
-    from bftkit.execution.user_code import near_fixed_depth
+    from bftkit.app.execution.user_code import near_fixed_depth
     from tests.hostile.executor import execute, mutated, scripts
 
 

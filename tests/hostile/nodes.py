@@ -22,28 +22,28 @@ from bftkit.admin.clients import add_client
 from bftkit.admin.observers import new_observer
 from bftkit.admin.operator import Operator
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.app.execution.blocks import BlockBody
+from bftkit.app.execution.requests import AnyReply
 from bftkit.client import admin_messages
 from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminOperation, AdminRequest, AdminResponse, GetEpochs
 from bftkit.client.config import client_parts, parts_for_observer
 from bftkit.client.connector import RemoteConnector
 from bftkit.client.reconfigure import SwapRequest
-from bftkit.config.genesis_schema import LimitsSection
+from bftkit.client.status.causes import diagnose
+from bftkit.client.status.machine_report import MachineReport
+from bftkit.client.status.node_status import NodeStatus
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import WireError
-from bftkit.execution.blocks import BlockBody
-from bftkit.execution.requests import AnyReply
+from bftkit.host.config.genesis_schema import LimitsSection
+from bftkit.host.storage.snapshots.store import ServedChunk
 from bftkit.node.backup.server import SnapshotList
 from bftkit.node.observing.node import ObserverNode
 from bftkit.node.reconfig.dry_run import DryRun
 from bftkit.node.signing.channel import ChannelLost, SignerGreeting, SignerHello, dial_signer
-from bftkit.observability.causes import diagnose
-from bftkit.observability.machine_report import MachineReport
-from bftkit.observability.node_status import NodeStatus
-from bftkit.reconfig.change import Change
-from bftkit.reconfig.inclusion_proof import InclusionProof
-from bftkit.signer.messages import SignRequest
-from bftkit.storage.snapshots.store import ServedChunk
-from bftkit.wire.framing import Frame, FrameType, frame_header
+from bftkit.protocol.reconfig.change import Change
+from bftkit.protocol.reconfig.inclusion_proof import InclusionProof
+from bftkit.protocol.wire.framing import Frame, FrameType, frame_header
+from bftkit.replication.signer.messages import SignRequest
 from tests.hostile import readers
 from tests.hostile.application import Target
 from tests.hostile.corpus import Corpus

@@ -14,25 +14,25 @@ from msgspec.structs import replace
 from bftkit import BftkitError, RowProof
 from bftkit.admin.proof_file import ProofFile, judge_proof, read_proof
 from bftkit.admin.request_file import RequestFile, in_words, read_request
-from bftkit.config.chain_file import ChainFile, read_chain, verify_chain_file
+from bftkit.app.execution.command_proof import NotProved
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.sessions import _StoredSession
+from bftkit.app.execution.snapshot_codec import SnapshotHeader, SnapshotStream
+from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.core.ids import canonical
-from bftkit.execution.command_proof import NotProved
-from bftkit.execution.executor import Executor
-from bftkit.execution.sessions import _StoredSession
-from bftkit.execution.snapshot_codec import SnapshotHeader, SnapshotStream
-from bftkit.network.addresses.record import RECORDS, AddressRecord
+from bftkit.host.config.chain_file import ChainFile, read_chain, verify_chain_file
+from bftkit.host.network.addresses.record import RECORDS, AddressRecord
 from bftkit.node.backup.file import BackupFile, BackupManifest
+from bftkit.protocol.wire.auth import verify
+from bftkit.protocol.wire.framing import Frame, FrameType
+from bftkit.protocol.wire.handshake import HelloMessage, ProofMessage, RefuseMessage
+from bftkit.protocol.wire.trace_note import TraceNote, decode_note
 from bftkit.testing.sim.workload import Sum
-from bftkit.typed.row_proof import RowEvidence
-from bftkit.wire.auth import verify
-from bftkit.wire.framing import Frame, FrameType
-from bftkit.wire.handshake import HelloMessage, ProofMessage, RefuseMessage
-from bftkit.wire.trace_note import TraceNote, decode_note
 from tests.hostile.application import Target
 from tests.hostile.corpus import Corpus
 from tests.hostile.moves import Move
 from tests.hostile.record import Record
-from tests.wire.test_handshake import frames_of, pair
+from tests.protocol.wire.test_handshake import frames_of, pair
 
 BACKUP = "state.backup"
 """The file in the cluster's directory from which the attacks begin."""

@@ -16,26 +16,38 @@ from unittest.mock import patch
 import msgspec
 from msgspec.structs import replace
 
+from bftkit.app.execution import requests
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.requests import AnyReply, AnyRequest
+from bftkit.app.execution.sessions import SessionTable
+from bftkit.app.execution.user_code import near_fixed_depth
+from bftkit.app.typed.idempotency import KeyedCall
+from bftkit.app.typed.machine import interface_of
 from bftkit.batteries.store import Store
 from bftkit.core.batch import BatchBody, BatchHeader, decode_header
 from bftkit.core.ids import DECODE_ERRORS, SIGNATURE_BYTES, canonical
 from bftkit.core.statement import SignedMessage, Statement
 from bftkit.core.votes import Evidence
 from bftkit.errors import WireError
-from bftkit.execution import requests
-from bftkit.execution.executor import Executor
-from bftkit.execution.requests import AnyReply, AnyRequest
-from bftkit.execution.sessions import SessionTable
-from bftkit.execution.user_code import near_fixed_depth
-from bftkit.member.codec import PeerCodec, body_frame
-from bftkit.member.gossip.effects import CloseGossip, SendGossip
-from bftkit.member.gossip.messages import TO_OBSERVER, TO_SOURCE, BeginVisit, ClaimPlace, PassOn, ToObserver, ToSource
 from bftkit.plugins import load_engine
-from bftkit.reconfig.change import Change
-from bftkit.reconfig.commands import AnyControl, ReportEvidence, decode_control
-from bftkit.replica.messages import AnyReplicaMessage
-from bftkit.signer.machine import SignerMachine, SignerRecord, first_record
-from bftkit.signer.messages import SignAnswer, SignRequest
+from bftkit.protocol.reconfig.change import Change
+from bftkit.protocol.reconfig.commands import AnyControl, ReportEvidence, decode_control
+from bftkit.protocol.wire.envelope import Envelope, decode_envelope, encode_envelope
+from bftkit.protocol.wire.framing import HEADER_BYTES, FrameType, frame_header
+from bftkit.replication.member.codec import PeerCodec, body_frame
+from bftkit.replication.member.gossip.effects import CloseGossip, SendGossip
+from bftkit.replication.member.gossip.messages import (
+    TO_OBSERVER,
+    TO_SOURCE,
+    BeginVisit,
+    ClaimPlace,
+    PassOn,
+    ToObserver,
+    ToSource,
+)
+from bftkit.replication.replica.messages import AnyReplicaMessage
+from bftkit.replication.signer.machine import SignerMachine, SignerRecord, first_record
+from bftkit.replication.signer.messages import SignAnswer, SignRequest
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.checks.tagged_machine import TaggedMachine, tagged
 from bftkit.testing.faults.profile import Profile
@@ -43,14 +55,10 @@ from bftkit.testing.sim.signing import SignatureRegistry
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import CALLS_OF_A_RUN, WIDE_LIMITS, liveness_bound_ms, settle
-from bftkit.typed.idempotency import KeyedCall
-from bftkit.typed.machine import interface_of
-from bftkit.wire.envelope import Envelope, decode_envelope, encode_envelope
-from bftkit.wire.framing import HEADER_BYTES, FrameType, frame_header
 from tests.hostile.corpus import Corpus, type_info
 from tests.hostile.moves import Move
 from tests.hostile.record import Record
-from tests.observer.simulated.overlay import Overlay
+from tests.replication.observer.simulated.overlay import Overlay
 
 SIGNED = bytes(SIGNATURE_BYTES)
 MOVE_MS, BATCH_MS = 1, 10

@@ -9,16 +9,16 @@ from msgspec.structs import replace
 
 from bftkit import BftkitError, Client, Node, encode_call
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.app.execution.requests import LAST_SEQUENCE, OpenSession, SignedCommands
 from bftkit.batteries.dictionary import Dict
 from bftkit.batteries.store import Store
 from bftkit.client.admin_messages import TryChange
 from bftkit.core.ids import canonical
-from bftkit.execution.requests import LAST_SEQUENCE, OpenSession, SignedCommands
-from bftkit.reconfig.change import Change
+from bftkit.protocol.reconfig.change import Change
 from tests.hostile.application import Target
 from tests.hostile.executor import execute
 from tests.ports import base_port
-from tests.replica.parts import KEYS
+from tests.replication.replica.parts import KEYS
 
 
 async def number_commands_from_the_last_sequence(client: Client) -> None:

@@ -17,6 +17,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PRODUCT = ("src", "plugins")
+PURE = ("core", "app.execution", "protocol.reconfig", "replication.replica", "replication.signer")
 
 
 def parse(text: str, name: str) -> ast.Module:
@@ -68,7 +69,7 @@ class Source:
         if not self.is_product:
             return False
         top, _, rest = self.package.partition(".")
-        return top != "bftkit" or rest.partition(".")[0] in {"core", "execution", "reconfig", "replica", "signer"}
+        return top != "bftkit" or rest.startswith(PURE)
 
     @property
     def code_lines(self) -> int:

@@ -25,17 +25,17 @@ import msgspec
 from anyio.abc import SocketStream
 
 from bftkit.client.config import find_client_file
-from bftkit.config.addresses import own_addresses
-from bftkit.config.loader import first_genesis, load_node_config
 from bftkit.errors import HandshakeRefused
-from bftkit.network.authenticator import Authenticator
-from bftkit.network.credentials import read_credentials, read_signing_key
-from bftkit.network.dialer import RedialDelays
-from bftkit.network.listener import host_and_port
+from bftkit.host.config.addresses import own_addresses
+from bftkit.host.config.loader import first_genesis, load_node_config
+from bftkit.host.network.authenticator import Authenticator
+from bftkit.host.network.credentials import read_credentials, read_signing_key
+from bftkit.host.network.dialer import RedialDelays
+from bftkit.host.network.listener import host_and_port
 from bftkit.node.from_files import hello_of
 from bftkit.plugins import load_engines
-from bftkit.wire.auth import SigningKey
-from bftkit.wire.handshake import LocalIdentity
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.protocol.wire.handshake import LocalIdentity
 from tests.integration.process_cluster import ProcessCluster
 
 FLOODS = {

@@ -25,20 +25,20 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
 from bftkit.core.batch import array_header
+from bftkit.core.channel import PROPOSALS
 from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import HandshakeRefused
-from bftkit.member.codec import PeerCodec
-from bftkit.network.addresses.record import AddressRecord
-from bftkit.network.connection import FramedConnection, NetworkTuning
-from bftkit.network.dialer import dial
-from bftkit.network.transport import LinkStatistics, PeerHandler, Transport
+from bftkit.host.log_lines import JsonLines, log_to_stderr
+from bftkit.host.network.addresses.record import AddressRecord
+from bftkit.host.network.connection import FramedConnection, NetworkTuning
+from bftkit.host.network.dialer import dial
+from bftkit.host.network.transport import LinkStatistics, PeerHandler, Transport
 from bftkit.node.components import NodeComponents
 from bftkit.node.process import die_with_parent, log_refusal, run_node
-from bftkit.observability.log_lines import JsonLines, log_to_stderr
-from bftkit.replica.messages import SnapshotChunk
-from bftkit.wire.framing import CAPS, Frame, FrameType, frame_header
-from bftkit.wire.priority_channel import PROPOSALS
+from bftkit.protocol.wire.framing import CAPS, Frame, FrameType, frame_header
+from bftkit.replication.member.codec import PeerCodec
+from bftkit.replication.replica.messages import SnapshotChunk
 
 BEGIN, END = signal.SIGUSR1, signal.SIGUSR2
 TURN_S = 0.01

@@ -54,9 +54,9 @@ from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.report.summary import acknowledged_after
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import NotReady
-from bftkit.network.credentials import write_signing_key
+from bftkit.host.network.credentials import write_signing_key
 from bftkit.plugins import load_engine
-from bftkit.wire.auth import SigningKey
+from bftkit.protocol.wire.auth import SigningKey
 from tests.integration import client_flood, hostile_member
 from tests.integration.endurance_run import is_safe, outcome
 from tests.integration.endurance_stage import LOOK_S, PATIENCE_S, EnduringCluster, Plan, Stage

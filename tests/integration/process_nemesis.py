@@ -19,7 +19,7 @@ from pathlib import Path
 
 import anyio
 
-from bftkit.failpoints.registry import registered
+from bftkit.node.failpoints.registry import registered
 from tests.integration.link_proxy import LinkProxy
 from tests.integration.proxied_cluster import ProxiedCluster
 

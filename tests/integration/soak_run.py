@@ -41,12 +41,12 @@ import msgspec
 
 from bftkit import Client
 from bftkit.admin.observers import new_observer
-from bftkit.bench.load.cluster import cpu_seconds
+from bftkit.admin.processes.cluster import cpu_seconds
 from bftkit.client.config import cluster_of
+from bftkit.client.status.node_status import NodeStatus
+from bftkit.host.storage.wal.log import SEGMENT_BYTES
 from bftkit.node.history import store
 from bftkit.node.runtime import LOG_DIRECTORY
-from bftkit.observability.node_status import NodeStatus
-from bftkit.storage.wal.log import SEGMENT_BYTES
 from bftkit.testing.linearizability import history_problem
 from tests.integration.kill_run import ROUND, Killer
 from tests.integration.proxied_cluster import ProxiedCluster

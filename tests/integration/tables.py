@@ -8,11 +8,11 @@ import msgspec
 
 from bftkit import Client, Replicated
 from bftkit.admin.testnet import NewCluster
-from bftkit.config.loader import LimitsSection
+from bftkit.host.config.loader import LimitsSection
 from bftkit.node.backup.file import SHORTEST_CHUNK_BYTES
 from bftkit.node.components import NodeComponents
 from bftkit.node.process import run_node
-from tests.network.loopback_net import LoopbackNet
+from tests.host.network.loopback_net import LoopbackNet
 from tests.node.state.clusters import INTERVAL, PATIENCE_S, TUNING, Bank, until
 
 APPLICATION = "tests.node.state.clusters:Bank"

@@ -15,14 +15,7 @@ from msgspec import structs
 
 from bftkit import Client, Node, NotReady, Rejected
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.client.config import client_parts
-from bftkit.config.loader import GenesisConfig, check_files, load_genesis, render
-from bftkit.core.batch import BatchHeader, BatchRef
-from bftkit.core.certificate import QuorumCertificate
-from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint, CheckpointCertificate
-from bftkit.core.ids import canonical
-from bftkit.errors import HandshakeRefused
-from bftkit.execution.requests import (
+from bftkit.app.execution.requests import (
     AnyReply,
     Busy,
     OpenSession,
@@ -32,10 +25,16 @@ from bftkit.execution.requests import (
     envelope_statement,
     open_session_statement,
 )
-from bftkit.member.codec import PeerCodec
-from bftkit.network.authenticator import Authenticator
-from bftkit.network.connection import FramedConnection
-from bftkit.network.credentials import (
+from bftkit.client.config import client_parts
+from bftkit.core.batch import BatchHeader, BatchRef
+from bftkit.core.certificate import QuorumCertificate
+from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint, CheckpointCertificate
+from bftkit.core.ids import canonical
+from bftkit.errors import HandshakeRefused
+from bftkit.host.config.loader import GenesisConfig, check_files, load_genesis, render
+from bftkit.host.network.authenticator import Authenticator
+from bftkit.host.network.connection import FramedConnection
+from bftkit.host.network.credentials import (
     Authority,
     Credentials,
     issue,
@@ -43,18 +42,19 @@ from bftkit.network.credentials import (
     read_credentials,
     write_credentials,
 )
-from bftkit.network.dialer import dial
-from bftkit.network.tls_stream import TlsStream
+from bftkit.host.network.dialer import dial
+from bftkit.host.network.tls_stream import TlsStream
 from bftkit.node.from_files import node_parts
 from bftkit.plugins import load_engines
-from bftkit.replica.messages import StableCheckpoint
-from bftkit.wire.auth import SigningKey
-from bftkit.wire.envelope import encode_body
-from bftkit.wire.framing import FrameType, encode_frame, frame_header
-from bftkit.wire.handshake import ChannelIdentity, LocalIdentity
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.protocol.wire.envelope import encode_body
+from bftkit.protocol.wire.framing import FrameType, encode_frame, frame_header
+from bftkit.protocol.wire.handshake import ChannelIdentity, LocalIdentity
+from bftkit.replication.member.codec import PeerCodec
+from bftkit.replication.replica.messages import StableCheckpoint
 from bftkit_pbft.messages import NewView, NewViewCopy, Prepare, PrePrepare, PrePrepareCopy, ViewChange, ViewChangeCopy
+from tests.host.network.tcp_members import connect_client
 from tests.machines import KeyValue, get, put, result
-from tests.network.tcp_members import connect_client
 
 pytestmark = pytest.mark.anyio
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from bftkit.bench.load.cluster import read_record
+from bftkit.admin.processes.cluster import read_record
 from bftkit.bench.load.environment import syncs_to_disk
 from tests.ports import base_port
 

@@ -17,8 +17,8 @@ from bftkit.admin.operator import Operator
 from bftkit.client import admin_queries, equal_answers, ordered_reads
 from bftkit.client.reconfigure import SwapRequest
 from bftkit.client.retry_policy import SessionPolicy
-from bftkit.member import reads
-from tests.network.loopback_net import LoopbackNet, loopback_net
+from bftkit.replication.member import reads
+from tests.host.network.loopback_net import LoopbackNet, loopback_net
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 

@@ -15,8 +15,8 @@ import pytest
 from bftkit import Client
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.errors import NotReady
+from tests.host.network.loopback_net import loopback_net
 from tests.machines import get, put, result
-from tests.network.loopback_net import loopback_net
 
 pytestmark = [
     pytest.mark.processes,

@@ -8,9 +8,9 @@ import pytest
 
 from bftkit import Client, EngineChoice, Member, load_engine
 from bftkit.cli.main import FINE, run
+from tests.app.typed.council import Council
 from tests.integration.process_cluster import ProcessCluster
 from tests.integration.test_members import Shell
-from tests.typed.council import Council
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.network, pytest.mark.timeout(280), pytest.mark.anyio]
 
@@ -25,9 +25,8 @@ class Governed(ProcessCluster):
 
     def __init__(self, folder: Path) -> None:
         self.folder, self.names, self._running = folder / "net", [f"n{index}" for index in range(5)], {}
-        words = (
-            "--replicas 5 --base-port 0 --operators 0 --application-governs --application tests.typed.council:Council"
-        )
+        words = "--replicas 5 --base-port 0 --operators 0 --application-governs"
+        words += " --application tests.app.typed.council:Council"
         assert run(["testnet", "new", str(self.folder), *words.split()]) == FINE
 
     def command(self, name: str) -> list[str]:

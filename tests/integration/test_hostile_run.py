@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from bftkit.network.addresses.exchange import ADDRESSES_FILE
-from bftkit.network.addresses.record import AddressRecord
+from bftkit.host.network.addresses.exchange import ADDRESSES_FILE
+from bftkit.host.network.addresses.record import AddressRecord
 from tests.integration.hostile_member import FAR
 from tests.integration.hostile_run import ATTACKS, CLIENT_ATTACK, HostilePlan, is_harmless, main, measure
 

@@ -7,9 +7,9 @@ import pytest
 
 from bftkit import Client, OutcomeUnknown, Overloaded
 from bftkit.cli.main import FINE, run
+from tests.host.network.answers import status_of_all
 from tests.integration.process_cluster import STORE, ProcessCluster
 from tests.machines import add, get, result
-from tests.network.answers import status_of_all
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(280)]
 

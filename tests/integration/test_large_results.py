@@ -12,8 +12,8 @@ import pytest
 from bftkit import Client, Node, Rejected, Replicated, Table, command, query
 from bftkit.admin.operator import Operator
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.config.genesis_schema import LimitsSection
-from bftkit.typed.procedures import procedures_of
+from bftkit.app.typed.procedures import procedures_of
+from bftkit.host.config.genesis_schema import LimitsSection
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(280), pytest.mark.anyio]
 

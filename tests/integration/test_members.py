@@ -12,9 +12,9 @@ import pytest
 
 from bftkit import Client
 from bftkit.cli.main import CHECK_FAILED, FINE, run
+from tests.host.network.answers import status_of_all
 from tests.integration.process_cluster import ProcessCluster
 from tests.machines import add, get, result
-from tests.network.answers import status_of_all
 
 pytestmark = [pytest.mark.processes, pytest.mark.network, pytest.mark.timeout(280), pytest.mark.anyio]
 

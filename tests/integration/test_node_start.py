@@ -18,8 +18,8 @@ import pytest
 from bftkit import BftkitError, Client
 from bftkit.admin.observers import new_observer
 from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
-from bftkit.config.loader import LimitsSection
-from bftkit.observability.node_status import NodeStatus, SilentNode
+from bftkit.client.status.node_status import NodeStatus, SilentNode
+from bftkit.host.config.loader import LimitsSection
 
 pytestmark = [pytest.mark.processes, pytest.mark.network, pytest.mark.timeout(280)]
 

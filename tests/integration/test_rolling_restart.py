@@ -9,7 +9,7 @@ import pytest
 from bftkit import Client
 from bftkit.admin.operator import Operator
 from bftkit.client.reconfigure import SwapRequest
-from bftkit.observability.node_status import NodeStatus
+from bftkit.client.status.node_status import NodeStatus
 from tests.integration.process_cluster import ProcessCluster
 from tests.machines import add, get, result
 
@@ -19,7 +19,7 @@ HOUR_MS = 3_600_000
 BYZANTINE = {"view_timeout_ms": HOUR_MS, "retransmit_ms": 250, "relay_delay_ms": 250}
 RAFT = {"election_timeout_ms": HOUR_MS, "heartbeat_ms": 50, "relay_delay_ms": 250}
 PATIENT_NODE = (
-    "import runpy, bftkit.member.handover as handover; handover.TRANSFER_TIMEOUT_MS = 60_000; "
+    "import runpy, bftkit.replication.member.handover as handover; handover.TRANSFER_TIMEOUT_MS = 60_000; "
     "runpy.run_module('bftkit.node.process', run_name='__main__')"
 )
 

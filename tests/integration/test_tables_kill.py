@@ -9,8 +9,8 @@ import sys
 import anyio
 import pytest
 
-from bftkit.failpoints.failpoints import VARIABLE
-from bftkit.failpoints.registry import registered
+from bftkit.node.failpoints.failpoints import VARIABLE
+from bftkit.node.failpoints.registry import registered
 from tests.admin.backup.clusters import running
 from tests.integration.tables import ACCOUNTS, BankNet, deposit
 from tests.node.state.clusters import INTERVAL, PATIENCE_S, Bank, snapshot_position, until

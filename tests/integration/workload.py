@@ -18,8 +18,8 @@ from bftkit.testing.linearizability import (
     check_history,
     partition,
 )
+from tests.host.network.answers import status_of_all
 from tests.machines import KEY_VALUE, add, compare_and_set, delete, get, put, read, result
-from tests.network.answers import status_of_all
 
 CALLS_PER_KEY = 90
 """Calls after which a group of workers turns to another key: long histories take long to search."""

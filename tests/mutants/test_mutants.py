@@ -13,8 +13,8 @@ from bftkit.core import quorum
 from bftkit.core.quorum import Quorum
 from bftkit.errors import EngineError
 from bftkit.plugins import load_engine
-from bftkit.replica import durability_gate as gate
-from bftkit.replica.batching.used_numbers import UsedNumbers
+from bftkit.replication.replica import durability_gate as gate
+from bftkit.replication.replica.batching.used_numbers import UsedNumbers
 from bftkit.testing.faults.profile import Profile
 from tests.house.sources import product
 from tests.mutants.hotstuff.schedules import UnderLoad
@@ -113,7 +113,9 @@ def test_tables_and_specifications_hold_the_replacement_too():
 def test_a_module_that_is_imported_meanwhile_keeps_the_original(monkeypatch):
     original = gate._bypasses_barrier
     late = ModuleType("bftkit.late")
-    with applied(mutant("bftkit.replica.durability_gate:_bypasses_barrier", lambda before: lambda output: True)):
+    with applied(
+        mutant("bftkit.replication.replica.durability_gate:_bypasses_barrier", lambda before: lambda output: True)
+    ):
         monkeypatch.setitem(sys.modules, "bftkit.late", late)
         late.may_pass, late.table = gate._bypasses_barrier, {"gate": gate._bypasses_barrier}
     assert late.may_pass is late.table["gate"] is original
@@ -123,7 +125,9 @@ def test_modules_of_others_are_left_alone(monkeypatch):
     stranger = ModuleType("stranger")
     stranger.may_pass = gate._bypasses_barrier
     monkeypatch.setitem(sys.modules, "stranger", stranger)
-    with applied(mutant("bftkit.replica.durability_gate:_bypasses_barrier", lambda before: lambda output: True)):
+    with applied(
+        mutant("bftkit.replication.replica.durability_gate:_bypasses_barrier", lambda before: lambda output: True)
+    ):
         assert stranger.may_pass is not gate._bypasses_barrier
 
 
@@ -155,20 +159,24 @@ def test_everything_is_put_back_when_a_hunt_raises():
         raise RuntimeError("no luck")
 
     with pytest.raises(RuntimeError):
-        hunt(mutant("bftkit.replica.durability_gate:_bypasses_barrier", lambda original: None, DirectCheck(look)))
+        hunt(
+            mutant(
+                "bftkit.replication.replica.durability_gate:_bypasses_barrier", lambda original: None, DirectCheck(look)
+            )
+        )
     assert gate._bypasses_barrier is before
 
 
 def test_a_target_that_does_not_exist_is_named():
     with (
         pytest.raises(EngineError, match="does not exist"),
-        applied(mutant("bftkit.replica.durability_gate:gone", lambda x: x)),
+        applied(mutant("bftkit.replication.replica.durability_gate:gone", lambda x: x)),
     ):
         pass
 
 
 def test_a_rewritten_method_differs_in_one_expression_that_must_be_there():
-    target = "bftkit.replica.batching.used_numbers:UsedNumbers.is_used"
+    target = "bftkit.replication.replica.batching.used_numbers:UsedNumbers.is_used"
     with applied(mutant(target, rewriting("number <= self.low[origin]", "number == 7"))):
         assert UsedNumbers().is_used(0, 7)
     assert not UsedNumbers().is_used(0, 7)
@@ -225,11 +233,19 @@ SOLO = Schedules("solo", 1, Profile(), 0, 1)
 @pytest.mark.parametrize(
     ("target", "make", "each"),
     [
-        ("bftkit.replica.durability_gate:_bypasses_barrier", lambda original: lambda: True, SOLO),
-        ("bftkit.replica.durability_gate:_bypasses_barrier", raising(AttributeError("no such field")), SOLO),
-        ("bftkit.replica.durability_gate:_bypasses_barrier", raising(NameError("name 'it' is not defined")), SOLO),
+        ("bftkit.replication.replica.durability_gate:_bypasses_barrier", lambda original: lambda: True, SOLO),
         (
-            "bftkit.replica.durability_gate:_bypasses_barrier",
+            "bftkit.replication.replica.durability_gate:_bypasses_barrier",
+            raising(AttributeError("no such field")),
+            SOLO,
+        ),
+        (
+            "bftkit.replication.replica.durability_gate:_bypasses_barrier",
+            raising(NameError("name 'it' is not defined")),
+            SOLO,
+        ),
+        (
+            "bftkit.replication.replica.durability_gate:_bypasses_barrier",
             lambda original: lambda output: [*zip("ab", "a", strict=True)],
             SOLO,
         ),
@@ -245,7 +261,9 @@ def test_what_does_not_fit_the_code_any_more_is_stale_and_not_found(target, make
 def test_what_the_code_itself_says_is_a_finding():
     result = hunt(
         mutant(
-            "bftkit.replica.durability_gate:_bypasses_barrier", raising(ValueError("this does not follow that")), SOLO
+            "bftkit.replication.replica.durability_gate:_bypasses_barrier",
+            raising(ValueError("this does not follow that")),
+            SOLO,
         )
     )
     assert (result.caught, result.stale) == (True, False)
@@ -269,7 +287,7 @@ def test_the_unbroken_code_is_not_taken_for_a_mutant(each):
 
 def test_a_survivor_is_told():
     hunts = (Schedules("solo", 1, Profile(), 0, 2), DirectCheck(lambda: None))
-    target = "bftkit.replica.durability_gate:_bypasses_barrier"
+    target = "bftkit.replication.replica.durability_gate:_bypasses_barrier"
     harmless = mutant(target, lambda original: lambda output: original(output), *hunts)
     result = hunt(harmless)
     assert not result.caught

@@ -9,17 +9,17 @@ from typing import Any
 import anyio
 import msgspec
 
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.requests import AnyReply, SessionId
 from bftkit.client.admin_messages import AdminRequest, AdminResponse
-from bftkit.execution.executor import Executor
-from bftkit.execution.requests import AnyReply, SessionId
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.node import Node
 from bftkit.node.reconfig.proposer import Proposer
-from bftkit.wire.auth import verify
-from bftkit.wire.codec import Codec
-from bftkit.wire.framing import HEADER_BYTES, Frame, FrameDecoder
-from bftkit.wire.permissions import SenderRole
-from tests.replica.parts import Journal, genesis_of
+from bftkit.protocol.wire.auth import verify
+from bftkit.protocol.wire.codec import Codec
+from bftkit.protocol.wire.framing import HEADER_BYTES, Frame, FrameDecoder
+from bftkit.protocol.wire.permissions import SenderRole
+from tests.replication.replica.parts import Journal, genesis_of
 
 _replies: Codec[Any] = Codec(AnyReply)
 

@@ -9,28 +9,36 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from bftkit.app.execution.executor import Executor
 from bftkit.core.batch import BatchBody
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.errors import ApplicationError, StorageError, StorageFull
-from bftkit.execution.executor import Executor
+from bftkit.host.storage.memory import MemoryStorage
+from bftkit.host.storage.snapshots.file import CHUNK_BYTES
+from bftkit.host.storage.snapshots.store import SnapshotStore
+from bftkit.host.storage.wal.log import Log
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.apply_result import ApplyResult
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.state.in_files import StateInFiles
 from bftkit.node.state.keeper import Restored
-from bftkit.replica.inputs import Executed, SnapshotInstalled, SnapshotSaved
-from bftkit.replica.outputs import STATES_KEPT, Execute, InstallSnapshot, SaveSnapshot
-from bftkit.replica.records import RecordKind, SnapshotManifest
-from bftkit.storage.memory import MemoryStorage
-from bftkit.storage.snapshots.file import CHUNK_BYTES
-from bftkit.storage.snapshots.store import SnapshotStore
-from bftkit.storage.wal.log import Log
+from bftkit.protocol.wire.auth import verify
+from bftkit.replication.replica.inputs import Executed, SnapshotInstalled, SnapshotSaved
+from bftkit.replication.replica.outputs import STATES_KEPT, Execute, InstallSnapshot, SaveSnapshot
+from bftkit.replication.replica.records import RecordKind, SnapshotManifest
 from bftkit.testing.faults.disk import SimulatedDisk
-from bftkit.wire.auth import verify
 from tests.node.parts import Hands
-from tests.replica.parts import Journal, batch_of, certified, checkpoint_at, envelope, genesis_of, open_session
-from tests.replica.sync.chunks import Chunks
+from tests.replication.replica.parts import (
+    Journal,
+    batch_of,
+    certified,
+    checkpoint_at,
+    envelope,
+    genesis_of,
+    open_session,
+)
+from tests.replication.replica.sync.chunks import Chunks
 
 GENESIS = genesis_of()
 

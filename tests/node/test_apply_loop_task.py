@@ -10,14 +10,14 @@ import anyio.lowlevel
 import anyio.to_thread
 import pytest
 
-from bftkit.execution.requests import SESSION_NOT_OPEN_YET
+from bftkit.app.execution.requests import SESSION_NOT_OPEN_YET
 from bftkit.node import apply_loop as application
 from bftkit.node.inline_work import BlockingWorker
-from bftkit.replica.inputs import Submitted
-from bftkit.replica.outputs import SaveSnapshot
-from tests.member.parts import Driven, only
+from bftkit.replication.replica.inputs import Submitted
+from bftkit.replication.replica.outputs import SaveSnapshot
 from tests.node.test_apply_loop import Full, Rig, arrived, filled, transferred
-from tests.replica.parts import Journal, batch_of, envelope
+from tests.replication.member.parts import Driven, only
+from tests.replication.replica.parts import Journal, batch_of, envelope
 
 
 async def wait_for(condition) -> None:

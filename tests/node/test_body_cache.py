@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from bftkit.core.batch import BatchBody, make_batch
+from bftkit.host.storage.memory import MemoryStorage
+from bftkit.host.storage.wal.log import Log
 from bftkit.node.body_cache import BodyCache
-from bftkit.replica.records import RecordKind
-from bftkit.storage.memory import MemoryStorage
-from bftkit.storage.wal.log import Log
+from bftkit.replication.replica.records import RecordKind
 
 BODIES = [make_batch(0, 1, [b"\xc4\x32" + bytes([number]) * 50], 1) for number in range(5)]
 

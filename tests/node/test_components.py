@@ -13,7 +13,7 @@ import pytest
 from bftkit import Cluster, Node, NodeComponents, Storage, SystemClock, Transport
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.errors import ConfigurationError, StorageError
-from bftkit.replica.settings import ReplicaTuning
+from bftkit.replication.replica.settings import ReplicaTuning
 from bftkit.testing.sim.workload import Sum
 from tests.machines import KeyValue, put
 

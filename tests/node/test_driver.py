@@ -10,37 +10,37 @@ import anyio
 import msgspec
 import pytest
 
-from bftkit.admin.cluster import Cluster
-from bftkit.clock import SystemClock
+from bftkit.app.execution.requests import Reply
 from bftkit.core.ids import canonical
 from bftkit.core.inputs import TimerFired
 from bftkit.core.outputs import Broadcast, Persist, Send, SetTimer
 from bftkit.errors import StorageError, StorageFull
-from bftkit.execution.requests import Reply
-from bftkit.member import disk as member_disk
-from bftkit.member.codec import PeerCodec
-from bftkit.member.ingress import PORTIONS_PER_TURN, TRUSTED_PORTION
-from bftkit.member.member import MemberMachine
+from bftkit.host.clock import SystemClock
+from bftkit.host.storage.memory import MemoryStorage
+from bftkit.host.storage.snapshots.file import CHUNK_BYTES
+from bftkit.host.storage.snapshots.store import SnapshotStore
+from bftkit.host.storage.wal.log import Log
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
+from bftkit.node.cluster import Cluster
 from bftkit.node.components import NodeComponents
 from bftkit.node.disk import ReplicaDisk
 from bftkit.node.driver import MemberDriver
 from bftkit.node.state.in_files import StateInFiles
-from bftkit.replica.inputs import ChunksLost, LinkDown
-from bftkit.replica.messages import FetchBodies, SnapshotChunk
-from bftkit.replica.outputs import Append, InstallSnapshot, SendSnapshotChunk, StoreChunk, Trim
-from bftkit.storage.memory import MemoryStorage
-from bftkit.storage.snapshots.file import CHUNK_BYTES
-from bftkit.storage.snapshots.store import SnapshotStore
-from bftkit.storage.wal.log import Log
+from bftkit.protocol.wire.envelope import decode_envelope
+from bftkit.protocol.wire.framing import Frame, FrameType
+from bftkit.replication.member import disk as member_disk
+from bftkit.replication.member.codec import PeerCodec
+from bftkit.replication.member.ingress import PORTIONS_PER_TURN, TRUSTED_PORTION
+from bftkit.replication.member.member import MemberMachine
+from bftkit.replication.replica.inputs import ChunksLost, LinkDown
+from bftkit.replication.replica.messages import FetchBodies, SnapshotChunk
+from bftkit.replication.replica.outputs import Append, InstallSnapshot, SendSnapshotChunk, StoreChunk, Trim
 from bftkit.testing.sim.workload import Sum
-from bftkit.wire.envelope import decode_envelope
-from bftkit.wire.framing import Frame, FrameType
-from tests.member.parts import Driven, command, frame_of, only, opening
-from tests.member.test_ingress import batch_by
 from tests.node.parts import Channel, Hands, frames_of
-from tests.replica.parts import (
+from tests.replication.member.parts import Driven, command, frame_of, only, opening
+from tests.replication.member.test_ingress import batch_by
+from tests.replication.replica.parts import (
     CLIENT,
     KEYS,
     Mark,
@@ -50,7 +50,7 @@ from tests.replica.parts import (
     checkpoint_at,
     settings_of,
 )
-from tests.replica.sync.chunks import Chunks
+from tests.replication.replica.sync.chunks import Chunks
 
 pytestmark = pytest.mark.anyio
 

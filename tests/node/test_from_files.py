@@ -8,15 +8,15 @@ from msgspec.structs import replace
 from bftkit.admin.cluster_folder import ClusterFolder
 from bftkit.admin.node_folder import write_node
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.config.chain_file import ChainFile, write_chain
 from bftkit.core.membership import Member
 from bftkit.errors import ConfigurationError
-from bftkit.network.credentials import read_signing_key
+from bftkit.host.config.chain_file import ChainFile, write_chain
+from bftkit.host.network.credentials import read_signing_key
 from bftkit.node import from_files as node_files
 from bftkit.node.from_files import node_parts
 from bftkit.node.frontend.client_listener import CLIENT_OUTBOX_BYTES
-from bftkit.wire.handshake import Handshake
-from bftkit.wire.shared_settings import SKIP_SETTING
+from bftkit.protocol.wire.handshake import Handshake
+from bftkit.protocol.wire.shared_settings import SKIP_SETTING
 from tests.client.epoch_chain import chain_of
 
 

@@ -11,23 +11,23 @@ import anyio
 import msgspec
 import pytest
 
-from bftkit.admin.cluster import Cluster
 from bftkit.core.statement import statement_bytes
-from bftkit.member import lanes
-from bftkit.member.effects import Verify
-from bftkit.member.lanes import PATIENCE_MS
 from bftkit.node import lane_workers
+from bftkit.node.cluster import Cluster
 from bftkit.node.cores import cores
 from bftkit.node.lane_process import LaneJob, serve, with_length
 from bftkit.node.lane_workers import LaneWorkers, workers_for
-from bftkit.replica.outputs import EnterEpoch
+from bftkit.replication.member import lanes
+from bftkit.replication.member.effects import Verify
+from bftkit.replication.member.lanes import PATIENCE_MS
+from bftkit.replication.replica.outputs import EnterEpoch
 from bftkit.testing.sim.workload import Sum
 from bftkit_pbft.messages import Prepare
-from tests.member.parts import Driven, only
-from tests.member.test_ingress import AFTER, BEFORE, CHANGE, GOVERNED
 from tests.node.reconfig.test_reconfigure import swap
-from tests.replica.epochs.changes import link_from
-from tests.replica.parts import KEYS
+from tests.replication.member.parts import Driven, only
+from tests.replication.member.test_ingress import AFTER, BEFORE, CHANGE, GOVERNED
+from tests.replication.replica.epochs.changes import link_from
+from tests.replication.replica.parts import KEYS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.processes]
 

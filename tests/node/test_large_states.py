@@ -8,9 +8,9 @@ from hashlib import sha256
 import pytest
 
 from bftkit.errors import ApplicationError
-from bftkit.replica.inputs import SnapshotInstalled, SnapshotSaved
-from bftkit.replica.outputs import InstallSnapshot, SaveSnapshot
-from bftkit.storage.files import FileStorage
+from bftkit.host.storage.files import FileStorage
+from bftkit.replication.replica.inputs import SnapshotInstalled, SnapshotSaved
+from bftkit.replication.replica.outputs import InstallSnapshot, SaveSnapshot
 from tests.node.test_apply_loop import Rig
 
 MIB = 1024 * 1024

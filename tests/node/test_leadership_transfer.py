@@ -12,12 +12,12 @@ import anyio
 import msgspec
 import pytest
 
-from bftkit.admin.cluster import Cluster
-from bftkit.clock import SystemClock
 from bftkit.core.epoch import Limits
-from bftkit.member import handover
+from bftkit.host.clock import SystemClock
+from bftkit.node.cluster import Cluster
 from bftkit.node.components import NodeComponents
 from bftkit.node.node import Node
+from bftkit.replication.member import handover
 from bftkit.testing.sim.workload import Sum
 from bftkit_raft import timers
 from tests.node.state.clusters import until

@@ -6,18 +6,8 @@ import anyio
 import msgspec
 import pytest
 
-from bftkit.admin.cluster import Cluster
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.client.admin_messages import (
-    AdminRequest,
-    GetExplanation,
-    GetStatus,
-    StaleQuery,
-)
-from bftkit.core.epoch import Limits
-from bftkit.core.ids import canonical
-from bftkit.errors import ConfigurationError, NotReady, StorageError, StorageLocked
-from bftkit.execution.requests import (
+from bftkit.app.execution.requests import (
     Busy,
     CommandFailure,
     OpenSession,
@@ -26,18 +16,28 @@ from bftkit.execution.requests import (
     decode_result,
     open_session_statement,
 )
-from bftkit.network.memory import MemoryNetwork
+from bftkit.client.admin_messages import (
+    AdminRequest,
+    GetExplanation,
+    GetStatus,
+    StaleQuery,
+)
+from bftkit.client.status.node_status import NodeStatus
+from bftkit.core.epoch import Limits
+from bftkit.core.ids import canonical
+from bftkit.errors import ConfigurationError, NotReady, StorageError, StorageLocked
+from bftkit.host.network.memory import MemoryNetwork
+from bftkit.host.storage.memory import MemoryStorage
+from bftkit.node.cluster import Cluster
 from bftkit.node.components import NodeComponents
 from bftkit.node.events import Stopped
 from bftkit.node.node import Node
 from bftkit.node.safety.first_start import identity_of
-from bftkit.observability.node_status import NodeStatus
-from bftkit.storage.memory import MemoryStorage
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.protocol.wire.framing import Frame, FrameType
 from bftkit.testing.sim.workload import Sum
-from bftkit.wire.auth import SigningKey
-from bftkit.wire.framing import Frame, FrameType
 from tests.node.parts import Channel, Hands, admin_answer
-from tests.replica.parts import CLIENT, KEYS, genesis_of, open_session, settings_of
+from tests.replication.replica.parts import CLIENT, KEYS, genesis_of, open_session, settings_of
 
 pytestmark = pytest.mark.anyio
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.app.typed.machine import TypedMachine
 from bftkit.batteries.dictionary import Dict
 from bftkit.errors import ConfigurationError
+from bftkit.host.log_lines import JsonLines, log_to_stderr
 from bftkit.node.load_application import load_application
 from bftkit.node.process import log_refusal, main
-from bftkit.observability.log_lines import JsonLines, log_to_stderr
-from bftkit.typed.machine import TypedMachine
 
 
 def test_an_application_is_loaded_by_name():

@@ -9,19 +9,19 @@ import msgspec
 import pytest
 
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.config.loader import load_node_config
 from bftkit.core.epoch import Operators
 from bftkit.core.membership import Member
 from bftkit.errors import ConfigurationError
-from bftkit.network.credentials import read_signing_key
+from bftkit.host.config.loader import load_node_config
+from bftkit.host.network.credentials import read_signing_key
 from bftkit.node.components import NodeComponents
 from bftkit.node.from_files import node_parts
 from bftkit.node.node import Node
 from bftkit.node.setup import NodeSetup
 from bftkit.plugins import load_engines
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.protocol.wire.handshake import LocalIdentity
 from bftkit.testing.sim.workload import Sum
-from bftkit.wire.auth import SigningKey
-from bftkit.wire.handshake import LocalIdentity
 
 pytestmark = pytest.mark.anyio
 

@@ -7,10 +7,10 @@ import pkcs11
 import pytest
 
 from bftkit.errors import ConfigurationError, KeyUnavailable
-from bftkit.network import hsm
-from bftkit.network.credentials import move_key_to_token, read_private_key, write_private_file, write_signing_key
-from bftkit.network.hsm import PIN_VARIABLE, TokenKey, create_token_key
-from bftkit.wire.auth import SigningKey, verify
+from bftkit.host.network import hsm
+from bftkit.host.network.credentials import move_key_to_token, read_private_key, write_private_file, write_signing_key
+from bftkit.host.network.hsm import PIN_VARIABLE, TokenKey, create_token_key
+from bftkit.protocol.wire.auth import SigningKey, verify
 from tests.outside.softhsm import MODULE, PIN, new_token
 
 

@@ -30,7 +30,7 @@ def test_a_cluster_with_a_member_on_softhsm_passes_the_checks_of_the_demo(monkey
             time.sleep(0.05)
 
     seen = []
-    monkeypatch.setattr("bftkit.bench.load.cluster.write_testnet", write_with_signer)
+    monkeypatch.setattr("bftkit.admin.processes.cluster.write_testnet", write_with_signer)
     monkeypatch.setattr(demo, "process_age_s", float)
     monkeypatch.setattr(demo, "LATE_S", 120.0)
     monkeypatch.setattr(demo, "HOLD_S", 122.0)

@@ -14,7 +14,7 @@ from bftkit.admin.observers import new_observer
 from bftkit.admin.signers import new_signer
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.cli.main import FINE, run
-from bftkit.config.schema import split_address
+from bftkit.host.config.schema import split_address
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from bftkit.core.inputs import SuspectLeader, TransferLeadership
-from bftkit.replica.outputs import Execute, InstallSnapshot
+from bftkit.replication.replica.outputs import Execute, InstallSnapshot
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import seeded_world, settle
 

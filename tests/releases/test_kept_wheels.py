@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from hatchling.builders.wheel import WheelBuilder
 
-from bftkit.bench.load.cluster import stop_recorded
+from bftkit.admin.processes.cluster import stop_recorded
 from tests.house.sources import ROOT
 from tests.ports import base_port
 from tests.releases.installation import Installation, install

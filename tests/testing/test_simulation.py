@@ -13,7 +13,7 @@ import pytest
 
 from bftkit.core.outputs import Persist, Send
 from bftkit.plugins import load_engine
-from bftkit.replica.outputs import Append
+from bftkit.replication.replica.outputs import Append
 from bftkit.testing import simulation
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Sum
@@ -134,7 +134,7 @@ def test_an_exception_is_detected():
 
 
 def test_an_output_before_its_record_is_durable_is_detected(monkeypatch):
-    from bftkit.replica import durability_gate as gate
+    from bftkit.replication.replica import durability_gate as gate
 
     monkeypatch.setattr(gate, "_bypasses_barrier", lambda output: not isinstance(output, Append))
     outcome = run_schedule(1, engine="pbft", profile="calm")
@@ -151,7 +151,7 @@ def test_a_log_that_does_not_sync_is_detected(monkeypatch):
 
 @pytest.mark.slow
 def test_a_forgotten_vote_is_detected(monkeypatch):
-    from bftkit.replica.signing_guard import SigningGuard
+    from bftkit.replication.replica.signing_guard import SigningGuard
 
     monkeypatch.setattr(SigningGuard, "restore", lambda self, record: None)
     monkeypatch.setattr(SigningGuard, "admit", lambda self, statement: None)

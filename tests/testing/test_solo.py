@@ -23,8 +23,8 @@ from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.membership import Member
 from bftkit.core.outputs import Commit, Persist, ReadIndexReady, Send
 from bftkit.core.quorum import FaultModel
+from bftkit.protocol.wire.codec import Codec
 from bftkit.testing.solo import Durable, OrderedPosition, Retained, SoloOptions, bftkit_engine, check, solo_spec
-from bftkit.wire.codec import Codec
 from tests.decoding import decoding_problem
 
 SPEC = solo_spec()

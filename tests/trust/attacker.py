@@ -9,6 +9,10 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
+from bftkit.app.execution.blocks import BlockSummary
+from bftkit.app.execution.requests import OpenSession, Reply, SessionOpened, SignedCommands, decode_request
+from bftkit.app.typed.row_proof import RowEvidence
+from bftkit.app.typed.schema import schema_row_of
 from bftkit.client import admin_messages as admin
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.core.batch import make_batch
@@ -17,18 +21,14 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.log import CommitEntry
 from bftkit.core.statement import statement_bytes
-from bftkit.execution.blocks import BlockSummary
-from bftkit.execution.requests import OpenSession, Reply, SessionOpened, SignedCommands, decode_request
 from bftkit.node.frontend.local_reads import query_state
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.messages import Commits, ConfirmEpoch, EpochConfirmation
-from bftkit.state.proof import prove_value
-from bftkit.state.rows import Rows
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.protocol.state.proof import prove_value
+from bftkit.protocol.state.rows import Rows
+from bftkit.replication.replica.messages import Commits, ConfirmEpoch, EpochConfirmation
 from bftkit.testing.sim.codec import SimulatedCodec
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.world import World
-from bftkit.typed.row_proof import RowEvidence
-from bftkit.typed.schema import schema_row_of
 from tests.trust.connections import Connection, Connector, ServingNode
 from tests.trust.reference import Reference
 

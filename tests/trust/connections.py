@@ -8,18 +8,18 @@ from typing import Any, cast
 
 import anyio
 
+from bftkit.app.execution.requests import OpenSession, Reason, decode_request
 from bftkit.client import admin_messages as admin
 from bftkit.client.admin_messages import AdminRequest, AdminResponse
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.errors import NotReady, Rejected
-from bftkit.execution.requests import OpenSession, Reason, decode_request
-from bftkit.member.reads import Read
 from bftkit.node.frontend.proofs import Prover
 from bftkit.node.history.waiting import Waiter
 from bftkit.node.reconfig.epoch_history import epoch_history
-from bftkit.replica.inputs import ConfirmationsWanted
-from bftkit.replica.outputs import EnterEpoch, SendConfirmation
+from bftkit.replication.member.reads import Read
+from bftkit.replication.replica.inputs import ConfirmationsWanted
+from bftkit.replication.replica.outputs import EnterEpoch, SendConfirmation
 from bftkit.testing.sim.client_links import ClientLinks, Line
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.world import World

@@ -5,13 +5,13 @@ from hashlib import sha256
 from typing import Any, cast
 
 from bftkit import Replicated, Table, command, emit, query
+from bftkit.app.execution.blocks import BlockHeader, BlockSummary, block_body
+from bftkit.app.execution.command_proof import CommandProof
+from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.receipt import Receipt
 from bftkit.core.batch import CommittedBatch
-from bftkit.execution.blocks import BlockHeader, BlockSummary, block_body
-from bftkit.execution.command_proof import CommandProof
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.sim.world import World
-from bftkit.typed.row_proof import RowEvidence
 
 
 class Notes(Replicated):

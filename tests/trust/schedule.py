@@ -22,25 +22,28 @@ import anyio
 from msgspec.structs import replace
 
 from bftkit import encode_call
+from bftkit.app.execution.command_proof import NotProved
+from bftkit.app.execution.requests import client_domain
+from bftkit.app.execution.user_code import near_fixed_depth
+from bftkit.app.typed.keys import encode_key
+from bftkit.app.typed.row_proof import RowProof
 from bftkit.client.admin_messages import RowAnswer
 from bftkit.client.config import ClientSettings
 from bftkit.client.epochs import tracker as epoch_tracker
 from bftkit.client.receipt import Receipt
 from bftkit.client.runtime import ClientRuntime
-from bftkit.clock import SystemClock
-from bftkit.config.chain_file import read_chain, write_chain
 from bftkit.core.epoch import Genesis
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ClientError, HistoryTrimmed, NotReady
-from bftkit.execution.command_proof import NotProved
-from bftkit.execution.requests import client_domain
-from bftkit.execution.user_code import near_fixed_depth
+from bftkit.host.clock import SystemClock
+from bftkit.host.config.chain_file import read_chain, write_chain
 from bftkit.plugins import load_engine
-from bftkit.reconfig import tolerance
-from bftkit.reconfig.change import Change, config_after
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.reconfig.lease import EpochLease
-from bftkit.replica.sync import peers
+from bftkit.protocol.reconfig import tolerance
+from bftkit.protocol.reconfig.change import Change, config_after
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.protocol.reconfig.lease import EpochLease
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.replication.replica.sync import peers
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.checks.tagged_machine import tagged
 from bftkit.testing.engine_specs import usual_options
@@ -50,9 +53,6 @@ from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import CALLS_OF_A_RUN
-from bftkit.typed.keys import encode_key
-from bftkit.typed.row_proof import RowProof
-from bftkit.wire.auth import SigningKey
 from tests.batteries.schedules.histories import History
 from tests.batteries.schedules.virtual_loop import VirtualLoop
 from tests.trust.attacker import Attacker, HostileConnection

@@ -15,8 +15,8 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Mount, Route
 
 from bftkit import Client, ConfigurationError
+from bftkit.app.typed.row_proof import RowProof
 from bftkit.cli.options import as_plain
-from bftkit.typed.row_proof import RowProof
 from bftkit.web import GatewaySettings, Right, Tokens, app, serving
 from bftkit.web.page import sampler
 from tests.web.market import Market, OddMarket, Offer, bearer, code_of, running, site_of, token_of_eve, until

@@ -14,11 +14,21 @@ if TYPE_CHECKING:
     from bftkit.admin.placement import GroupMove
     from bftkit.admin.request_file import RequestFile
     from bftkit.admin.running_node import prove, swap_engine
+    from bftkit.app.execution.command_proof import ClientCommand, CommandProof, NotProved, verify_command_proof
     from bftkit.client.admin import ClientAdmin
     from bftkit.client.reconfigure import ChangeConditions, EpochRecord, SwapRequest
+    from bftkit.client.status.node_status import (
+        AuditHead,
+        FirstDifference,
+        Freeze,
+        MissingLink,
+        Silence,
+        SilentNode,
+        Stage,
+        Versions,
+    )
     from bftkit.core.epoch import EpochConfig, Limits
-    from bftkit.execution.command_proof import ClientCommand, CommandProof, NotProved, verify_command_proof
-    from bftkit.network.credentials import (
+    from bftkit.host.network.credentials import (
         Authority,
         CredentialFiles,
         Credentials,
@@ -30,7 +40,7 @@ if TYPE_CHECKING:
         write_credentials,
         write_signing_key,
     )
-    from bftkit.network.hsm import TokenKey
+    from bftkit.host.network.hsm import TokenKey
     from bftkit.node.events import (
         AgreedTimeAhead,
         CertificateExpires,
@@ -58,24 +68,14 @@ if TYPE_CHECKING:
         StatesDiffer,
     )
     from bftkit.node.process import run_node
-    from bftkit.observability.node_status import (
-        AuditHead,
-        FirstDifference,
-        Freeze,
-        MissingLink,
-        Silence,
-        SilentNode,
-        Stage,
-        Versions,
-    )
-    from bftkit.reconfig.change import Change, ChangeRequest
-    from bftkit.reconfig.commands import CancelChange, ProposeChange
-    from bftkit.reconfig.epoch_chain import EpochTransition
-    from bftkit.reconfig.inclusion_proof import InclusionPath, InclusionProof, inclusion_problem
-    from bftkit.reconfig.policy import EngineProposal, LogFigures, PolicySpec
-    from bftkit.reconfig.tolerance import Tolerance
-    from bftkit.reconfig.trust import TrustAnchor
-    from bftkit.wire.auth import SignatureVerifier
+    from bftkit.protocol.reconfig.change import Change, ChangeRequest
+    from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
+    from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+    from bftkit.protocol.reconfig.inclusion_proof import InclusionPath, InclusionProof, inclusion_problem
+    from bftkit.protocol.reconfig.policy import EngineProposal, LogFigures, PolicySpec
+    from bftkit.protocol.reconfig.tolerance import Tolerance
+    from bftkit.protocol.reconfig.trust import TrustAnchor
+    from bftkit.protocol.wire.auth import SignatureVerifier
 else:
     __getattr__, __dir__ = lazy_exports()
 

@@ -15,15 +15,15 @@ from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_folders
 from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENT_NAME, CLIENTS_FOLDER, ISSUED_FOLDER, record_issued
 from bftkit.client.config import CLIENT_FILE, OPERATOR_TLS_FOLDER, read_client_file
-from bftkit.clock import SystemClock
-from bftkit.config.chain_file import CHAIN_FILE, GENESIS_FILE, read_proved_links
-from bftkit.config.groups import group_folders
-from bftkit.config.loader import NODE_FILE, load_genesis
-from bftkit.config.observer_file import is_observer, load_observer_file
 from bftkit.core.epoch import EpochConfig
 from bftkit.errors import BftkitError, ConfigurationError
-from bftkit.network.certificate_watch import is_issued_by
-from bftkit.network.credentials import (
+from bftkit.host.clock import SystemClock
+from bftkit.host.config.chain_file import CHAIN_FILE, GENESIS_FILE, read_proved_links
+from bftkit.host.config.groups import group_folders
+from bftkit.host.config.loader import NODE_FILE, load_genesis
+from bftkit.host.config.observer_file import is_observer, load_observer_file
+from bftkit.host.network.certificate_watch import is_issued_by
+from bftkit.host.network.credentials import (
     AUTHORITY_FILE,
     AUTHORITY_KEY_FILE,
     CERTIFICATE_DAYS,
@@ -38,9 +38,9 @@ from bftkit.network.credentials import (
     read_authority,
     write_private_file,
 )
+from bftkit.host.storage.plain_file import replace_file
 from bftkit.plugins import load_engines
-from bftkit.storage.plain_file import replace_file
-from bftkit.wire.handshake import CertificateRole
+from bftkit.protocol.wire.handshake import CertificateRole
 
 RENEWED_FOLDER = "renewed"
 """In a cluster's folder: a folder for each node whose own one is read-only, or on another machine."""

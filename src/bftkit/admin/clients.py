@@ -11,11 +11,11 @@ from bftkit.admin.certificates import newest_configs, running_epochs, valid_auth
 from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENTS_FOLDER, ISSUED_FOLDER, record_issued, write_client
 from bftkit.client.config import OPERATOR_TLS_FOLDER, SIGNING_KEY_FILE, find_client_file, read_client_file
 from bftkit.client.reconfigure import AlreadyDone
-from bftkit.config.chain_file import CHAIN_FILE
-from bftkit.config.groups import group_folders
 from bftkit.core.epoch import EpochConfig, Revocation
 from bftkit.errors import ConfigurationError, Rejected
-from bftkit.network.credentials import (
+from bftkit.host.config.chain_file import CHAIN_FILE
+from bftkit.host.config.groups import group_folders
+from bftkit.host.network.credentials import (
     CERTIFICATE_DAYS,
     CERTIFICATE_FILE,
     certificate_expiry,
@@ -25,7 +25,7 @@ from bftkit.network.credentials import (
     issue,
     read_signing_key,
 )
-from bftkit.wire.auth import SigningKey
+from bftkit.protocol.wire.auth import SigningKey
 
 
 class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True):

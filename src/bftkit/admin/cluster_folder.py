@@ -17,19 +17,26 @@ from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_folders, retire
 from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, are_free, choose_ports
 from bftkit.client.config import cluster_of, find_client_file, read_client_file
-from bftkit.config.addresses import address_hints, next_port, own_addresses
-from bftkit.config.chain_file import CHAIN_FILE, ChainFile, advance_chain, write_chain
-from bftkit.config.groups import PORTS_OF_A_GROUP, group_address, group_folder, group_genesis
-from bftkit.config.hosts import address_key, host_key
-from bftkit.config.loader import NODE_FILE, RETIRED_FILE, GenesisConfig, load_genesis, load_node_config, split_address
-from bftkit.config.schema import address_rule, reachable_address_rule
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.membership import Member, name_problem
 from bftkit.errors import ConfigurationError, Rejected
-from bftkit.network.addresses.book import Hints
-from bftkit.network.credentials import AUTHORITY_KEY_FILE, read_authority
+from bftkit.host.config.addresses import address_hints, next_port, own_addresses
+from bftkit.host.config.chain_file import CHAIN_FILE, ChainFile, advance_chain, write_chain
+from bftkit.host.config.groups import PORTS_OF_A_GROUP, group_address, group_folder, group_genesis
+from bftkit.host.config.hosts import address_key, host_key
+from bftkit.host.config.loader import (
+    NODE_FILE,
+    RETIRED_FILE,
+    GenesisConfig,
+    load_genesis,
+    load_node_config,
+    split_address,
+)
+from bftkit.host.config.schema import address_rule, reachable_address_rule
+from bftkit.host.network.addresses.book import Hints
+from bftkit.host.network.credentials import AUTHORITY_KEY_FILE, read_authority
 from bftkit.plugins import load_engines
-from bftkit.wire.auth import SigningKey
+from bftkit.protocol.wire.auth import SigningKey
 
 FIRST_EPHEMERAL_PORT = 32_768
 """From here on, Linux gives ports to outgoing connections: one that is free now may not be when a node starts."""

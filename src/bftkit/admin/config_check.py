@@ -11,18 +11,18 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from bftkit.admin.each_group import hosted_groups
 from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, read_client_file
-from bftkit.config.chain_file import CHAIN_FILE, read_proved_links
-from bftkit.config.comparison import differing_settings, unusual_values
-from bftkit.config.engines import Engines
-from bftkit.config.errors import Problem
-from bftkit.config.groups import group_folders
-from bftkit.config.loader import GenesisConfig, NodeConfig, check_files, load_genesis
-from bftkit.config.observer_file import OBSERVER_FILE, is_observer, load_observer_file
-from bftkit.config.signer_file import SIGNER_FILE, load_signer_file
-from bftkit.config.toml_file import ConfigFile
 from bftkit.errors import ConfigurationError
-from bftkit.network.certificate_watch import has_issued
-from bftkit.network.credentials import CredentialFiles, client_context, fingerprint, read_credentials
+from bftkit.host.config.chain_file import CHAIN_FILE, read_proved_links
+from bftkit.host.config.comparison import differing_settings, unusual_values
+from bftkit.host.config.engines import Engines
+from bftkit.host.config.errors import Problem
+from bftkit.host.config.groups import group_folders
+from bftkit.host.config.loader import GenesisConfig, NodeConfig, check_files, load_genesis
+from bftkit.host.config.observer_file import OBSERVER_FILE, is_observer, load_observer_file
+from bftkit.host.config.signer_file import SIGNER_FILE, load_signer_file
+from bftkit.host.config.toml_file import ConfigFile
+from bftkit.host.network.certificate_watch import has_issued
+from bftkit.host.network.credentials import CredentialFiles, client_context, fingerprint, read_credentials
 from bftkit.node.from_files import checked_credentials, checked_start, own_keys
 
 _REFUSED = "members with different settings refuse each other"

@@ -8,9 +8,9 @@ import anyio
 
 from bftkit.admin.node_folder import data_folder
 from bftkit.client.config import cluster_of
-from bftkit.config.groups import group_folders
-from bftkit.config.loader import NODE_FILE, NodeConfig, group_config
 from bftkit.errors import BftkitError, NotReady
+from bftkit.host.config.groups import group_folders
+from bftkit.host.config.loader import NODE_FILE, NodeConfig, group_config
 from bftkit.node.from_files import is_placed
 from bftkit.node.safety.first_start import FirstStart
 

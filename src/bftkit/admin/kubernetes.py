@@ -29,20 +29,20 @@ from bftkit.admin.testnet import (
     write_testnet,
 )
 from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, cluster_of
-from bftkit.config.addresses import own_addresses
-from bftkit.config.chain_file import CHAIN_FILE, GENESIS_FILE
-from bftkit.config.file_format import FORMAT_LINES
-from bftkit.config.loader import NODE_FILE, GenesisConfig, epoch_config, load_node_config
-from bftkit.config.observer_file import OBSERVER_FILE, is_observer, load_observer_file
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ConfigurationError
-from bftkit.network.credentials import read_private_key
+from bftkit.host.config.addresses import own_addresses
+from bftkit.host.config.chain_file import CHAIN_FILE, GENESIS_FILE
+from bftkit.host.config.file_format import FORMAT_LINES
+from bftkit.host.config.loader import NODE_FILE, GenesisConfig, epoch_config, load_node_config
+from bftkit.host.config.observer_file import OBSERVER_FILE, is_observer, load_observer_file
+from bftkit.host.network.credentials import read_private_key
+from bftkit.host.storage.plain_file import reading_files, replace_file, writing_private_file
 from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.safety.data_folder import prepare_data_folder
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.plugins import load_engine, load_engines
-from bftkit.storage.plain_file import reading_files, replace_file, writing_private_file
 
 KUBERNETES_FOLDER = "kubernetes"
 """In the folder of a cluster: the chart, its values and the secrets."""

@@ -1,8 +1,8 @@
 """Add, remove and replace members, and rotate their keys: the next configuration, and the files that go with it.
 
-`bftkit.reconfig.change` checks that the group can live with a configuration; this module refuses requests that can only
-be mistakes. The key of a new member is on disk before the group knows it, and its folder is completed afterwards, so an
-interrupted operation is finished by repeating it.
+`bftkit.protocol.reconfig.change` checks that the group can live with a configuration; this module refuses requests that
+can only be mistakes. The key of a new member is on disk before the group knows it, and its folder is completed
+afterwards, so an interrupted operation is finished by repeating it.
 """
 
 from collections.abc import Sequence
@@ -22,7 +22,7 @@ from bftkit.core.membership import Member, sorted_by_name
 from bftkit.core.quorum import Quorum, members_needed
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.node.reconfig.rotated_keys import write_rotated_key
-from bftkit.wire.auth import SigningKey
+from bftkit.protocol.wire.auth import SigningKey
 
 KEY_TRIES = 20
 KEY_RETRY_S = 0.25

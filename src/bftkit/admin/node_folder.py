@@ -12,10 +12,11 @@ from typing import Any
 import msgspec
 
 from bftkit.admin.deploy import write_unit
-from bftkit.config.chain_file import GENESIS_FILE
-from bftkit.config.environment import apply_environment
-from bftkit.config.hosts import is_loopback
-from bftkit.config.loader import (
+from bftkit.errors import ConfigurationError
+from bftkit.host.config.chain_file import GENESIS_FILE
+from bftkit.host.config.environment import apply_environment
+from bftkit.host.config.hosts import is_loopback
+from bftkit.host.config.loader import (
     NODE_FILE,
     KeysSection,
     NodeFile,
@@ -24,10 +25,9 @@ from bftkit.config.loader import (
     load_node_config,
     render_node,
 )
-from bftkit.config.schema import split_address
-from bftkit.config.signer_file import FIRST_KEY_FILE, SIGNER_FILE
-from bftkit.errors import ConfigurationError
-from bftkit.network.credentials import (
+from bftkit.host.config.schema import split_address
+from bftkit.host.config.signer_file import FIRST_KEY_FILE, SIGNER_FILE
+from bftkit.host.network.credentials import (
     AUTHORITY_FILE,
     CERTIFICATE_FILE,
     CERTIFICATE_KEY_FILE,
@@ -37,10 +37,10 @@ from bftkit.network.credentials import (
     write_credentials,
     write_signing_key,
 )
+from bftkit.host.storage.plain_file import replace_file
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.plugins import load_engines
-from bftkit.storage.plain_file import replace_file
-from bftkit.wire.auth import SigningKey
+from bftkit.protocol.wire.auth import SigningKey
 
 KEYS_FOLDER = "keys"
 CONSENSUS_KEY_FILE = "consensus.key"

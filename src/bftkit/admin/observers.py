@@ -9,17 +9,17 @@ from bftkit.admin.deploy import write_unit
 from bftkit.admin.node_folder import listen_for
 from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, ISSUED_FOLDER, choose_ports, record_issued
 from bftkit.client.config import cluster_of, find_client_file, read_client_file
-from bftkit.config.chain_file import CHAIN_FILE
-from bftkit.config.groups import group_folder, group_genesis
-from bftkit.config.node_schema import MetricsSection
-from bftkit.config.observer_file import OBSERVER_FILE, ObserverFile, ObserverSection, dialled_address_rule
-from bftkit.config.render import render_node
-from bftkit.config.schema import optional_address_rule
 from bftkit.core.membership import name_problem
 from bftkit.errors import ConfigurationError
-from bftkit.network.credentials import issue, write_credentials, write_signing_key
-from bftkit.storage.plain_file import reading_files, replace_file
-from bftkit.wire.auth import SigningKey
+from bftkit.host.config.chain_file import CHAIN_FILE
+from bftkit.host.config.groups import group_folder, group_genesis
+from bftkit.host.config.node_schema import MetricsSection
+from bftkit.host.config.observer_file import OBSERVER_FILE, ObserverFile, ObserverSection, dialled_address_rule
+from bftkit.host.config.render import render_node
+from bftkit.host.config.schema import optional_address_rule
+from bftkit.host.network.credentials import issue, write_credentials, write_signing_key
+from bftkit.host.storage.plain_file import reading_files, replace_file
+from bftkit.protocol.wire.auth import SigningKey
 
 
 @reading_files()

@@ -55,22 +55,22 @@ from bftkit.client.reconfigure import (
     with_engine,
     with_limits,
 )
-from bftkit.clock import SystemClock
+from bftkit.client.status.causes import Survey, tolerance_in
+from bftkit.client.status.machine_report import MachineReport
+from bftkit.client.status.node_status import NodeStatus, SilentNode
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, MalformedMessage, NotReady, Rejected
-from bftkit.network.addresses.book import AddressBook
+from bftkit.host.clock import SystemClock
+from bftkit.host.network.addresses.book import AddressBook
 from bftkit.node.reconfig.dry_run import DryRun, engine_problem
-from bftkit.observability.causes import Survey, tolerance_in
-from bftkit.observability.machine_report import MachineReport
-from bftkit.observability.node_status import NodeStatus, SilentNode
 from bftkit.plugins import load_engine
-from bftkit.reconfig.change import Change, change_problem, unpack_schema
-from bftkit.reconfig.commands import CancelChange, ProposeChange, unready_problem
-from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
-from bftkit.reconfig.lease import LEASE_MS
-from bftkit.reconfig.tolerance import Tolerance, tolerance_of
-from bftkit.wire.auth import verify
+from bftkit.protocol.reconfig.change import Change, change_problem, unpack_schema
+from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange, unready_problem
+from bftkit.protocol.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
+from bftkit.protocol.reconfig.lease import LEASE_MS
+from bftkit.protocol.reconfig.tolerance import Tolerance, tolerance_of
+from bftkit.protocol.wire.auth import verify
 
 POLL_S = 0.02
 """Pause between two requests for the state of a change."""

@@ -5,15 +5,15 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from bftkit.config.chain_file import read_anchor
-from bftkit.config.file_format import read_json_file
+from bftkit.app.execution.command_proof import CommandProof, NotProved, verify_command_proof
+from bftkit.app.typed.replicated import StateField
+from bftkit.app.typed.row_proof import RowEvidence, RowProof
 from bftkit.errors import ConfigurationError
-from bftkit.execution.command_proof import CommandProof, NotProved, verify_command_proof
-from bftkit.reconfig.epoch_chain import weakest_fault_model
-from bftkit.storage.plain_file import decoding_file
-from bftkit.typed.replicated import StateField
-from bftkit.typed.row_proof import RowEvidence, RowProof
-from bftkit.wire.auth import verify
+from bftkit.host.config.chain_file import read_anchor
+from bftkit.host.config.file_format import read_json_file
+from bftkit.host.storage.plain_file import decoding_file
+from bftkit.protocol.reconfig.epoch_chain import weakest_fault_model
+from bftkit.protocol.wire.auth import verify
 
 PROOF_FORMAT: Final = "bftkit proof 2"
 

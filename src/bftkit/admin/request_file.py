@@ -14,7 +14,6 @@ from msgspec import Meta
 
 from bftkit.admin.testnet import OPERATOR_FOLDER
 from bftkit.client.reconfigure import certificate_of, date_of, operator_signatures
-from bftkit.config.file_format import read_json_file
 from bftkit.core.bounds import Name, Signature
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import EpochConfig, Genesis
@@ -22,8 +21,10 @@ from bftkit.core.ids import MAX_MEMBERS
 from bftkit.core.membership import Member
 from bftkit.core.statement import PrivateKey, Statement, statement_bytes
 from bftkit.errors import ConfigurationError, Rejected
-from bftkit.network.credentials import read_private_key
-from bftkit.reconfig.change import (
+from bftkit.host.config.file_format import read_json_file
+from bftkit.host.network.credentials import read_private_key
+from bftkit.host.storage.plain_file import decoding_file
+from bftkit.protocol.reconfig.change import (
     Change,
     ChangeRequest,
     cancel_statement,
@@ -31,10 +32,9 @@ from bftkit.reconfig.change import (
     short_schema_digest,
     unpack_schema,
 )
-from bftkit.reconfig.commands import CancelChange, ProposeChange
-from bftkit.storage.plain_file import decoding_file
-from bftkit.wire.auth import verify
-from bftkit.wire.sanitize import printable
+from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
+from bftkit.protocol.wire.auth import verify
+from bftkit.protocol.wire.sanitize import printable
 
 REQUEST_FORMAT: Final = "bftkit change request 1"
 

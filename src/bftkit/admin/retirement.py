@@ -9,13 +9,13 @@ from pathlib import Path
 
 import msgspec
 
-from bftkit.config.chain_file import read_chain
-from bftkit.config.loader import NODE_FILE, RETIRED_FILE, load_node_config
 from bftkit.core.epoch import EpochConfig
 from bftkit.errors import ConfigurationError
+from bftkit.host.config.chain_file import read_chain
+from bftkit.host.config.loader import NODE_FILE, RETIRED_FILE, load_node_config
 from bftkit.node.from_files import own_keys
 from bftkit.plugins import load_engines
-from bftkit.reconfig.change import keys_of
+from bftkit.protocol.reconfig.change import keys_of
 
 
 def removed_folders(directory: Path, epochs: Sequence[EpochConfig]) -> list[Path]:

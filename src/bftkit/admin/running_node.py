@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from bftkit.client.reconfigure import EpochRecord, SwapRequest
 from bftkit.core.statement import PrivateKey
 from bftkit.node.node import Node
-from bftkit.reconfig.inclusion_proof import InclusionProof
+from bftkit.protocol.reconfig.inclusion_proof import InclusionProof
 
 
 async def swap_engine(

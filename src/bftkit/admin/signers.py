@@ -11,13 +11,13 @@ import msgspec
 from bftkit.admin.config_check import checked_machine
 from bftkit.admin.deploy import SIGNER_UNIT_FILE, write_unit
 from bftkit.admin.node_folder import listen_for
-from bftkit.config.loader import NodeConfig, group_config, load_node_config
-from bftkit.config.node_schema import DATA_FOLDER, UNIX, SignerSection, dialled_signer_rule, signer_address_in
-from bftkit.config.observer_file import refuse_observer
-from bftkit.config.render import render_node, with_table
-from bftkit.config.signer_file import FIRST_KEY_FILE, SIGNER_FILE, TLS_FOLDER, ServiceSection, SignerFile
 from bftkit.errors import ConfigurationError, CorruptLog, StorageLocked
-from bftkit.network.credentials import (
+from bftkit.host.config.loader import NodeConfig, group_config, load_node_config
+from bftkit.host.config.node_schema import DATA_FOLDER, UNIX, SignerSection, dialled_signer_rule, signer_address_in
+from bftkit.host.config.observer_file import refuse_observer
+from bftkit.host.config.render import render_node, with_table
+from bftkit.host.config.signer_file import FIRST_KEY_FILE, SIGNER_FILE, TLS_FOLDER, ServiceSection, SignerFile
+from bftkit.host.network.credentials import (
     AUTHORITY_DAYS,
     AUTHORITY_FILE,
     CERTIFICATE_FILE,
@@ -29,6 +29,11 @@ from bftkit.network.credentials import (
     write_credentials,
     write_private_file,
 )
+from bftkit.host.storage.files import FileStorage, sync_directory
+from bftkit.host.storage.plain_file import read_private_file, reading_files, replace_file
+from bftkit.host.storage.snapshots.file import CHUNK_BYTES, read_snapshot
+from bftkit.host.storage.snapshots.store import SUFFIX
+from bftkit.host.storage.wal.log import LOCK_NAME
 from bftkit.node.from_files import is_placed, links_until_joined, own_chain
 from bftkit.node.groups.arrival import GroupPlace
 from bftkit.node.reconfig.rotated_keys import rotated_key_files
@@ -37,14 +42,9 @@ from bftkit.node.safety.first_start import FirstStart, identity_of, open_log
 from bftkit.node.signing.guard_log import create_guards
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY
 from bftkit.plugins import load_engines
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.records import RecordKind, SnapshotManifest, StepRecord
-from bftkit.signer.machine import SignerRecord, first_record
-from bftkit.storage.files import FileStorage, sync_directory
-from bftkit.storage.plain_file import read_private_file, reading_files, replace_file
-from bftkit.storage.snapshots.file import CHUNK_BYTES, read_snapshot
-from bftkit.storage.snapshots.store import SUFFIX
-from bftkit.storage.wal.log import LOCK_NAME
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.replication.replica.records import RecordKind, SnapshotManifest, StepRecord
+from bftkit.replication.signer.machine import SignerRecord, first_record
 
 DEFAULT_ADDRESS = f"{UNIX}socket"
 _LONGEST_SOCKET_PATH = 103

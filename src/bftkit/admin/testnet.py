@@ -26,12 +26,17 @@ from bftkit.admin.deploy import write_instructions
 from bftkit.admin.node_folder import listen_for, write_identity, write_node
 from bftkit.admin.placement import Seats, choose_leaders, place_groups
 from bftkit.client.config import OPERATOR_TLS_FOLDER
-from bftkit.config.addresses import next_port
-from bftkit.config.chain_file import GENESIS_FILE
-from bftkit.config.file_format import FORMAT_LINES
-from bftkit.config.genesis_schema import GroupSection
-from bftkit.config.groups import PORTS_OF_A_GROUP, group_genesis
-from bftkit.config.loader import (
+from bftkit.core.engine import EngineSpec
+from bftkit.core.genesis_arguments import encode_arguments
+from bftkit.core.ids import MAX_GROUPS
+from bftkit.core.membership import name_problem
+from bftkit.errors import ConfigurationError
+from bftkit.host.config.addresses import next_port
+from bftkit.host.config.chain_file import GENESIS_FILE
+from bftkit.host.config.file_format import FORMAT_LINES
+from bftkit.host.config.genesis_schema import GroupSection
+from bftkit.host.config.groups import PORTS_OF_A_GROUP, group_genesis
+from bftkit.host.config.loader import (
     ClusterSection,
     GenesisConfig,
     LimitsSection,
@@ -41,14 +46,9 @@ from bftkit.config.loader import (
     load_genesis,
     render_genesis,
 )
-from bftkit.config.render import toml_key, toml_value
-from bftkit.config.schema import reachable_address_rule, split_address
-from bftkit.core.engine import EngineSpec
-from bftkit.core.genesis_arguments import encode_arguments
-from bftkit.core.ids import MAX_GROUPS
-from bftkit.core.membership import name_problem
-from bftkit.errors import ConfigurationError
-from bftkit.network.credentials import (
+from bftkit.host.config.render import toml_key, toml_value
+from bftkit.host.config.schema import reachable_address_rule, split_address
+from bftkit.host.network.credentials import (
     Credentials,
     certificate_digest,
     create_authority,
@@ -57,10 +57,10 @@ from bftkit.network.credentials import (
     write_credentials,
     write_signing_key,
 )
+from bftkit.host.storage.plain_file import create_file
 from bftkit.node.load_application import name_at, try_genesis
 from bftkit.plugins import load_engine
-from bftkit.storage.plain_file import create_file
-from bftkit.wire.auth import SigningKey
+from bftkit.protocol.wire.auth import SigningKey
 
 DEFAULT_BASE_PORT = 27100
 """First port of a testnet: node i uses this one plus 2 i for its peers, and the next for its clients."""

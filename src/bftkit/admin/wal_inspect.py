@@ -1,7 +1,7 @@
 """Inspect a node's write-ahead log without changing or locking anything.
 
-Damage is classified as at the start of a node (`bftkit.storage.wal.recovery`), but the inspection goes on behind it. It
-also works on the log of a running node: records that are being written may be missing, or look like a torn end.
+Damage is classified as at the start of a node (`bftkit.host.storage.wal.recovery`), but the inspection goes on behind
+it. It also works on the log of a running node: records that are being written may be missing, or look like a torn end.
 """
 
 from collections import Counter
@@ -11,19 +11,19 @@ from typing import Literal
 
 import msgspec
 
-from bftkit.config.loader import NODE_FILE, load_node_config
 from bftkit.core.log import CommitEntry
 from bftkit.errors import ConfigurationError, CorruptLog, StorageError
+from bftkit.host.config.loader import NODE_FILE, load_node_config
+from bftkit.host.storage.existing import open_existing
+from bftkit.host.storage.files import FileStorage
+from bftkit.host.storage.interface import Storage
+from bftkit.host.storage.wal.durable_mark import DurableMark
+from bftkit.host.storage.wal.record import RecordHeader
+from bftkit.host.storage.wal.recovery import MARK_NAME, Mark, read_mark
+from bftkit.host.storage.wal.segment import SegmentReader, list_segments, read_segment_header, segment_name
 from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.plugins import load_engines
-from bftkit.replica.records import RecordKind
-from bftkit.storage.existing import open_existing
-from bftkit.storage.files import FileStorage
-from bftkit.storage.interface import Storage
-from bftkit.storage.wal.durable_mark import DurableMark
-from bftkit.storage.wal.record import RecordHeader
-from bftkit.storage.wal.recovery import MARK_NAME, Mark, read_mark
-from bftkit.storage.wal.segment import SegmentReader, list_segments, read_segment_header, segment_name
+from bftkit.replication.replica.records import RecordKind
 
 Severity = Literal["torn", "fetched", "fatal"]
 """What a damaged place means for the node."""

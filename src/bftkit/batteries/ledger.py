@@ -4,7 +4,7 @@ import msgspec
 
 from bftkit import Rejected, Replicated, Table, caller, command, genesis, query
 from bftkit.core.public_key import public_key_problem
-from bftkit.wire.auth import verify
+from bftkit.protocol.wire.auth import verify
 
 MOST_OWNERS = 16
 """Most keys of an account: each signature takes time on every replica."""

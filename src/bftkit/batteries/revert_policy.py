@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import msgspec
 
 from bftkit.plugins import hookimpl
-from bftkit.reconfig.policy import EngineProposal, LogFigures, PolicySpec
+from bftkit.protocol.reconfig.policy import EngineProposal, LogFigures, PolicySpec
 
 
 class RevertOptions(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
+from bftkit.admin.processes.cluster import LocalCluster, process_age_s, temporary_testnet
 from bftkit.bench.engine_swaps import Swap, Swapper, commit_gap_ms, longest_pause_ms, successor_of
-from bftkit.bench.load.cluster import LocalCluster, process_age_s, temporary_testnet
 from bftkit.bench.load.environment import environment, syncs_to_disk
 from bftkit.bench.load.generator import LoadConfig
 from bftkit.bench.load.process import LoadProcess

@@ -16,7 +16,7 @@ import msgspec
 from anyio.from_thread import start_blocking_portal
 
 from bftkit.admin.operator import Operator
-from bftkit.bench.load.cluster import LocalCluster, temporary_testnet
+from bftkit.admin.processes.cluster import LocalCluster, temporary_testnet
 from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.load.generator import LoadConfig
 from bftkit.bench.load.process import LoadProcess

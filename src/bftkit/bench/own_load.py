@@ -7,15 +7,15 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.state_machine import application_class
+from bftkit.app.typed.machine import TypedMachine, group_of_call
+from bftkit.app.typed.procedures import encode_call
 from bftkit.batteries.dictionary import Dict
 from bftkit.batteries.store import Store
 from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError, Rejected
-from bftkit.execution.state_machine import application_class
 from bftkit.node.load_application import load_application
-from bftkit.typed.machine import TypedMachine, group_of_call
-from bftkit.typed.procedures import encode_call
-from bftkit.wire.sanitize import printable
+from bftkit.protocol.wire.sanitize import printable
 
 KEY_PREFIX = "bftkit-bench/"
 """Begins each key that a benchmark writes into a key-value store."""

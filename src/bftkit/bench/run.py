@@ -8,12 +8,12 @@ from typing import Any, Literal
 
 import msgspec
 
+from bftkit.admin.processes.cluster import NodeProcess
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench.experiment import traffic
 from bftkit.bench.experiment.faults import TimedFault
 from bftkit.bench.experiment.network import Topology
 from bftkit.bench.experiment.real_run import check_real_run, engine_options, run_experiment
-from bftkit.bench.load.cluster import NodeProcess
 from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.load.generator import ENVELOPE_COMMANDS, LoadConfig
 from bftkit.bench.load.in_process import InMemory

@@ -15,9 +15,9 @@ from bftkit.bench.results import Run
 from bftkit.bench.run import RunPlan, load_config, run_load
 from bftkit.client.client import Client
 from bftkit.client.config import cluster_of
+from bftkit.client.status.causes import diagnose
+from bftkit.client.status.node_status import NodeStatus
 from bftkit.errors import ClientError, ConfigurationError, NotReady
-from bftkit.observability.causes import diagnose
-from bftkit.observability.node_status import NodeStatus
 
 OPEN_S = 10.0
 UNDONE_TOGETHER = 1_000

@@ -16,8 +16,8 @@ from bftkit.bench.report.summary import median_run
 from bftkit.bench.results import FAILED_SWAP, Run
 from bftkit.bench.run import RunPlan
 from bftkit.bench.running_cluster import RunningCluster
-from bftkit.config.hosts import host_key
 from bftkit.errors import ConfigurationError
+from bftkit.host.config.hosts import host_key
 
 if TYPE_CHECKING:
     from bftkit.testing.campaign.dask_executor import DaskExecutor

@@ -13,8 +13,8 @@ from bftkit.batteries.lock import Lock, LockLost
 from bftkit.batteries.locks import Lease
 from bftkit.blocking.client import BlockingClient
 from bftkit.blocking.node import BlockingNode
-from bftkit.clock import Clock
 from bftkit.errors import NotReady
+from bftkit.host.clock import Clock
 
 
 class BlockingLock:

@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Ty
 import anyio
 from anyio.from_thread import start_blocking_portal
 
-from bftkit.embedding.home import Home
+from bftkit.app.typed.row_proof import RowProof
+from bftkit.app.typed.table import Table
 from bftkit.errors import NotReady
-from bftkit.typed.row_proof import RowProof
-from bftkit.typed.table import Table
+from bftkit.host.embedding.home import Home
 
 if TYPE_CHECKING:
+    from bftkit.app.typed.calls import TypedCalls
     from bftkit.client.client import Client
     from bftkit.client.following.subscriptions import Block
     from bftkit.node.node import Node
-    from bftkit.typed.calls import TypedCalls
 
 P = ParamSpec("P")
 T = TypeVar("T", bound="Client | Node")

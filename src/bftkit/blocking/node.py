@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Self
 
 import anyio
 
+from bftkit.app.typed.machine import Application
 from bftkit.blocking.loop_thread import LoopThread
 from bftkit.client.receipt import CommandId, Receipt
-from bftkit.clock import Clock
+from bftkit.client.status.node_status import NodeStatus
 from bftkit.errors import NotReady
+from bftkit.host.clock import Clock
 from bftkit.node.components import CustomizeComponents
 from bftkit.node.node import Node
-from bftkit.observability.node_status import NodeStatus
-from bftkit.typed.machine import Application
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 import anyio
 import rich_click as click
 
-from bftkit.audit.entry import AuditAction
 from bftkit.cli.cluster.location import ClusterLocation, chosen_group, optional_cluster
 from bftkit.cli.main import CHECK_FAILED, FINE, VerbGroup
 from bftkit.cli.options import EXISTING_FILE, Decorator, emit, group_option, json_option, wrapped
 from bftkit.errors import ConfigurationError
+from bftkit.node.audit.entry import AuditAction
 
 if TYPE_CHECKING:
-    from bftkit.audit.entry import AuditEntry
-    from bftkit.audit.verify import LogVerdict
-    from bftkit.config.chain_file import ChainFile
+    from bftkit.host.config.chain_file import ChainFile
+    from bftkit.node.audit.entry import AuditEntry
+    from bftkit.node.audit.verify import LogVerdict
 
 KEY_DIGITS = 16
 """How many digits of a public key `audit show` prints."""
@@ -64,8 +64,8 @@ def verify(
     """
     import msgspec
 
-    from bftkit.audit.reader import read_log
-    from bftkit.audit.verify import History, verify_log
+    from bftkit.node.audit.reader import read_log
+    from bftkit.node.audit.verify import History, verify_log
 
     missing = {digest.lower() for digest in noted}
     logs = _logs(paths, chosen_group())
@@ -90,7 +90,7 @@ def verify(
 
 def _logs(paths: Sequence[Path], group: int | None) -> dict[Path, int | None]:
     """Return the logs, of one group or of all, each with its group. The paths may overlap."""
-    from bftkit.audit.reader import audit_logs
+    from bftkit.node.audit.reader import audit_logs
 
     found = {log: _group_of(log) for path in paths for log in audit_logs(path)}
     if group is not None and group not in found.values():
@@ -100,9 +100,9 @@ def _logs(paths: Sequence[Path], group: int | None) -> dict[Path, int | None]:
 
 def _group_of(log: Path) -> int | None:
     """Return the group of a log: that of its folder, or, for a copy elsewhere, that of its first valid entry."""
-    from bftkit.audit.entry import BrokenLine, decode_line
-    from bftkit.audit.reader import read_log
-    from bftkit.config.groups import group_of_folder
+    from bftkit.host.config.groups import group_of_folder
+    from bftkit.node.audit.entry import BrokenLine, decode_line
+    from bftkit.node.audit.reader import read_log
 
     if (of_folder := group_of_folder(log.absolute().parent)) is not None:
         return of_folder
@@ -114,7 +114,7 @@ def _group_of(log: Path) -> int | None:
 
 
 def _chains(chain_path: Path | None, cluster: ClusterLocation | None) -> "list[ChainFile]":
-    from bftkit.config.chain_file import GENESIS_FILE, read_chain, verify_chain_file
+    from bftkit.host.config.chain_file import GENESIS_FILE, read_chain, verify_chain_file
 
     chains = [] if cluster is None else anyio.run(cluster.chains)
     if chain_path is not None:
@@ -155,8 +155,8 @@ def show(paths: tuple[Path, ...], actions: tuple[str, ...], group: int | None, a
     """Print the entries of the audit logs in PATHS, sorted by time. Invalid lines are skipped and counted."""
     import msgspec
 
-    from bftkit.audit.entry import BrokenLine, decode_line
-    from bftkit.audit.reader import read_log
+    from bftkit.node.audit.entry import BrokenLine, decode_line
+    from bftkit.node.audit.reader import read_log
 
     entries, broken = [], 0
     for log in _logs(paths, group):
@@ -177,7 +177,7 @@ def show(paths: tuple[Path, ...], actions: tuple[str, ...], group: int | None, a
 
 
 def _entry_text(entry: "AuditEntry") -> str:
-    from bftkit.wire.sanitize import printable
+    from bftkit.protocol.wire.sanitize import printable
 
     actors = ", ".join(f"{actor.kind} {actor.name or actor.key[:KEY_DIGITS]}" for actor in entry.actors)
     outcome = entry.outcome + (f": {entry.reason}" if entry.reason else "")

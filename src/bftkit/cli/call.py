@@ -25,9 +25,9 @@ def call(words: tuple[str, ...], cluster: ClusterLocation, timeout: float, as_js
     and None as null.
     Without a METHOD, the error lists all of them. In a sharded cluster, a query without a key goes to all groups.
     """
-    from bftkit.typed.calls import value_in
-    from bftkit.typed.machine import TypedMachine
-    from bftkit.typed.samples import call_from_words
+    from bftkit.app.typed.calls import value_in
+    from bftkit.app.typed.machine import TypedMachine
+    from bftkit.app.typed.samples import call_from_words
 
     application = cluster.application()
     if not isinstance(application, TypedMachine):

@@ -43,7 +43,7 @@ def renew(  # the options
     into its key folder. A running node takes them within seconds, without a restart.
     """
     from bftkit.admin import certificates
-    from bftkit.network.credentials import CERTIFICATE_DAYS
+    from bftkit.host.network.credentials import CERTIFICATE_DAYS
 
     if cluster.group is not None:
         raise click.UsageError("a certificate is valid in all groups: leave out --group")

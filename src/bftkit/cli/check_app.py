@@ -8,7 +8,7 @@ import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import Integer, emit, encode_lines, genesis_argument_option, json_option, lines_of
-from bftkit.wire.sanitize import printable
+from bftkit.protocol.wire.sanitize import printable
 
 if TYPE_CHECKING:
     from bftkit.admin.backup.compare_program import ProgramComparison

@@ -25,7 +25,7 @@ def check(paths: tuple[Path, ...], as_json: bool) -> int:
     certificates.
     """
     from bftkit.admin.config_check import check_cluster_files
-    from bftkit.config.loader import render
+    from bftkit.host.config.loader import render
     from bftkit.plugins import load_engines
 
     problems = check_cluster_files(paths, load_engines())

@@ -11,7 +11,7 @@ import rich_click as click
 from bftkit.cli.cluster.location import CLUSTER_VARIABLE, ClusterLocation, chosen_group, optional_cluster
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import DEFAULT_CLUSTER, PLAIN_WIDTH, Number, emit, json_option
-from bftkit.wire.sanitize import printable
+from bftkit.protocol.wire.sanitize import printable
 
 if TYPE_CHECKING:
     from bftkit.admin.doctor.examination import CheckOutcome
@@ -43,7 +43,7 @@ def doctor(folder: Path | None, cluster: ClusterLocation | None, timeout: float,
     """
     from bftkit.admin.doctor.examination import CHECKS, PATIENCE_S, examine
     from bftkit.admin.doctor.site import Site
-    from bftkit.config.loader import NODE_FILE
+    from bftkit.host.config.loader import NODE_FILE
 
     if folder is None and Path(NODE_FILE).is_file():
         folder = Path()

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from bftkit.admin.request_file import RequestFile
     from bftkit.client.reconfigure import ChangeConditions
     from bftkit.core.epoch import EpochConfig
-    from bftkit.reconfig.change import Change
+    from bftkit.protocol.reconfig.change import Change
 
 
 class Keys(LazyGroup):
@@ -60,11 +60,11 @@ def rotate(name: str, public_key: bytes) -> EpochChange:
 def new(folder: Path, out: Path | None, uri: str | None, as_json: bool) -> int:
     """Make another key for the node or signer in FOLDER, and print its public half for `keys rotate`."""
     from bftkit.admin.node_folder import keys_folder
-    from bftkit.config.loader import NODE_FILE
-    from bftkit.network.credentials import names_token_key
-    from bftkit.network.hsm import create_token_key
+    from bftkit.host.config.loader import NODE_FILE
+    from bftkit.host.network.credentials import names_token_key
+    from bftkit.host.network.hsm import create_token_key
     from bftkit.node.reconfig.rotated_keys import write_rotated_key
-    from bftkit.wire.auth import SigningKey
+    from bftkit.protocol.wire.auth import SigningKey
 
     where = keys_folder(folder)
     if uri is not None and out is None and (folder / NODE_FILE).exists():
@@ -87,8 +87,8 @@ def to_token(file: Path, uri: str, as_json: bool) -> int:
     The token never gives it back, and FILE then only names it.
     """
     from bftkit.client.config import CLIENT_FILE
-    from bftkit.config.loader import NODE_FILE
-    from bftkit.network.credentials import move_key_to_token
+    from bftkit.host.config.loader import NODE_FILE
+    from bftkit.host.network.credentials import move_key_to_token
 
     folder = file.absolute().parent
     if folder.name == "keys" and any((folder.parent / name).exists() for name in (NODE_FILE, CLIENT_FILE)):
@@ -110,7 +110,7 @@ class _Rotation(EpochChange):
     def _with_any_key(self, config: "EpochConfig") -> "EpochConfig":
         """Return the next configuration for a dry run, which writes no key."""
         from bftkit.admin.member_changes import with_key
-        from bftkit.wire.auth import SigningKey
+        from bftkit.protocol.wire.auth import SigningKey
 
         return with_key(config, self.name, self.public_key or SigningKey.generate().public_key)
 

@@ -11,7 +11,7 @@ from bftkit.cli.main import VerbGroup
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from bftkit.observability.cpu_profile import CpuProfile
+    from bftkit.node.monitoring.cpu_profile import CpuProfile
 
 
 @click.group(cls=VerbGroup)
@@ -25,7 +25,7 @@ def node() -> None:
 @click.option("--profile", is_flag=True, help="Profile the node, and write NODE.speedscope.json when it ends.")
 def run(folder: Path, log_format: str, profile: bool) -> int:
     """Run the node whose configuration is in FOLDER until SIGTERM or Ctrl-C; SIGHUP reloads it."""
-    from bftkit.observability.log_lines import READABLE, JsonLines, log_to_stderr
+    from bftkit.host.log_lines import READABLE, JsonLines, log_to_stderr
 
     readable = log_format == "console" or (log_format == "auto" and sys.stderr.isatty())
     with log_to_stderr(READABLE if readable else JsonLines()):
@@ -33,9 +33,9 @@ def run(folder: Path, log_format: str, profile: bool) -> int:
 
 
 def _run_profiled(folder: Path) -> int:
-    from bftkit.config.loader import load_node_config
-    from bftkit.config.observer_file import is_observer
-    from bftkit.observability.sampler import ENDING_S, Sampler
+    from bftkit.host.config.loader import load_node_config
+    from bftkit.host.config.observer_file import is_observer
+    from bftkit.node.monitoring.sampler import ENDING_S, Sampler
     from bftkit.plugins import load_engines
 
     if not is_observer(folder) and load_node_config(folder, load_engines()).genesis.groups:
@@ -54,7 +54,7 @@ def _run_profiled(folder: Path) -> int:
 
 def write_profile(profile: "CpuProfile") -> Path:
     """Write a profile to NODE.speedscope.json, and return the path; raises ConfigurationError if that fails."""
-    from bftkit.observability.cpu_profile import speedscope
+    from bftkit.node.monitoring.cpu_profile import speedscope
 
     file = Path(f"{profile.process}.speedscope.json")
     try:
@@ -66,8 +66,8 @@ def write_profile(profile: "CpuProfile") -> Path:
 
 def report_text(profile: "CpuProfile", file: Path) -> str:
     """Return the summary of a profile as lines of text."""
-    from bftkit.observability.code_areas import shares_by_area
-    from bftkit.observability.cpu_profile import RATE
+    from bftkit.node.monitoring.code_areas import shares_by_area
+    from bftkit.node.monitoring.cpu_profile import RATE
 
     seconds, busy_s = profile.elapsed_ms / 1_000, profile.samples / RATE
     return "\n".join(

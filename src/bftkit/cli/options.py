@@ -20,14 +20,14 @@ import rich_click as click
 from click import get_current_context
 from click.core import ParameterSource
 
+from bftkit.app.typed.calls import value_in
+from bftkit.app.typed.encoding import decode_plain
+from bftkit.app.typed.json_values import json_form
+from bftkit.app.typed.machine import TypedMachine
+from bftkit.app.typed.samples import call_from_words
+from bftkit.app.typed.values import Layout
 from bftkit.errors import BftkitError, ConfigurationError, Rejected
 from bftkit.extras import missing_extra
-from bftkit.typed.calls import value_in
-from bftkit.typed.encoding import decode_plain
-from bftkit.typed.json_values import json_form
-from bftkit.typed.machine import TypedMachine
-from bftkit.typed.samples import call_from_words
-from bftkit.typed.values import Layout
 
 F = TypeVar("F", bound=Callable[..., Any])
 Pairs = tuple[tuple[str, str], ...]

@@ -22,8 +22,8 @@ from bftkit.cli.options import (
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from bftkit.execution.command_proof import CommandProof
-    from bftkit.typed.row_proof import RowProof
+    from bftkit.app.execution.command_proof import CommandProof
+    from bftkit.app.typed.row_proof import RowProof
 
 out_option: Decorator = click.option(
     "--out",
@@ -85,9 +85,9 @@ def prove_row(
     Write a word for each part of a tuple, and bytes in hexadecimal digits. `bftkit verify-proof` verifies the file
     without the cluster.
     """
+    from bftkit.app.typed.machine import TypedMachine
+    from bftkit.app.typed.samples import key_from_words
     from bftkit.core.shard_router import group_of
-    from bftkit.typed.machine import TypedMachine
-    from bftkit.typed.samples import key_from_words
 
     application = cluster.application()
     if not isinstance(application, TypedMachine):

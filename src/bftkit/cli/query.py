@@ -46,7 +46,7 @@ def print_answers(
     as_json: bool,
 ) -> None:
     """Print the answers of all groups that are meant, or raise; `shown` returns the document and the text of one."""
-    from bftkit.typed.routing import in_all
+    from bftkit.app.typed.routing import in_all
 
     async def read() -> list["QueryResult"]:
         open_client = cluster.client if cluster.group is None else cluster.group_client

@@ -17,14 +17,14 @@ from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import SECONDS, Decorator, add_options, emit, json_option, new_file, print_progress
 from bftkit.cli.signals import CHANGE_MAY_COME, explain_interruption
 from bftkit.errors import ConfigurationError
-from bftkit.wire.sanitize import printable
+from bftkit.protocol.wire.sanitize import printable
 
 if TYPE_CHECKING:
     from bftkit.admin.cluster_folder import ClusterFolder
     from bftkit.admin.operator import Operator
     from bftkit.admin.request_file import RequestFile
     from bftkit.client.reconfigure import ChangeConditions, EpochRecord, NextConfig
-    from bftkit.reconfig.change import Change
+    from bftkit.protocol.reconfig.change import Change
 
 
 Printed = tuple[dict[str, Any], str]
@@ -260,8 +260,8 @@ async def try_change(operator: "Operator", change: "Change", second_step: "NextC
     """Let every replica try a change without making it; return the results as a JSON document."""
     import msgspec
 
-    from bftkit.reconfig.change import retained_members
-    from bftkit.reconfig.commands import ready_needed
+    from bftkit.protocol.reconfig.change import retained_members
+    from bftkit.protocol.reconfig.commands import ready_needed
 
     answers = await operator.dry_run(change)
     retained = retained_members(operator.genesis.config, change.config)
@@ -284,7 +284,7 @@ def dry_run_text(document: dict[str, Any]) -> str:
     """Return the results of a dry run as text."""
     import msgspec
 
-    from bftkit.reconfig.tolerance import Tolerance
+    from bftkit.protocol.reconfig.tolerance import Tolerance
 
     lines = [f"{answer['id']}: {answer['problem'] or _readiness(answer)}" for answer in document["replicas"]]
     if document["possible"]:
@@ -320,7 +320,7 @@ def write_draft(file: Path, request: "RequestFile", *, as_json: bool) -> int:
 def saved_draft(file: Path, request: "RequestFile") -> Printed:
     """Write a request to its file; return its signers and the next step."""
     from bftkit.admin.request_file import in_words
-    from bftkit.storage.plain_file import write_json
+    from bftkit.host.storage.plain_file import write_json
 
     write_json(file, request)
     document = {

@@ -14,9 +14,9 @@ from bftkit.cli.options import Decorator, emit, json_option, print_progress, web
 from bftkit.cli.signals import ends_on_signals, run_until_signal
 
 if TYPE_CHECKING:
-    from bftkit.bench.load.cluster import NodeProcess
+    from bftkit.admin.processes.cluster import NodeProcess
     from bftkit.node.reconfig.config_watch import RequestedEngines
-    from bftkit.reconfig.policy import EngineProposal
+    from bftkit.protocol.reconfig.policy import EngineProposal
 
 WATCH_S = 0.2
 """Pause between two checks of the nodes and the genesis file."""
@@ -30,7 +30,7 @@ directory_argument: Decorator = click.argument("directory", type=click.Path(path
 @json_option
 def down(directory: Path, kill: bool, as_json: bool) -> None:
     """Stop the nodes in DIRECTORY that `up` started on this machine."""
-    from bftkit.bench.load.cluster import stop_recorded
+    from bftkit.admin.processes.cluster import stop_recorded
 
     stopped = stop_recorded(directory.absolute(), kill=kill)
     none = "no node was running that `up` has started; one of `node run` stops on SIGTERM or Ctrl-C"
@@ -51,7 +51,7 @@ def up(directory: Path, detach: bool, web: bool, port: int, as_json: bool) -> in
     DIRECTORY is the folder of a cluster or of one node. Nodes that an earlier `up` has started are left alone, and
     the folders of members that have left are retired. On a machine without the cluster's client folder, use `node run`.
     """
-    from bftkit.bench.load.cluster import NodeProcess, node_folders, read_record
+    from bftkit.admin.processes.cluster import NodeProcess, node_folders, read_record
     from bftkit.errors import ConfigurationError
 
     page_port = web_port(web, port, excludes=("--detach", "--json"))
@@ -67,7 +67,7 @@ def up(directory: Path, detach: bool, web: bool, port: int, as_json: bool) -> in
 
 def _cluster_around(directory: Path) -> Path:
     """Return the folder of the cluster, given that or the folder of a node."""
-    from bftkit.config.loader import NODE_FILE
+    from bftkit.host.config.loader import NODE_FILE
 
     return directory.parent if (directory / NODE_FILE).is_file() else directory
 
@@ -91,8 +91,8 @@ def _require_client(directory: Path, folders: list[Path]) -> None:
 
 
 def _run(directory: Path, nodes: "list[NodeProcess]", page_port: int | None, *, detach: bool, as_json: bool) -> int:
-    from bftkit.bench.load.cluster import stop_nodes
-    from bftkit.config.chain_file import GENESIS_FILE
+    from bftkit.admin.processes.cluster import stop_nodes
+    from bftkit.host.config.chain_file import GENESIS_FILE
     from bftkit.node.reconfig.config_watch import RequestedEngines
 
     genesis_file = RequestedEngines(directory / GENESIS_FILE)
@@ -164,8 +164,8 @@ async def _swap(directory: Path, groups: range, requested: "EngineProposal") -> 
     """Swap to the engine that the user has written into the cluster's genesis file."""
     from bftkit.admin.operator import Operator
     from bftkit.client.reconfigure import SwapRequest
-    from bftkit.config.chain_file import GENESIS_FILE
     from bftkit.errors import BftkitError
+    from bftkit.host.config.chain_file import GENESIS_FILE
 
     print_progress(f"{GENESIS_FILE} now names the engine {requested.engine}: requesting a swap of the whole cluster")
     for group in groups or (None,):
@@ -183,9 +183,9 @@ def _report_start(directory: Path, nodes: "list[NodeProcess]", *, as_json: bool)
 
     Nodes that turn out to be no members any more are stopped, and removed from the list.
     """
+    from bftkit.admin.processes.cluster import stop_nodes
+    from bftkit.admin.processes.joining import wait_until_joined
     from bftkit.admin.retirement import retired_folders
-    from bftkit.bench.load.cluster import stop_nodes
-    from bftkit.bench.load.joining import wait_until_joined
 
     outcome = anyio.run(wait_until_joined, _cluster_around(directory), nodes)
     stop_nodes([node for node in nodes if node.name in outcome.removed])

@@ -20,7 +20,7 @@ from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from bftkit.admin.proof_file import ProofVerdict, RowVerdict
-    from bftkit.config.chain_file import ChainVerdict
+    from bftkit.host.config.chain_file import ChainVerdict
 
 
 genesis_option: Decorator = click.option(
@@ -32,8 +32,8 @@ genesis_option: Decorator = click.option(
 
 
 def _genesis_beside(file: Path) -> Path | None:
-    from bftkit.config.chain_file import GENESIS_FILE
-    from bftkit.config.groups import group_of_folder
+    from bftkit.host.config.chain_file import GENESIS_FILE
+    from bftkit.host.config.groups import group_of_folder
 
     beside = file.parent / GENESIS_FILE
     if not beside.is_file() and group_of_folder(file.parent) is not None:
@@ -52,8 +52,8 @@ def verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
     """
     import msgspec
 
-    from bftkit.config.chain_file import CHAIN_FILE, read_chain, verify_chain_file
-    from bftkit.config.groups import group_folders, group_of_folder
+    from bftkit.host.config.chain_file import CHAIN_FILE, read_chain, verify_chain_file
+    from bftkit.host.config.groups import group_folders, group_of_folder
 
     path = chain / CHAIN_FILE if chain.is_dir() else chain
     folders = {} if path.exists() else group_folders(chain)
@@ -100,8 +100,8 @@ def verify_proof(proof: Path, anchor: Path | None, application: str, group: int 
     import msgspec
 
     from bftkit.admin.proof_file import judge_proof, read_proof
-    from bftkit.config.file_format import has_kind
-    from bftkit.typed.row_proof import ROW_PROOF_FORMAT
+    from bftkit.app.typed.row_proof import ROW_PROOF_FORMAT
+    from bftkit.host.config.file_format import has_kind
 
     if anchor is None and (beside := _genesis_beside(proof)):
         anchor = beside.parent
@@ -121,11 +121,11 @@ def verify_proof(proof: Path, anchor: Path | None, application: str, group: int 
 
 def _verify_row(file: Path, anchor: Path | None, application: str, group: int | None, as_json: bool) -> int:
     from bftkit.admin.proof_file import judge_row_proof
+    from bftkit.app.typed.keys import decode_key
+    from bftkit.app.typed.machine import TypedMachine
+    from bftkit.app.typed.row_proof import read_row_evidence
     from bftkit.node.load_application import load_application
-    from bftkit.typed.keys import decode_key
-    from bftkit.typed.machine import TypedMachine
-    from bftkit.typed.row_proof import read_row_evidence
-    from bftkit.wire.sanitize import printable
+    from bftkit.protocol.wire.sanitize import printable
 
     evidence, table = read_row_evidence(file), None
     if application:

@@ -14,8 +14,8 @@ from bftkit.cli.cluster.location import ClusterLocation, cluster_or_observer
 from bftkit.cli.main import FINE, UNREACHABLE
 from bftkit.cli.options import Integer, Number, WordsCommand, emit, json_option, to_query, to_text
 from bftkit.cli.signals import ends_on_signals, until_signal
+from bftkit.client.status.node_status import NodeStatus, SilentNode
 from bftkit.core.checkpoint import block_count
-from bftkit.observability.node_status import NodeStatus, SilentNode
 
 POLL_S = 0.5
 """Pause between two status requests."""
@@ -60,7 +60,7 @@ async def _follow(
     watchers: Sequence["Watcher"], cluster: ClusterLocation, seconds: float | None, events: int | None
 ) -> None:
     """Poll each group until the time is over, there are enough events, or no replica has replied the first time."""
-    from bftkit.typed.routing import in_all
+    from bftkit.app.typed.routing import in_all
 
     end = None if seconds is None else time.monotonic() + seconds
 

@@ -7,6 +7,8 @@ from typing import Any, TypeVar
 import anyio
 import msgspec
 
+from bftkit.app.execution.command_proof import CommandProof
+from bftkit.app.execution.requests import Reason, RefusalCode
 from bftkit.client.admin_messages import (
     AdminOperation,
     AdminRequest,
@@ -20,12 +22,10 @@ from bftkit.client.epochs.tracker import EpochTracker
 from bftkit.client.ordered_reads import QueryResult
 from bftkit.client.proofs import ClientProofs
 from bftkit.client.receipt import Receipt
+from bftkit.client.status.causes import Survey
+from bftkit.client.status.node_status import NodeStatus, Sentences, Silence, SilentNode
 from bftkit.core.bounds import Integer
 from bftkit.errors import NotReady
-from bftkit.execution.command_proof import CommandProof
-from bftkit.execution.requests import Reason, RefusalCode
-from bftkit.observability.causes import Survey
-from bftkit.observability.node_status import NodeStatus, Sentences, Silence, SilentNode
 
 UNREADABLE = "its answer cannot be read"
 """The problem of a replica whose response has the wrong form."""

@@ -6,7 +6,9 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from bftkit.config.chain_file import AddressHints
+from bftkit.app.execution.blocks import BlockSummary
+from bftkit.app.execution.requests import Reason
+from bftkit.app.execution.sessions import TAG_BYTES
 from bftkit.core.bounds import (
     MAX_RESULT_BYTES,
     Digest,
@@ -21,17 +23,15 @@ from bftkit.core.bounds import (
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import PUBLIC_KEY_BYTES
-from bftkit.execution.blocks import BlockSummary
-from bftkit.execution.requests import Reason
-from bftkit.execution.sessions import TAG_BYTES
-from bftkit.network.addresses.record import AddressRecords
-from bftkit.reconfig.change import Change
-from bftkit.reconfig.commands import CancelChange, ProposeChange
-from bftkit.reconfig.epoch_chain import MAX_EPOCHS, Links
-from bftkit.reconfig.inclusion_proof import InclusionProof
-from bftkit.replica.messages import EpochConfirmation
-from bftkit.state.proof import ProofSteps
-from bftkit.wire.codec import Codec
+from bftkit.host.config.chain_file import AddressHints
+from bftkit.host.network.addresses.record import AddressRecords
+from bftkit.protocol.reconfig.change import Change
+from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
+from bftkit.protocol.reconfig.epoch_chain import MAX_EPOCHS, Links
+from bftkit.protocol.reconfig.inclusion_proof import InclusionProof
+from bftkit.protocol.state.proof import ProofSteps
+from bftkit.protocol.wire.codec import Codec
+from bftkit.replication.replica.messages import EpochConfirmation
 
 NOTIFICATION = 0
 """Id of responses without a request: a node sends its `EpochHistory` when it enters another epoch."""
@@ -96,7 +96,7 @@ class StaleQuery(_Operation, frozen=True, tag=4):
 
 
 class LinearizableQuery(_Operation, frozen=True, tag=5):
-    """Return the application's answer, from a state that has reached the read index: see `bftkit.member.reads`."""
+    """Return the application's answer, from a state that has reached the read index: see `member.reads`."""
 
     query: Payload
     epoch: Number
@@ -113,7 +113,7 @@ class ProveRow(_Operation, frozen=True, tag=7):
     """Return a row at a certified checkpoint, as a `RowAnswer`."""
 
     row: Payload
-    """Its key, see `bftkit.typed.keys`."""
+    """Its key, see `bftkit.app.typed.keys`."""
     height: Number
     """The state must be of this height or a later one."""
 

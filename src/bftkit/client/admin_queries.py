@@ -7,6 +7,7 @@ from functools import partial
 
 import anyio
 
+from bftkit.app.execution.requests import Reason, RefusalCode
 from bftkit.client.admin_messages import (
     WITHOUT_LEASE,
     AdminOperation,
@@ -17,9 +18,8 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.client.equal_answers import EqualAnswers
 from bftkit.client.retry_policy import AvoidedReplicas, ContactTrials, ReplicaSelector
-from bftkit.clock import SystemClock
 from bftkit.core.quorum import Quorum
-from bftkit.execution.requests import Reason, RefusalCode
+from bftkit.host.clock import SystemClock
 
 RETRY_S = 0.05
 """Pause before replicas that could not answer are queried again."""

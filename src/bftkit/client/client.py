@@ -18,6 +18,10 @@ from typing import TYPE_CHECKING, Any, Self
 import anyio
 import msgspec
 
+from bftkit.app.typed.calls import RowProofs, TypedCalls
+from bftkit.app.typed.procedures import Procedure
+from bftkit.app.typed.routing import GroupAccess, in_all
+from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.admin import ClientAdmin
 from bftkit.client.config import ClientSettings, client_parts, cluster_of, parts_for_observer, parts_with_key
 from bftkit.client.connector import Connector
@@ -28,20 +32,16 @@ from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt
 from bftkit.client.repeated import RepeatedCommand
 from bftkit.client.runtime import ClientRuntime, reach_any
 from bftkit.client.schema_check import SchemaCheck
+from bftkit.client.tracing import find_spans
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import Quorum
-from bftkit.embedding.background import BackgroundTask
-from bftkit.embedding.lifetime import Openable
 from bftkit.errors import ConfigurationError, NotReady
-from bftkit.observability.tracing import find_spans
-from bftkit.typed.calls import RowProofs, TypedCalls
-from bftkit.typed.procedures import Procedure
-from bftkit.typed.routing import GroupAccess, in_all
-from bftkit.typed.row_proof import RowEvidence
-from bftkit.wire.auth import SigningKey
+from bftkit.host.embedding.background import BackgroundTask
+from bftkit.host.embedding.lifetime import Openable
+from bftkit.protocol.wire.auth import SigningKey
 
 if TYPE_CHECKING:
-    from bftkit.observability.spans import Spans
+    from bftkit.client.spans import Spans
 
 
 class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):

@@ -6,6 +6,7 @@ from typing import Any, cast
 
 import anyio
 
+from bftkit.app.execution.requests import CommandFailure
 from bftkit.client.config import ClientSettings, check_command, check_commands
 from bftkit.client.memory import ITEM_BYTES, ClientMemory
 from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt
@@ -15,10 +16,9 @@ from bftkit.client.reply_quorum import DISPUTED, is_disputed
 from bftkit.client.retry_policy import refusal_error
 from bftkit.client.session import ClientSession, CommandRun, NoAnswer, NotAccepted, RunExecuted, RunRefused, Split
 from bftkit.client.session_pool import SessionPool
-from bftkit.clock import SystemClock
 from bftkit.errors import ClientError, NotReady, OutcomeUnknown, Rejected
-from bftkit.execution.requests import CommandFailure
-from bftkit.wire.trace_note import TraceContext
+from bftkit.host.clock import SystemClock
+from bftkit.protocol.wire.trace_note import TraceContext
 
 TICK_S = 0.02
 """Interval at which deadlines and retransmissions are checked while requests are open."""

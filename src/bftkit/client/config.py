@@ -19,33 +19,33 @@ import anyio
 import msgspec
 from anyio.lowlevel import RunVar
 
+from bftkit.app.execution.requests import OBSERVERS_HOLDER, client_domain
 from bftkit.client.connector import ObserverConnector, RemoteConnector
 from bftkit.client.introduction import introduce
 from bftkit.client.retry_policy import SessionPolicy
-from bftkit.config.addresses import address_hints, next_port, peer_problem
-from bftkit.config.chain_file import CHAIN_FILE, read_proved_chain
-from bftkit.config.file_format import FORMAT_KEY, toml_format_problem
-from bftkit.config.groups import GroupGenesis, group_address, group_folder, group_genesis
-from bftkit.config.hosts import address_key
-from bftkit.config.loader import GenesisConfig, first_genesis, load_genesis
-from bftkit.config.schema import address_rule, optional_address_rule
 from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.limits import excess
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
 from bftkit.errors import ConfigurationError, HandshakeRefused, Rejected
-from bftkit.execution.requests import OBSERVERS_HOLDER, client_domain
-from bftkit.network.addresses.book import AddressBook, Hints
-from bftkit.network.addresses.search import MemberSearch
-from bftkit.network.authenticator import Authenticator
-from bftkit.network.connection import FramedConnection
-from bftkit.network.credentials import CredentialFiles, read_credentials, read_signing_key
-from bftkit.network.dialer import dial as dial_address
+from bftkit.host.config.addresses import address_hints, next_port, peer_problem
+from bftkit.host.config.chain_file import CHAIN_FILE, read_proved_chain
+from bftkit.host.config.file_format import FORMAT_KEY, toml_format_problem
+from bftkit.host.config.groups import GroupGenesis, group_address, group_folder, group_genesis
+from bftkit.host.config.hosts import address_key
+from bftkit.host.config.loader import GenesisConfig, first_genesis, load_genesis
+from bftkit.host.config.schema import address_rule, optional_address_rule
+from bftkit.host.network.addresses.book import AddressBook, Hints
+from bftkit.host.network.addresses.search import MemberSearch
+from bftkit.host.network.authenticator import Authenticator
+from bftkit.host.network.connection import FramedConnection
+from bftkit.host.network.credentials import CredentialFiles, read_credentials, read_signing_key
+from bftkit.host.network.dialer import dial as dial_address
+from bftkit.host.storage.plain_file import reading_files
 from bftkit.plugins import load_engines
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.storage.plain_file import reading_files
-from bftkit.wire.auth import SigningKey
-from bftkit.wire.handshake import OTHER_GENESIS, OTHER_ROLE, LocalIdentity
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.protocol.wire.handshake import OTHER_GENESIS, OTHER_ROLE, LocalIdentity
 
 DIALS_AT_ONCE = 4
 """Handshakes that the clients of one event loop with the same certificate have under way with one member."""

@@ -11,23 +11,23 @@ import anyio
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskGroup, TaskStatus
 
+from bftkit.app.execution.requests import Reason, RefusalCode
 from bftkit.client.admin_messages import AdminResponse
-from bftkit.clock import SystemClock
 from bftkit.core.epoch import Limits
 from bftkit.core.limits import longest_reply
 from bftkit.core.membership import Member
 from bftkit.errors import BftkitError, HandshakeRefused, WireError
-from bftkit.execution.requests import Reason, RefusalCode
-from bftkit.network.addresses.book import AddressBook
-from bftkit.network.addresses.record import AddressRecord
-from bftkit.network.authenticator import NotDialled
-from bftkit.network.connection import FramedConnection
-from bftkit.network.dialer import RedialDelays, keep_connected
-from bftkit.wire.codec import Codec
-from bftkit.wire.framing import Frame, FrameType, frame_header
-from bftkit.wire.handshake import REVOKED
-from bftkit.wire.pieces import PieceJoiner
-from bftkit.wire.trace_note import note_frame
+from bftkit.host.clock import SystemClock
+from bftkit.host.network.addresses.book import AddressBook
+from bftkit.host.network.addresses.record import AddressRecord
+from bftkit.host.network.authenticator import NotDialled
+from bftkit.host.network.connection import FramedConnection
+from bftkit.host.network.dialer import RedialDelays, keep_connected
+from bftkit.protocol.wire.codec import Codec
+from bftkit.protocol.wire.framing import Frame, FrameType, frame_header
+from bftkit.protocol.wire.handshake import REVOKED
+from bftkit.protocol.wire.pieces import PieceJoiner
+from bftkit.protocol.wire.trace_note import note_frame
 
 _responses: Codec[AdminResponse] = Codec(AdminResponse)
 

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 
 import msgspec
 
+from bftkit.app.execution.requests import RefusalCode
 from bftkit.client.admin_messages import AdminResponse
-from bftkit.execution.requests import RefusalCode
 
 AGREEING_MS = 1_000
 """How long the other members are waited for while all responses so far are equal."""

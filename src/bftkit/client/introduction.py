@@ -19,16 +19,16 @@ from bftkit.client.admin_messages import (
     GetEpochs,
 )
 from bftkit.client.connector import ClientSink
-from bftkit.config.addresses import next_port
 from bftkit.errors import HandshakeRefused, NotReady, WireError
-from bftkit.network.addresses.book import AddressBook
-from bftkit.network.authenticator import Authenticator
-from bftkit.network.claim import NO_ROOM
-from bftkit.network.connection import FramedConnection
-from bftkit.network.dialer import RedialDelays, dial
-from bftkit.wire.codec import Codec
-from bftkit.wire.framing import FrameType, frame_header
-from bftkit.wire.handshake import OTHER_ROLE
+from bftkit.host.config.addresses import next_port
+from bftkit.host.network.addresses.book import AddressBook
+from bftkit.host.network.authenticator import Authenticator
+from bftkit.host.network.claim import NO_ROOM
+from bftkit.host.network.connection import FramedConnection
+from bftkit.host.network.dialer import RedialDelays, dial
+from bftkit.protocol.wire.codec import Codec
+from bftkit.protocol.wire.framing import FrameType, frame_header
+from bftkit.protocol.wire.handshake import OTHER_ROLE
 
 NO_INDEX = -1
 """Stands for the replica where the client expects the index of a member."""

@@ -1,9 +1,9 @@
 """What a client stores until its callers have it, bounded in bytes."""
 
+from bftkit.app.execution.requests import CommandFailure
 from bftkit.client.receipt import CommandId
 from bftkit.client.session import CommandRun, RunExecuted, Split
 from bftkit.errors import Overloaded, Rejected
-from bftkit.execution.requests import CommandFailure
 
 ITEM_BYTES = 512
 """Estimate of what the client stores for each command or query besides its own bytes."""

@@ -9,16 +9,16 @@ from collections.abc import Callable, Iterable, Sequence
 import anyio
 import msgspec
 
+from bftkit.app.execution.requests import Busy, ReadReply, ReadRequest, Reason, read_statement
 from bftkit.client.replies import value_of
 from bftkit.client.reply_quorum import DISPUTED, has_refusal_quorum, is_disputed
 from bftkit.client.retry_policy import AvoidedReplicas, pause_after_refusals_ms
 from bftkit.client.session import RequestInFlight, RequestSender, Transmit
-from bftkit.clock import SystemClock
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import NotReady, Rejected
-from bftkit.execution.requests import Busy, ReadReply, ReadRequest, Reason, read_statement
+from bftkit.host.clock import SystemClock
 
 RETRY_MS = 500
 """Delay before a read without a reply is sent to all replicas; doubled each time."""

@@ -5,6 +5,9 @@ from typing import TypeVar
 
 import anyio
 
+from bftkit.app.execution.command_proof import CommandProof, NotProved, commands_signed_by
+from bftkit.app.execution.requests import client_domain
+from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.admin_messages import (
     PROOFS,
     ROW_ANSWERS,
@@ -20,12 +23,9 @@ from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.errors import MalformedMessage, NotReady, Rejected
-from bftkit.execution.command_proof import CommandProof, NotProved, commands_signed_by
-from bftkit.execution.requests import client_domain
-from bftkit.reconfig.epoch_chain import links_to
-from bftkit.reconfig.inclusion_proof import InclusionProof, genesis_for_checkpoint, inclusion_problem
-from bftkit.typed.row_proof import RowEvidence
-from bftkit.wire.auth import verify
+from bftkit.protocol.reconfig.epoch_chain import links_to
+from bftkit.protocol.reconfig.inclusion_proof import InclusionProof, genesis_for_checkpoint, inclusion_problem
+from bftkit.protocol.wire.auth import verify
 
 T = TypeVar("T")
 

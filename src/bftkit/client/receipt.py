@@ -5,9 +5,9 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.requests import SessionId
 from bftkit.core.certificate import QuorumCertificate
-from bftkit.execution.requests import SessionId
-from bftkit.replica.outputs import Execute
+from bftkit.replication.replica.outputs import Execute
 
 SHOWN_BYTES = 40
 """Most bytes of a result in the text of its receipt."""

@@ -15,9 +15,9 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.statement import PrivateKey, Statement, statement_bytes
 from bftkit.errors import Rejected
-from bftkit.reconfig.change import Change, ChangeRequest, cancel_statement, config_after, present_engine
-from bftkit.reconfig.commands import CancelChange, ProposeChange
-from bftkit.reconfig.epoch_chain import EpochTransition
+from bftkit.protocol.reconfig.change import Change, ChangeRequest, cancel_statement, config_after, present_engine
+from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 
 EXPIRES_AFTER = 100_000
 """Default number of heights after which a request lapses, unless the end of the epoch was ordered by then."""

@@ -6,14 +6,14 @@ and the sequence that it had. If the backup holds its effect, the session preven
 
 from collections.abc import Awaitable, Callable
 
+from bftkit.app.execution.requests import Reason, SessionId
+from bftkit.app.typed.calls import TypedCalls
+from bftkit.app.typed.procedures import Procedure
 from bftkit.client.receipt import CommandId, Receipt
 from bftkit.client.session import ClientSession, CommandRun, NoAnswer, Transmit
 from bftkit.core.checkpoint import block_count
 from bftkit.core.epoch import Genesis
 from bftkit.errors import OutcomeUnknown, Rejected
-from bftkit.execution.requests import Reason, SessionId
-from bftkit.typed.calls import TypedCalls
-from bftkit.typed.procedures import Procedure
 
 
 def require_session_in_backup(first: Genesis | None, command_id: CommandId) -> None:

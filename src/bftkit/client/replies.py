@@ -4,10 +4,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from bftkit.core.bounds import Number
-from bftkit.core.ids import DECODE_ERRORS
-from bftkit.errors import CommandFailed, MalformedMessage, Rejected
-from bftkit.execution.requests import (
+from bftkit.app.execution.requests import (
     Busy,
     CommandFailure,
     Deferred,
@@ -21,6 +18,9 @@ from bftkit.execution.requests import (
     SessionOpened,
     decode_result,
 )
+from bftkit.core.bounds import Number
+from bftkit.core.ids import DECODE_ERRORS
+from bftkit.errors import CommandFailed, MalformedMessage, Rejected
 
 
 class ReplyHead(ReplyMessage, frozen=True, tag=1):

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from hashlib import sha512
 from typing import TypeVar
 
+from bftkit.app.execution.requests import OVERLOADED, Busy, Reason, RefusalCode
 from bftkit.core.quorum import Quorum
-from bftkit.execution.requests import OVERLOADED, Busy, Reason, RefusalCode
 
 R = TypeVar("R")
 

@@ -5,11 +5,11 @@ from collections.abc import Callable, Container, Iterable, Sequence
 
 import msgspec
 
+from bftkit.app.execution.requests import Busy, Reason, RefusalCode
 from bftkit.core.batch import MAX_ENVELOPE_COMMANDS
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import Quorum
 from bftkit.errors import ClientError, NotReady, Overloaded
-from bftkit.execution.requests import Busy, Reason, RefusalCode
 
 ENVELOPE_BYTES = 256
 """Upper bound for the length of an envelope without its commands."""

@@ -9,6 +9,8 @@ import anyio
 import msgspec
 from anyio.abc import TaskGroup, TaskStatus
 
+from bftkit.app.execution.requests import Busy, ReadReply, Reason, RefusalCode
+from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.admin import ClientAdmin
 from bftkit.client.admin_messages import (
     ADMIN_REQUESTS,
@@ -39,18 +41,16 @@ from bftkit.client.proofs import ClientProofs
 from bftkit.client.replies import ReplyHead, answer_in, decode_reply
 from bftkit.client.session import Transmit
 from bftkit.client.session_pool import SessionPool
-from bftkit.clock import SystemClock
 from bftkit.core.epoch import Limits
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
-from bftkit.embedding.home import Home
-from bftkit.embedding.scheduled_call import ScheduledCall
 from bftkit.errors import NotReady, Rejected
-from bftkit.execution.requests import Busy, ReadReply, Reason, RefusalCode
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.typed.row_proof import RowEvidence
-from bftkit.wire.auth import SigningKey
-from bftkit.wire.trace_note import TraceNote, encode_note
+from bftkit.host.clock import SystemClock
+from bftkit.host.embedding.home import Home
+from bftkit.host.embedding.scheduled_call import ScheduledCall
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.protocol.wire.trace_note import TraceNote, encode_note
 
 BEHIND_RETRY_MS = 100
 """Delay before a request is repeated at a replica that does not know of raised limits yet."""

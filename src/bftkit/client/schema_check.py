@@ -5,13 +5,13 @@ from contextlib import asynccontextmanager
 
 import anyio
 
+from bftkit.app.execution.state_machine import SCHEMA_QUERY
+from bftkit.app.typed.encoding import decoder_for
+from bftkit.app.typed.procedures import Procedure
+from bftkit.app.typed.schema import Schema, decode_schema, method_differences
+from bftkit.app.typed.shapes import wire_type
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import NotReady, Rejected
-from bftkit.execution.state_machine import SCHEMA_QUERY
-from bftkit.typed.encoding import decoder_for
-from bftkit.typed.procedures import Procedure
-from bftkit.typed.schema import Schema, decode_schema, method_differences
-from bftkit.typed.shapes import wire_type
 
 
 class SchemaCheck:

@@ -17,21 +17,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from bftkit.client import retry_policy
-from bftkit.client.receipt import CommandId
-from bftkit.client.replies import ReplyHead, SessionReply, results_of
-from bftkit.client.reply_quorum import has_refusal_quorum, has_reply_quorum, refusal_reason, reply_digest
-from bftkit.client.retry_policy import (
-    AvoidedReplicas,
-    ContactTrials,
-    ReplicaSelector,
-    RetransmissionTimer,
-    SessionPolicy,
-)
-from bftkit.core.ids import canonical
-from bftkit.core.quorum import Quorum
-from bftkit.core.statement import PrivateKey
-from bftkit.execution.requests import (
+from bftkit.app.execution.requests import (
     Busy,
     CloseSession,
     Deferred,
@@ -48,7 +34,21 @@ from bftkit.execution.requests import (
     envelope_statement,
     open_session_statement,
 )
-from bftkit.wire.trace_note import TraceContext
+from bftkit.client import retry_policy
+from bftkit.client.receipt import CommandId
+from bftkit.client.replies import ReplyHead, SessionReply, results_of
+from bftkit.client.reply_quorum import has_refusal_quorum, has_reply_quorum, refusal_reason, reply_digest
+from bftkit.client.retry_policy import (
+    AvoidedReplicas,
+    ContactTrials,
+    ReplicaSelector,
+    RetransmissionTimer,
+    SessionPolicy,
+)
+from bftkit.core.ids import canonical
+from bftkit.core.quorum import Quorum
+from bftkit.core.statement import PrivateKey
+from bftkit.protocol.wire.trace_note import TraceContext
 
 RESUMED_AT_ONCE = 32
 """Deferred runs that are sent again together. Replicas may defer all but the first once more."""

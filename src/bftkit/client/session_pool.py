@@ -3,6 +3,8 @@
 import secrets
 from collections.abc import Callable
 
+from bftkit.app.execution.requests import NONCE_BYTES, Busy, SessionClosed, SessionId, SessionOpened
+from bftkit.app.execution.sessions import TAG_BYTES
 from bftkit.client.config import ClientSettings
 from bftkit.client.connector import Reachability
 from bftkit.client.receipt import CommandId
@@ -13,9 +15,7 @@ from bftkit.client.session import NO_SESSION, ClientSession, CommandRun, Transmi
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import Quorum
 from bftkit.errors import NotReady
-from bftkit.execution.requests import NONCE_BYTES, Busy, SessionClosed, SessionId, SessionOpened
-from bftkit.execution.sessions import TAG_BYTES
-from bftkit.wire.auth import SigningKey
+from bftkit.protocol.wire.auth import SigningKey
 
 TURN_BYTES = 1_048_576
 """Size of the commands, as `ClientMemory` counts it, from which on further ones go to another session. A replica makes

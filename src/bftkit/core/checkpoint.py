@@ -41,7 +41,7 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     sessions_root: Digest
     """Digest of the client sessions and of pending reconfigurations, which are part of the replicated state too."""
     tracks: Payload = b""
-    """The numbers of each origin's batches that are used in this epoch, see `bftkit.replica.batching.used_numbers`."""
+    """The numbers of each origin's batches that are used in this epoch, see `replica.batching.used_numbers`."""
     commit_hash: Digest = ZERO_DIGEST
     """Hash chain over all positions, see `bftkit.core.log.extend_commit_hash`."""
     snapshot_root: OptionalDigest = b""

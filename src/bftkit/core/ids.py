@@ -12,7 +12,7 @@ SIGNATURE_BYTES = 64
 """Length of an Ed25519 signature."""
 
 RUN_SIGNATURE_BYTES = 168
-"""Length of a run key's signature, with its certificate; see `bftkit.wire.run_key`."""
+"""Length of a run key's signature, with its certificate; see `bftkit.protocol.wire.run_key`."""
 
 
 PUBLIC_KEY_BYTES = 32
@@ -25,7 +25,7 @@ OLDEST_PROTOCOL_VERSION = 3
 """Oldest version that this release speaks: at most the newest one of the published release before it."""
 
 STATEMENT_VERSION = 1
-"""Version of signed statements, and of the rules for valid signatures (ZIP-215, see `bftkit.wire.auth`).
+"""Version of signed statements, and of the rules for valid signatures (ZIP-215, see `bftkit.protocol.wire.auth`).
 
 It is part of every statement of a member. Signatures outlive connections and releases, so it is not negotiated."""
 

@@ -14,25 +14,25 @@ from typing import Any, NamedTuple
 import anyio
 import anyio.to_thread
 
-from bftkit.clock import Clock
+from bftkit.app.execution.executor import Answer, Executor
+from bftkit.app.execution.user_code import has_stack_room, near_fixed_depth, shown
 from bftkit.core.batch import BatchBody, BatchRef, most_commands
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.skip import BATCH, READS, format_entry, skip_advice
-from bftkit.embedding.ticks import to_next_tick_s
 from bftkit.errors import ApplicationError, BftkitError, StorageError, StorageFull
-from bftkit.execution.executor import Answer, Executor
-from bftkit.execution.user_code import has_stack_room, near_fixed_depth, shown
-from bftkit.failpoints.failpoints import Hit, pass_by
-from bftkit.member.effects import BatchAnswers
+from bftkit.host.clock import Clock
+from bftkit.host.embedding.ticks import to_next_tick_s
 from bftkit.node.apply_result import ApplyResult
 from bftkit.node.body_cache import BodyCache
+from bftkit.node.failpoints.failpoints import Hit, pass_by
 from bftkit.node.inline_work import BlockingWorker
+from bftkit.node.monitoring.stage_times import StageTimes
 from bftkit.node.state.keeper import ChunksDamaged, Roots, StateKeeper
-from bftkit.observability.stage_times import StageTimes
-from bftkit.reconfig.commands import Followed
-from bftkit.replica.inputs import ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
-from bftkit.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
+from bftkit.protocol.reconfig.commands import Followed
+from bftkit.replication.member.effects import BatchAnswers
+from bftkit.replication.replica.inputs import ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
+from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
 
 MAX_TAKEN = 64
 """Most jobs in one call into the worker thread."""

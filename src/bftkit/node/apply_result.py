@@ -4,11 +4,11 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.executor import Answer
 from bftkit.core.batch import BatchBody
-from bftkit.execution.executor import Answer
-from bftkit.member.effects import BatchAnswers
-from bftkit.reconfig.commands import Followed
-from bftkit.replica.outputs import Execute
+from bftkit.protocol.reconfig.commands import Followed
+from bftkit.replication.member.effects import BatchAnswers
+from bftkit.replication.replica.outputs import Execute
 
 
 class ApplyResult(msgspec.Struct):

@@ -4,8 +4,8 @@ from collections import OrderedDict
 
 from bftkit.core.batch import BatchRef
 from bftkit.errors import StorageError
-from bftkit.replica.records import split_body
-from bftkit.storage.wal.log import Log
+from bftkit.host.storage.wal.log import Log
+from bftkit.replication.replica.records import split_body
 
 MEMORY_BYTES = 33_554_432
 """Default size of the cache."""

@@ -6,25 +6,25 @@ from pathlib import Path
 import msgspec
 
 from bftkit.client.admin_messages import OfferEpochs
-from bftkit.clock import Clock, SystemClock
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, NotReady
-from bftkit.failpoints.failpoints import Hit, pass_by
-from bftkit.network.addresses.exchange import AddressExchange
-from bftkit.network.certificate_watch import CertificateWatch
-from bftkit.network.listener import Refusals
-from bftkit.network.tcp import TcpTransport
-from bftkit.network.transport import Transport
+from bftkit.host.clock import Clock, SystemClock
+from bftkit.host.network.addresses.exchange import AddressExchange
+from bftkit.host.network.certificate_watch import CertificateWatch
+from bftkit.host.network.listener import Refusals
+from bftkit.host.network.tcp import TcpTransport
+from bftkit.host.network.transport import Transport
+from bftkit.host.storage.interface import Storage
+from bftkit.host.storage.memory import MemoryStorage
+from bftkit.node.failpoints.failpoints import Hit, pass_by
 from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.node.signing.link import SignerLink
 from bftkit.plugins import load_engine
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.settings import ReplicaSettings
-from bftkit.storage.interface import Storage
-from bftkit.storage.memory import MemoryStorage
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.replication.replica.settings import ReplicaSettings
 
 
 class AuditParts(msgspec.Struct, kw_only=True):

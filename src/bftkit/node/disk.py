@@ -3,11 +3,11 @@
 from contextlib import suppress
 
 from bftkit.errors import StorageFull
-from bftkit.failpoints.failpoints import Hit, pass_by
+from bftkit.host.storage.wal.log import Log
 from bftkit.node.body_cache import BodyCache
+from bftkit.node.failpoints.failpoints import Hit, pass_by
 from bftkit.node.state.keeper import StateKeeper
-from bftkit.replica.outputs import Append
-from bftkit.storage.wal.log import Log
+from bftkit.replication.replica.outputs import Append
 
 
 class ReplicaDisk:

@@ -14,25 +14,25 @@ from typing import Any, Generic, TypeVar
 import anyio
 import msgspec
 
-from bftkit.clock import Clock
-from bftkit.embedding.scheduled_call import ScheduledCall
-from bftkit.execution.checks import check_requests
-from bftkit.failpoints.failpoints import Hit, pass_by
-from bftkit.member import effects
-from bftkit.member.codec import Encoded, body_frame
-from bftkit.member.gossip.effects import GossipChunkRead, ReadGossipChunk
-from bftkit.member.member import MemberMachine
-from bftkit.member.reads import Read
+from bftkit.app.execution.checks import check_requests
+from bftkit.host.clock import Clock
+from bftkit.host.embedding.scheduled_call import ScheduledCall
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.components import NodeComponents
 from bftkit.node.disk import ReplicaDisk
+from bftkit.node.failpoints.failpoints import Hit, pass_by
 from bftkit.node.inline_work import BlockingWorker, JobQueue
+from bftkit.node.monitoring.histograms import Histogram
 from bftkit.node.snapshot_io import keep_chunk, served_chunk
-from bftkit.observability.histograms import Histogram
-from bftkit.observer.machine import ObserverMachine
-from bftkit.replica import outputs
-from bftkit.replica.replica import Replica
-from bftkit.wire.framing import Frame
+from bftkit.protocol.wire.framing import Frame
+from bftkit.replication.member import effects
+from bftkit.replication.member.codec import Encoded, body_frame
+from bftkit.replication.member.gossip.effects import GossipChunkRead, ReadGossipChunk
+from bftkit.replication.member.member import MemberMachine
+from bftkit.replication.member.reads import Read
+from bftkit.replication.observer.machine import ObserverMachine
+from bftkit.replication.replica import outputs
+from bftkit.replication.replica.replica import Replica
 
 M = TypeVar("M", bound=MemberMachine | ObserverMachine)
 

@@ -10,13 +10,18 @@ from pathlib import Path
 
 import msgspec
 
-from bftkit.clock import Clock, SystemClock
-from bftkit.config.addresses import address_hints, own_addresses
-from bftkit.config.chain_file import GENESIS_FILE, ChainFile, read_proved_chain
-from bftkit.config.comparison import KEPT_SETTINGS
-from bftkit.config.groups import GroupGenesis, group_folder, group_genesis
-from bftkit.config.hosts import host_key
-from bftkit.config.loader import (
+from bftkit.core.engine import EngineSpec
+from bftkit.core.epoch import EpochConfig, Genesis
+from bftkit.core.ids import canonical
+from bftkit.core.statement import PrivateKey
+from bftkit.errors import ConfigurationError, EngineError, StorageError
+from bftkit.host.clock import Clock, SystemClock
+from bftkit.host.config.addresses import address_hints, own_addresses
+from bftkit.host.config.chain_file import GENESIS_FILE, ChainFile, read_proved_chain
+from bftkit.host.config.comparison import KEPT_SETTINGS
+from bftkit.host.config.groups import GroupGenesis, group_folder, group_genesis
+from bftkit.host.config.hosts import host_key
+from bftkit.host.config.loader import (
     NODE_FILE,
     GenesisConfig,
     NodeConfig,
@@ -27,24 +32,23 @@ from bftkit.config.loader import (
     load_genesis,
     load_node_config,
 )
-from bftkit.core.engine import EngineSpec
-from bftkit.core.epoch import EpochConfig, Genesis
-from bftkit.core.ids import canonical
-from bftkit.core.statement import PrivateKey
-from bftkit.errors import ConfigurationError, EngineError, StorageError
-from bftkit.network.addresses.book import AddressBook, Hints
-from bftkit.network.addresses.exchange import AddressExchange
-from bftkit.network.certificate_watch import CertificateWatch
-from bftkit.network.connection import NetworkTuning
-from bftkit.network.credentials import (
+from bftkit.host.log_lines import log_event
+from bftkit.host.network.addresses.book import AddressBook, Hints
+from bftkit.host.network.addresses.exchange import AddressExchange
+from bftkit.host.network.certificate_watch import CertificateWatch
+from bftkit.host.network.connection import NetworkTuning
+from bftkit.host.network.credentials import (
     AUTHORITY_FILE,
     CERTIFICATE_FILE,
     CredentialFiles,
     credential_files,
     read_signing_key,
 )
-from bftkit.network.hello import HelloFactory
-from bftkit.network.tcp import TcpTransport
+from bftkit.host.network.hello import HelloFactory
+from bftkit.host.network.tcp import TcpTransport
+from bftkit.host.storage.atomic_write import replace_file
+from bftkit.host.storage.files import FileStorage
+from bftkit.host.storage.plain_file import reading_files
 from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.components import AuditParts, NodeComponents
 from bftkit.node.cores import cores
@@ -55,16 +59,12 @@ from bftkit.node.safety.data_folder import open_data_folder, prepare_data_folder
 from bftkit.node.safety.disk_space import free_bytes_in
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.node.signing.link import SignerLink
-from bftkit.observability.log_lines import log_event
 from bftkit.plugins import load_engine, load_engines
-from bftkit.reconfig.change import keys_of
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.settings import ReplicaSettings, ReplicaTuning, declare_name
-from bftkit.storage.atomic_write import replace_file
-from bftkit.storage.files import FileStorage
-from bftkit.storage.plain_file import reading_files
-from bftkit.wire.handshake import LocalIdentity
-from bftkit.wire.shared_settings import SKIP_SETTING, differing_keys, shown_settings
+from bftkit.protocol.reconfig.change import keys_of
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.protocol.wire.handshake import LocalIdentity
+from bftkit.protocol.wire.shared_settings import SKIP_SETTING, differing_keys, shown_settings
+from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning, declare_name
 
 _LOGGER = logging.getLogger("bftkit.node")
 

@@ -1,4 +1,4 @@
-"""The worker process of a lane: ``python -m bftkit.node.lane_process``. See `bftkit.member.lanes`.
+"""The worker process of a lane: ``python -m bftkit.node.lane_process``. See `bftkit.replication.member.lanes`.
 
 It reads messages from its standard input, each after its length, and answers each job with the signatures that are
 valid. An empty answer comes first, to say that it is ready. It ends when its input is closed, which the system also
@@ -13,12 +13,12 @@ import msgspec
 
 from bftkit.core.epoch import Genesis
 from bftkit.errors import EngineError
-from bftkit.member.codec import PeerCodec
-from bftkit.member.effects import Verify
-from bftkit.member.lanes import valid_signatures
 from bftkit.plugins import load_engine
-from bftkit.replica.settings import ReplicaSettings
-from bftkit.wire.auth import SignatureVerifier
+from bftkit.protocol.wire.auth import SignatureVerifier
+from bftkit.replication.member.codec import PeerCodec
+from bftkit.replication.member.effects import Verify
+from bftkit.replication.member.lanes import valid_signatures
+from bftkit.replication.replica.settings import ReplicaSettings
 
 LENGTH_BYTES = 4
 """Length of the length prefix, which is big-endian."""

@@ -1,4 +1,4 @@
-"""The worker processes of a member's lanes, for machines with free cores. See `bftkit.member.lanes`."""
+"""The worker processes of a member's lanes, for machines with free cores. See `bftkit.replication.member.lanes`."""
 
 import subprocess
 import sys
@@ -14,9 +14,9 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.statement import SignedBytes
-from bftkit.member.effects import Verified, Verify
 from bftkit.node.lane_process import LENGTH_BYTES, LaneJob, with_length
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.replication.member.effects import Verified, Verify
+from bftkit.replication.replica.settings import ReplicaSettings
 
 COMMAND: Final = (sys.executable, "-m", "bftkit.node.lane_process")
 

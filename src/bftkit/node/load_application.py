@@ -9,15 +9,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from bftkit.app.execution.first_state import run_genesis
+from bftkit.app.execution.machine_check import require_machine
+from bftkit.app.execution.state_machine import StateMachine, application_name
+from bftkit.app.typed.first_state import genesis_methods
+from bftkit.app.typed.machine import state_machine_of
+from bftkit.app.typed.replicated import Replicated
 from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.genesis_arguments import EncodedArguments
 from bftkit.errors import ConfigurationError, TemporaryProblem
-from bftkit.execution.first_state import run_genesis
-from bftkit.execution.machine_check import require_machine
-from bftkit.execution.state_machine import StateMachine, application_name
-from bftkit.typed.first_state import genesis_methods
-from bftkit.typed.machine import state_machine_of
-from bftkit.typed.replicated import Replicated
 
 DEFAULT_APPLICATION = "bftkit.batteries.store:Store"
 """What a node runs where the genesis file names no application."""

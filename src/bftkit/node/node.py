@@ -6,23 +6,23 @@ from typing import TYPE_CHECKING, Self
 
 import anyio
 
+from bftkit.app.execution.executor import READY_QUERY
+from bftkit.app.execution.machine_check import require_machine
+from bftkit.app.typed.calls import RowProofs, TypedCalls
+from bftkit.app.typed.machine import Application, state_machine_of, typed_machine_in
+from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.subscriptions import Subscriptions
 from bftkit.client.receipt import CommandId, Receipt
-from bftkit.clock import Clock
-from bftkit.embedding.lifetime import BackgroundNode
-from bftkit.execution.executor import READY_QUERY
-from bftkit.execution.machine_check import require_machine
+from bftkit.client.status.node_status import NodeStatus
+from bftkit.host.clock import Clock
+from bftkit.host.embedding.lifetime import BackgroundNode
 from bftkit.node.components import CustomizeComponents, NodeComponents
 from bftkit.node.from_files import node_parts
 from bftkit.node.history.own_feed import own_feed
 from bftkit.node.monitoring.event_stream import EventStream
 from bftkit.node.runtime import NodeRuntime
 from bftkit.node.setup import NodeSetup
-from bftkit.observability.node_status import NodeStatus
-from bftkit.typed.calls import RowProofs, TypedCalls
-from bftkit.typed.machine import Application, state_machine_of, typed_machine_in
-from bftkit.typed.row_proof import RowEvidence
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry

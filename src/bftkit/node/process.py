@@ -22,36 +22,36 @@ import anyio
 import anyio.abc
 import msgspec
 
-from bftkit.clock import Clock
-from bftkit.config.environment import misspelled_variables
-from bftkit.config.loader import NodeConfig, load_genesis, load_node_config
-from bftkit.config.node_schema import NodeFile
-from bftkit.config.observer_file import ObserverFile, is_observer, load_observer_file
-from bftkit.config.schema import keys_for_restart
-from bftkit.embedding.lifetime import BackgroundNode
+from bftkit.app.execution.state_machine import StateMachine
+from bftkit.app.execution.user_code import run_near_fixed_depth
 from bftkit.errors import (
     Activity,
     ConfigurationError,
     NotReady,
 )
-from bftkit.execution.state_machine import StateMachine
-from bftkit.execution.user_code import run_near_fixed_depth
-from bftkit.failpoints.failpoints import VARIABLE, parse_failpoints
-from bftkit.failpoints.storage import FailpointStorage
+from bftkit.host.clock import Clock
+from bftkit.host.config.environment import misspelled_variables
+from bftkit.host.config.loader import NodeConfig, load_genesis, load_node_config
+from bftkit.host.config.node_schema import NodeFile
+from bftkit.host.config.observer_file import ObserverFile, is_observer, load_observer_file
+from bftkit.host.config.schema import keys_for_restart
+from bftkit.host.embedding.lifetime import BackgroundNode
+from bftkit.host.log_lines import JsonLines, defect_in, log_event, log_to_stderr
+from bftkit.host.storage.existing import check_folder
+from bftkit.host.systemd import feed_watchdog, ignoring_sighup, notify
 from bftkit.node.components import CustomizeComponents, NodeComponents
+from bftkit.node.failpoints.failpoints import VARIABLE, parse_failpoints
+from bftkit.node.failpoints.storage import FailpointStorage
 from bftkit.node.from_files import node_parts
 from bftkit.node.health.exit_codes import INVALID_FILES, REMOVED, exit_code, start_error
 from bftkit.node.load_application import load_application
-from bftkit.node.monitoring.readiness import WhyNotReady, report_readiness
+from bftkit.node.monitoring.startup import WhyNotReady, report_readiness
 from bftkit.node.node import Node
 from bftkit.node.reconfig.config_watch import watch_genesis_file
 from bftkit.node.reconfig.proposer import Proposer, keep_policy
 from bftkit.node.reconfig.schedule import keep_schedule
 from bftkit.node.safety.data_folder import prepare_data_folder, raise_open_files
-from bftkit.observability.log_lines import JsonLines, defect_in, log_event, log_to_stderr
-from bftkit.observability.systemd import feed_watchdog, ignoring_sighup, notify
 from bftkit.plugins import load_engines, load_policy
-from bftkit.storage.existing import check_folder
 
 T = TypeVar("T")
 

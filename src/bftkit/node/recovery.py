@@ -4,34 +4,34 @@ from collections.abc import Callable, Iterable
 from hashlib import sha256
 from pathlib import Path
 
-from bftkit.clock import Clock
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.first_state import begin
+from bftkit.app.execution.state_machine import application_name, supported_version
+from bftkit.app.typed.machine import typed_machine_in
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import Genesis
 from bftkit.core.statement import VerifySignature
 from bftkit.errors import ConfigurationError, CorruptLog
-from bftkit.execution.executor import Executor
-from bftkit.execution.first_state import begin
-from bftkit.execution.state_machine import application_name, supported_version
-from bftkit.failpoints.failpoints import Hit, pass_by
+from bftkit.host.clock import Clock
+from bftkit.host.storage.interface import Storage
+from bftkit.host.storage.snapshots.file import CHUNK_BYTES
+from bftkit.host.storage.snapshots.store import SnapshotStore
 from bftkit.node.backup.start_state import install_start
 from bftkit.node.disk import ReplicaDisk
+from bftkit.node.failpoints.failpoints import Hit, pass_by
 from bftkit.node.state.in_database import StateInDatabase
 from bftkit.node.state.in_files import StateInFiles
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, Restored, StateKeeper
 from bftkit.node.state.program_file import ProgramCheck
-from bftkit.observer.chain import ObservedChain
-from bftkit.observer.evidence import KnownEpochs
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.recovery import LoggedRecord, recover
-from bftkit.replica.recovery_check import lost_height, start_problem
-from bftkit.replica.replica import Replica
-from bftkit.replica.settings import InstalledApplication, ReplicaSettings, ReplicaTuning
-from bftkit.replica.sync.state_transfer import PartialDownload
-from bftkit.storage.interface import Storage
-from bftkit.storage.snapshots.file import CHUNK_BYTES
-from bftkit.storage.snapshots.store import SnapshotStore
-from bftkit.typed.machine import typed_machine_in
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.replication.observer.chain import ObservedChain
+from bftkit.replication.observer.evidence import KnownEpochs
+from bftkit.replication.replica.recovery import LoggedRecord, recover
+from bftkit.replication.replica.recovery_check import lost_height, start_problem
+from bftkit.replication.replica.replica import Replica
+from bftkit.replication.replica.settings import InstalledApplication, ReplicaSettings, ReplicaTuning
+from bftkit.replication.replica.sync.state_transfer import PartialDownload
 
 
 def open_state(

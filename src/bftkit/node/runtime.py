@@ -16,21 +16,21 @@ import anyio
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskGroup, TaskStatus
 
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.first_state import begin
+from bftkit.app.execution.requests import Reason
+from bftkit.app.execution.state_machine import DurableStateMachine, StateMachine, application_name
+from bftkit.app.typed.machine import typed_machine_in
 from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminRequest, AdminResponse, AnyQuery
 from bftkit.client.reconfigure import milliseconds
-from bftkit.clock import Clock
+from bftkit.client.status.node_status import NodeStatus
+from bftkit.client.tracing import find_spans
 from bftkit.core.ids import canonical
 from bftkit.core.skip import format_entry
 from bftkit.errors import Activity, ActivityCode, ApplicationError, NotReady
-from bftkit.execution.executor import Executor
-from bftkit.execution.first_state import begin
-from bftkit.execution.requests import Reason
-from bftkit.execution.state_machine import DurableStateMachine, StateMachine, application_name
-from bftkit.member import effects
-from bftkit.member.context import Environment
-from bftkit.member.handover import STOPPING
-from bftkit.member.health import CATCHING_UP
-from bftkit.member.member import MemberMachine
+from bftkit.host.clock import Clock
+from bftkit.host.storage.formats import check_formats
+from bftkit.host.storage.wal.log import Log
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.apply_result import ApplyResult
 from bftkit.node.backup.server import BackupServer
@@ -71,21 +71,21 @@ from bftkit.node.safety.freeze import Freezer, refuse_rolled_back
 from bftkit.node.signing.link import SignerLink
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
 from bftkit.node.view import NodeView
-from bftkit.observability.node_status import NodeStatus
-from bftkit.observability.tracing import find_spans
-from bftkit.replica import reports
-from bftkit.replica.outputs import EnterEpoch, LoadEngine
-from bftkit.replica.recovery import LoggedRecord
-from bftkit.replica.replica import Replica
-from bftkit.replica.rollback.incarnation import RUN_BYTES
-from bftkit.replica.settings import ReplicaSettings
-from bftkit.replica.sync.read_index import TOKEN_BITS
-from bftkit.signer.messages import SignRequest
-from bftkit.storage.formats import check_formats
-from bftkit.storage.wal.log import Log
-from bftkit.typed.machine import typed_machine_in
-from bftkit.wire.auth import SignatureVerifier, SigningKey
-from bftkit.wire.framing import Frame
+from bftkit.protocol.wire.auth import SignatureVerifier, SigningKey
+from bftkit.protocol.wire.framing import Frame
+from bftkit.replication.member import effects
+from bftkit.replication.member.context import Environment
+from bftkit.replication.member.handover import STOPPING
+from bftkit.replication.member.health import CATCHING_UP
+from bftkit.replication.member.member import MemberMachine
+from bftkit.replication.replica import reports
+from bftkit.replication.replica.outputs import EnterEpoch, LoadEngine
+from bftkit.replication.replica.recovery import LoggedRecord
+from bftkit.replication.replica.replica import Replica
+from bftkit.replication.replica.rollback.incarnation import RUN_BYTES
+from bftkit.replication.replica.settings import ReplicaSettings
+from bftkit.replication.replica.sync.read_index import TOKEN_BITS
+from bftkit.replication.signer.messages import SignRequest
 
 LOG_DIRECTORY = "log"
 

@@ -6,22 +6,28 @@ from typing import Any
 
 import msgspec
 
-from bftkit.clock import SystemClock
-from bftkit.config.genesis_schema import ClusterSection, GenesisConfig, LimitsSection, MemberSection, OperatorsSection
-from bftkit.config.loader import NodeConfig, first_genesis
-from bftkit.config.node_schema import NodeSection, log_limit_rule
 from bftkit.core.epoch import Limits, Operators
 from bftkit.core.membership import Member
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, EngineError
-from bftkit.network.credentials import CredentialFiles
+from bftkit.host.clock import SystemClock
+from bftkit.host.config.genesis_schema import (
+    ClusterSection,
+    GenesisConfig,
+    LimitsSection,
+    MemberSection,
+    OperatorsSection,
+)
+from bftkit.host.config.loader import NodeConfig, first_genesis
+from bftkit.host.config.node_schema import NodeSection, log_limit_rule
+from bftkit.host.network.credentials import CredentialFiles
+from bftkit.host.storage.files import FileStorage
 from bftkit.node.components import AuditParts, NodeComponents
 from bftkit.node.from_files import connected_parts
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.plugins import load_engine
-from bftkit.reconfig.change import operators_problem
-from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
-from bftkit.storage.files import FileStorage
+from bftkit.protocol.reconfig.change import operators_problem
+from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning
 
 
 class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):

@@ -2,11 +2,11 @@
 
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
+from bftkit.host.storage.snapshots.store import SnapshotStore
 from bftkit.node.state.keeper import StateKeeper
-from bftkit.replica.inputs import ChunksLost
-from bftkit.replica.messages import SnapshotChunk
-from bftkit.replica.outputs import SendSnapshotChunk, StoreChunk
-from bftkit.storage.snapshots.store import SnapshotStore
+from bftkit.replication.replica.inputs import ChunksLost
+from bftkit.replication.replica.messages import SnapshotChunk
+from bftkit.replication.replica.outputs import SendSnapshotChunk, StoreChunk
 
 
 def served_chunk(

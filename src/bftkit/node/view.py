@@ -4,12 +4,12 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from bftkit.clock import Clock
-from bftkit.member.member import MemberMachine
-from bftkit.network.addresses.exchange import AddressExchange
-from bftkit.network.certificate_watch import CertificateWatch
-from bftkit.network.listener import Refusals
-from bftkit.network.transport import Transport
+from bftkit.client.status.machine_report import MachineReport
+from bftkit.host.clock import Clock
+from bftkit.host.network.addresses.exchange import AddressExchange
+from bftkit.host.network.certificate_watch import CertificateWatch
+from bftkit.host.network.listener import Refusals
+from bftkit.host.network.transport import Transport
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.backup.server import BackupServer
 from bftkit.node.driver import MemberDriver
@@ -23,8 +23,8 @@ from bftkit.node.lane_workers import LaneWorkers
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.node.safety.freeze import Freezer
-from bftkit.observability.machine_report import MachineReport
-from bftkit.replica.replica import Replica
+from bftkit.replication.member.member import MemberMachine
+from bftkit.replication.replica.replica import Replica
 
 
 class NodeView(msgspec.Struct, frozen=True, kw_only=True):

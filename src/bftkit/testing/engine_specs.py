@@ -10,7 +10,7 @@ from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import installed_engines, load_engine
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.replication.replica.settings import ReplicaSettings
 
 MOST_MEMBERS = 31
 """Members of the largest group that can be simulated."""

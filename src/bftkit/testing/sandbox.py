@@ -5,6 +5,17 @@ from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
+from bftkit.app.execution.blocks import BlockHeader, after_block, block_body, block_hash, milliseconds_of
+from bftkit.app.execution.context import executing
+from bftkit.app.execution.events import BlockEvent, with_shapes
+from bftkit.app.execution.first_state import run_genesis
+from bftkit.app.execution.requests import Result
+from bftkit.app.execution.user_code import CommandRunner, FailedCall
+from bftkit.app.typed.calls import value_in
+from bftkit.app.typed.events import events_of
+from bftkit.app.typed.machine import TypedMachine
+from bftkit.app.typed.procedures import procedure_of
+from bftkit.app.typed.replicated import Replicated
 from bftkit.client.replies import value_of
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.checkpoint import GENERATION_SPAN, LAST_GENERATION
@@ -13,17 +24,6 @@ from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.core.ids import PUBLIC_KEY_BYTES, ZERO_DIGEST
 from bftkit.core.limits import excess
 from bftkit.errors import CommandFailed, Rejected
-from bftkit.execution.blocks import BlockHeader, after_block, block_body, block_hash, milliseconds_of
-from bftkit.execution.context import executing
-from bftkit.execution.events import BlockEvent, with_shapes
-from bftkit.execution.first_state import run_genesis
-from bftkit.execution.requests import Result
-from bftkit.execution.user_code import CommandRunner, FailedCall
-from bftkit.typed.calls import value_in
-from bftkit.typed.events import events_of
-from bftkit.typed.machine import TypedMachine
-from bftkit.typed.procedures import procedure_of
-from bftkit.typed.replicated import Replicated
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -10,13 +10,14 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.user_code import near_fixed_depth
+from bftkit.app.typed.machine import Application, command_maker_of
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError
-from bftkit.execution.user_code import near_fixed_depth
-from bftkit.reconfig.change import REQUEST_KIND, promoted_learners
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.protocol.reconfig.change import REQUEST_KIND, promoted_learners
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.reconfig_trace import TracingCheckers
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engine_specs import Settings
@@ -25,7 +26,6 @@ from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.wall_clock import BEGINNING_MS, SKEW_MS, STEP_MS
 from bftkit.testing.sim.workload import Commands, Queries, Workload, small_numbers
 from bftkit.testing.sim.world import World
-from bftkit.typed.machine import Application, command_maker_of
 
 WIDE_LIMITS = Limits(max_command_bytes=4_096, max_batch_bytes=32_768, max_sessions=64)
 """Limits for state machines whose commands are longer than a counter's."""

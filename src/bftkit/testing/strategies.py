@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from bftkit.app.typed.machine import Application
 from bftkit.errors import ConfigurationError
 from bftkit.testing.faults.profile import PROFILES
 from bftkit.testing.simulation import Outcome, simulate
-from bftkit.typed.machine import Application
 
 if TYPE_CHECKING:
     from hypothesis.strategies import SearchStrategy

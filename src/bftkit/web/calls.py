@@ -11,16 +11,16 @@ import msgspec
 from starlette.requests import ClientDisconnect, HTTPConnection, Request
 from starlette.responses import Response
 
+from bftkit.app.execution.blocks import milliseconds_of
+from bftkit.app.typed.idempotency import DELAY_MS, KeyedCall, KeyedOutcome, KeyState, decode_outcome
+from bftkit.app.typed.json_values import value_as_json
+from bftkit.app.typed.machine import Interface
+from bftkit.app.typed.routing import in_all
+from bftkit.app.typed.samples import key_from_words
 from bftkit.client.client import Client
 from bftkit.client.replies import value_of
-from bftkit.clock import SystemClock
 from bftkit.errors import ClientError, Rejected
-from bftkit.execution.blocks import milliseconds_of
-from bftkit.typed.idempotency import DELAY_MS, KeyedCall, KeyedOutcome, KeyState, decode_outcome
-from bftkit.typed.json_values import value_as_json
-from bftkit.typed.machine import Interface
-from bftkit.typed.routing import in_all
-from bftkit.typed.samples import key_from_words
+from bftkit.host.clock import SystemClock
 from bftkit.web.clients import TokenClients
 from bftkit.web.documents import BlockDocuments, JsonCalls, result_json
 from bftkit.web.groups import at_height, group_for, group_for_call

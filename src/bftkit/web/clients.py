@@ -7,9 +7,9 @@ import anyio
 from bftkit.client.client import Client
 from bftkit.client.receipt import Receipt
 from bftkit.errors import NotReady, Overloaded
+from bftkit.protocol.wire.auth import SigningKey
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Token
-from bftkit.wire.auth import SigningKey
 
 PENDING_BYTES = 8 << 20
 """Most bytes of commands of one token without an outcome, those that have timed out included."""

@@ -8,11 +8,11 @@ from uuid import UUID
 
 import msgspec
 
+from bftkit.app.typed.idempotency import REPEAT_MS
+from bftkit.app.typed.json_values import INTEGER_PATTERN, NOT_FINITE_PATTERN
+from bftkit.app.typed.machine import Interface
+from bftkit.app.typed.shapes import FORMER_NAME
 from bftkit.core.ids import LARGEST_NUMBER
-from bftkit.typed.idempotency import REPEAT_MS
-from bftkit.typed.json_values import INTEGER_PATTERN, NOT_FINITE_PATTERN
-from bftkit.typed.machine import Interface
-from bftkit.typed.shapes import FORMER_NAME
 from bftkit.web.calls import KEY_PATTERN
 from bftkit.web.documents import BlockDocument, JsonCalls, is_composite
 from bftkit.web.groups import IN_ALL_GROUPS, IN_GROUP

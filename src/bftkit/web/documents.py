@@ -10,21 +10,21 @@ from typing import Any, cast
 import msgspec
 from msgspec import inspect as types
 
+from bftkit.app.execution.events import BlockEvent
+from bftkit.app.execution.requests import CommandFailure
+from bftkit.app.execution.user_code import failure_of
+from bftkit.app.typed.calls import value_in
+from bftkit.app.typed.encoding import decode_plain
+from bftkit.app.typed.idempotency import KeyState, decode_outcome, keyed_call_in
+from bftkit.app.typed.json_values import call_from_json, parse_json, parse_word, value_as_json
+from bftkit.app.typed.machine import Interface
+from bftkit.app.typed.procedures import Procedure
+from bftkit.app.typed.schema import Schema, method_conflicts
+from bftkit.app.typed.shapes import decode_shape, fill_defaults
 from bftkit.client.following.subscriptions import Block
 from bftkit.core.ids import DECODE_ERRORS
-from bftkit.execution.events import BlockEvent
-from bftkit.execution.requests import CommandFailure
-from bftkit.execution.user_code import failure_of
-from bftkit.typed.calls import value_in
-from bftkit.typed.encoding import decode_plain
-from bftkit.typed.idempotency import KeyState, decode_outcome, keyed_call_in
-from bftkit.typed.json_values import call_from_json, parse_json, parse_word, value_as_json
-from bftkit.typed.machine import Interface
-from bftkit.typed.procedures import Procedure
-from bftkit.typed.schema import Schema, method_conflicts
-from bftkit.typed.shapes import decode_shape, fill_defaults
+from bftkit.protocol.wire.sanitize import printable
 from bftkit.web.problems import HttpProblem, ProblemCode
-from bftkit.wire.sanitize import printable
 
 _COMPOSITE = (
     types.AnyType,

@@ -12,12 +12,12 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import BaseRoute, Route, WebSocketRoute
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from bftkit.app.typed.machine import Interface, interface_of
+from bftkit.app.typed.replicated import Replicated
 from bftkit.client.client import Client
 from bftkit.client.config import cluster_of
 from bftkit.errors import BftkitError, ConfigurationError, NotReady
 from bftkit.node.load_application import DEFAULT_APPLICATION, import_application
-from bftkit.typed.machine import Interface, interface_of
-from bftkit.typed.replicated import Replicated
 from bftkit.web.calls import CallRoutes, json_response
 from bftkit.web.description import API, describe
 from bftkit.web.documents import BlockDocuments, json_calls_of

@@ -5,9 +5,9 @@ from typing import Any
 
 from starlette.requests import HTTPConnection
 
+from bftkit.app.typed.procedures import Procedure
 from bftkit.client.client import Client
 from bftkit.errors import ConfigurationError
-from bftkit.typed.procedures import Procedure
 from bftkit.web.problems import HttpProblem, ProblemCode
 
 IN_GROUP, IN_ALL_GROUPS = "/groups/{group}", "/groups/all"

@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 from starlette.requests import HTTPConnection
 
-from bftkit.config.hosts import address_key, host_key, ip_of, is_loopback
+from bftkit.host.config.hosts import address_key, host_key, ip_of, is_loopback
 from bftkit.web.problems import HttpProblem, ProblemCode
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right, Token, Tokens

@@ -20,9 +20,9 @@ from anyio.abc import TaskStatus
 from uvicorn import Config
 from uvicorn.server import ServerState
 
-from bftkit.config.hosts import for_resolver, is_loopback
-from bftkit.embedding.background import BackgroundTask, asyncio_loop
 from bftkit.errors import ConfigurationError, TemporaryProblem
+from bftkit.host.config.hosts import for_resolver, is_loopback
+from bftkit.host.embedding.background import BackgroundTask, asyncio_loop
 from bftkit.web.connections import MAX_HEAD_BYTES, HttpConnection, ReaderConnection
 from bftkit.web.gateway import Gateway
 

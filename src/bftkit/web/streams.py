@@ -12,8 +12,8 @@ from starlette.requests import HTTPConnection
 from starlette.types import Receive, Scope, Send
 
 from bftkit.client.client import Client
-from bftkit.embedding.background import BackgroundTask
 from bftkit.errors import BftkitError
+from bftkit.host.embedding.background import BackgroundTask
 from bftkit.web.calls import named_call, require_fitting
 from bftkit.web.documents import BlockDocuments, JsonCalls
 from bftkit.web.groups import group_for, group_for_call

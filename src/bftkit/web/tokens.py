@@ -13,10 +13,10 @@ from typing import Annotated, Literal, Self
 import msgspec
 
 from bftkit.client.config import find_client_file
-from bftkit.config.file_format import read_json_file
 from bftkit.errors import ConfigurationError
-from bftkit.storage.plain_file import locked_directory, private_file_problem, reading_files, writing_private_file
-from bftkit.wire.auth import SEED_BYTES, SigningKey
+from bftkit.host.config.file_format import read_json_file
+from bftkit.host.storage.plain_file import locked_directory, private_file_problem, reading_files, writing_private_file
+from bftkit.protocol.wire.auth import SEED_BYTES, SigningKey
 
 TOKENS_FILE = "tokens.json"
 """Name of the file in the folder of a client."""

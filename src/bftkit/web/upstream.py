@@ -13,13 +13,13 @@ import msgspec
 from anyio.abc import TaskStatus
 from websockets.frames import Frame, Opcode
 
+from bftkit.app.typed.procedures import Procedure
+from bftkit.app.typed.schema import Schema
 from bftkit.client.client import Client
 from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.client.following.subscriptions import FIRST_PAUSE_S, LONGEST_PAUSE_S, Block
-from bftkit.embedding.background import BackgroundTask
 from bftkit.errors import BftkitError, ClientError, HistoryTrimmed, NotReady
-from bftkit.typed.procedures import Procedure
-from bftkit.typed.schema import Schema
+from bftkit.host.embedding.background import BackgroundTask
 from bftkit.web.documents import BlockDocuments, result_json
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 

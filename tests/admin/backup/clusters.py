@@ -13,9 +13,9 @@ from bftkit import Client
 from bftkit.admin.backup.from_members import BackupOptions
 from bftkit.admin.backup.restore import restore_backup
 from bftkit.admin.testnet import NewCluster
-from bftkit.config.loader import LimitsSection
+from bftkit.host.config.loader import LimitsSection
+from tests.host.network.loopback_net import LoopbackNet
 from tests.machines import add, get, result
-from tests.network.loopback_net import LoopbackNet
 
 APPLICATION = "tests.machines:KeyValue"
 PATIENT = BackupOptions(timeout_s=60)

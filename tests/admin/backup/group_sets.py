@@ -13,7 +13,7 @@ from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.batteries.store import Store
 from bftkit.cli.main import FINE, run
 from bftkit.client.config import cluster_of
-from bftkit.config.loader import LimitsSection
+from bftkit.host.config.loader import LimitsSection
 
 
 def write_groups(folder, groups=2, replicas=2):

@@ -17,19 +17,19 @@ from bftkit import Client
 from bftkit.admin.backup import from_members
 from bftkit.admin.backup.from_members import BackupOptions, save_backup, save_from_member
 from bftkit.admin.request_file import read_operator_keys
+from bftkit.app.execution.requests import Reason
 from bftkit.client.admin_messages import (
     GetSnapshot,
 )
 from bftkit.client.config import client_parts
 from bftkit.core.merkle import MerkleTree
 from bftkit.errors import ConfigurationError, NotReady, Rejected, StorageError
-from bftkit.execution.requests import Reason
-from bftkit.network.credentials import write_signing_key
+from bftkit.host.network.credentials import write_signing_key
+from bftkit.host.storage.snapshots.store import ServedChunk
 from bftkit.node.backup.file import BackupFile
 from bftkit.node.backup.server import SnapshotList, signed_snapshot_request
 from bftkit.node.node import Node
-from bftkit.storage.snapshots.store import ServedChunk
-from bftkit.wire.auth import SigningKey
+from bftkit.protocol.wire.auth import SigningKey
 from tests.admin.backup.clusters import PATIENT, count, counted, new_net, restored_net, running
 from tests.machines import KeyValue
 

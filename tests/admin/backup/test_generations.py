@@ -32,18 +32,18 @@ from bftkit.admin.backup.restore import restore_backup
 from bftkit.admin.observers import new_observer
 from bftkit.admin.operator import Operator
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.app.execution.blocks import milliseconds_of
+from bftkit.app.typed.idempotency import KeyedCall, KeyState, decode_outcome
+from bftkit.app.typed.procedures import procedure_of
 from bftkit.batteries.locks import Locks
 from bftkit.batteries.queue import Queue
 from bftkit.batteries.store import Store
 from bftkit.cli.main import CHECK_FAILED, FINE, run
 from bftkit.client.config import cluster_of
 from bftkit.client.reconfigure import SwapRequest
-from bftkit.config.genesis_schema import LimitsSection
 from bftkit.core.checkpoint import GENERATION_SPAN, LAST_GENERATION
-from bftkit.execution.blocks import milliseconds_of
+from bftkit.host.config.genesis_schema import LimitsSection
 from bftkit.node.backup.file import BackupFile
-from bftkit.typed.idempotency import KeyedCall, KeyState, decode_outcome
-from bftkit.typed.procedures import procedure_of
 from bftkit.web import Right, Tokens
 from bftkit.web.problems import problem_of
 from tests.admin.backup.clusters import PATIENT, contents

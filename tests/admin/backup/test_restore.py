@@ -18,18 +18,18 @@ from bftkit.admin.cluster_folder import ClusterFolder
 from bftkit.admin.operator import Operator, next_engine
 from bftkit.admin.proof_file import judge_proof
 from bftkit.admin.request_file import read_operator_keys
+from bftkit.app.execution.command_proof import CommandProof
+from bftkit.app.execution.requests import client_domain
 from bftkit.client.config import client_parts, cluster_of
 from bftkit.client.receipt import Receipt
 from bftkit.client.reconfigure import SwapRequest, cancel
-from bftkit.config.chain_file import ChainFile, verify_chain_file
-from bftkit.config.genesis_schema import LimitsSection
 from bftkit.core.merkle import MerkleTree
 from bftkit.errors import ConfigurationError, OutcomeUnknown, Rejected, UnsupportedFormat
-from bftkit.execution.command_proof import CommandProof
-from bftkit.execution.requests import client_domain
+from bftkit.host.config.chain_file import ChainFile, verify_chain_file
+from bftkit.host.config.genesis_schema import LimitsSection
+from bftkit.host.storage.file_header import PREAMBLE_BYTES, encode_preamble
 from bftkit.node.backup.file import MAGIC, VERSION, BackupFile
 from bftkit.node.backup.start_state import START_FILE
-from bftkit.storage.file_header import PREAMBLE_BYTES, encode_preamble
 from tests.admin.backup.clusters import PATIENT, contents, count, counted, new_net, restored_net, running
 from tests.machines import DurableNumbers, KeyValue, add, result
 

@@ -17,17 +17,17 @@ from bftkit.admin.doctor import disk, machine
 from bftkit.admin.doctor.examination import DoctorCheck, examine
 from bftkit.admin.doctor.site import Site
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.config.comparison import KEPT_SETTINGS
-from bftkit.config.loader import split_address
 from bftkit.errors import ConfigurationError
-from bftkit.network.credentials import create_authority, issue, read_authority
+from bftkit.host.config.comparison import KEPT_SETTINGS
+from bftkit.host.config.loader import split_address
+from bftkit.host.network.credentials import create_authority, issue, read_authority
+from bftkit.host.storage import file_system
+from bftkit.host.storage.files import FileStorage
+from bftkit.host.storage.snapshots.store import SnapshotStore
+from bftkit.host.storage.wal.log import Log
 from bftkit.node.from_files import FIRST_GENESIS_FILE, node_parts
 from bftkit.node.safety.first_start import FirstStart
-from bftkit.replica.records import RecordKind
-from bftkit.storage import file_system
-from bftkit.storage.files import FileStorage
-from bftkit.storage.snapshots.store import SnapshotStore
-from bftkit.storage.wal.log import Log
+from bftkit.replication.replica.records import RecordKind
 from bftkit.testing.sim.workload import Sum
 from tests.admin.doctor.patients import BY_CODE, edit, expect, outcome
 

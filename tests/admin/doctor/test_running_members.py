@@ -5,11 +5,11 @@ from msgspec.structs import replace
 
 from bftkit.admin.doctor.site import Answers, Site
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.config.comparison import KEPT_SETTINGS
+from bftkit.client.status.machine_report import DiskUse, MachineReport
+from bftkit.client.status.node_status import Freeze, MissingLink, Silence, SilentNode
+from bftkit.host.config.comparison import KEPT_SETTINGS
+from bftkit.node.monitoring.stall_reasons import disk_stall
 from bftkit.node.monitoring.versions import own_versions
-from bftkit.observability.machine_report import DiskUse, MachineReport
-from bftkit.observability.node_status import Freeze, MissingLink, Silence, SilentNode
-from bftkit.observability.stall_reasons import disk_stall
 from tests.admin.doctor.patients import edit, expect, outcome
 from tests.cli.node_statuses import replica, silent
 

@@ -9,9 +9,9 @@ from typing import Any
 import anyio
 
 from bftkit import NotReady, OutcomeUnknown, TypedCalls
+from bftkit.app.execution.blocks import UNIX_EPOCH
+from bftkit.app.execution.requests import Refusal, Reply
 from bftkit.client.session import CommandRun, Transmit
-from bftkit.execution.blocks import UNIX_EPOCH
-from bftkit.execution.requests import Refusal, Reply
 from bftkit.testing.checks.tagged_machine import tagged
 from bftkit.testing.sim.client import POLICY, SimulatedClient
 from bftkit.testing.sim.signing import SimulatedKey

@@ -9,6 +9,9 @@ import anyio
 import msgspec
 
 from bftkit import NotReady
+from bftkit.app.execution.blocks import BlockSummary, after_block
+from bftkit.app.execution.requests import Reason, Result
+from bftkit.app.execution.user_code import CommandRunner
 from bftkit.client.admin_messages import (
     BLOCK_LISTS,
     AdminOperation,
@@ -19,9 +22,6 @@ from bftkit.client.admin_messages import (
     GetBlocks,
     GetBodies,
 )
-from bftkit.execution.blocks import BlockSummary, after_block
-from bftkit.execution.requests import Reason, Result
-from bftkit.execution.user_code import CommandRunner
 from bftkit.node.history.block_server import BlockServer
 from bftkit.node.history.store import BlockStore
 from bftkit.node.history.waiting import Waiter

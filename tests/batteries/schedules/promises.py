@@ -5,19 +5,19 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.blocks import BlockHeader, milliseconds_of
+from bftkit.app.execution.requests import CommandFailure, Result
+from bftkit.app.typed.procedures import procedure_of
 from bftkit.batteries.dictionary import Dict
 from bftkit.batteries.locks import Lease, Locks
 from bftkit.batteries.queue import Job, Queue
 from bftkit.core.batch import CommittedBatch
-from bftkit.execution.blocks import BlockHeader, milliseconds_of
-from bftkit.execution.requests import CommandFailure, Result
-from bftkit.replica.settings import ReplicaSettings
-from bftkit.replica.time.readings import FRESH_PERIODS
+from bftkit.replication.replica.settings import ReplicaSettings
+from bftkit.replication.replica.time.readings import FRESH_PERIODS
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.checks.tagged_machine import TAG_BYTES
 from bftkit.testing.sim.wall_clock import BEGINNING_MS
 from bftkit.testing.sim.world import World
-from bftkit.typed.procedures import procedure_of
 
 EPSILON_MS = 50
 """How far a good clock is from the true time."""

@@ -24,17 +24,17 @@ import anyio.to_thread
 import msgspec
 
 from bftkit import NotReady, OutcomeUnknown, Rejected, Replicated, command, emit, encode_call, end_of_block, query
+from bftkit.app.execution.user_code import near_fixed_depth
+from bftkit.app.typed import timers
 from bftkit.batteries import lock
 from bftkit.batteries.dictionary import Dict
 from bftkit.batteries.locks import Locks
 from bftkit.batteries.queue import Queue
-from bftkit.execution.user_code import near_fixed_depth
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.profile import profile_of
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import CALLS_OF_A_RUN, CHECK_EVERY, liveness_bound_ms, settle
-from bftkit.typed import timers
 from tests.batteries.schedules.caller import Caller
 from tests.batteries.schedules.histories import History
 from tests.batteries.schedules.promises import EPSILON_MS, LEADER, Promises, expect

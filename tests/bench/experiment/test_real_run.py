@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from bftkit.bench.load.cluster import node_folders, read_record
+from bftkit.admin.processes.cluster import node_folders, read_record
 from bftkit.cli.bench import run as verb
 from bftkit.cli.main import FINE, run
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import anyio
 import pytest
 
+from bftkit.admin.processes.cluster import LocalCluster
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench.load import generator as load
 from bftkit.bench.load.arrivals import sleep_until
-from bftkit.bench.load.cluster import LocalCluster
 from bftkit.bench.load.generator import LoadConfig, LoadGenerator
 from bftkit.bench.load.in_process import InMemory, InProcessClient, in_process_client
 from bftkit.bench.load.process import LoadProcess

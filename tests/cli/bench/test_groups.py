@@ -7,10 +7,10 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit import Client
+from bftkit.admin.processes.cluster import LocalCluster
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.batteries.dictionary import Dict
 from bftkit.bench import run as bench
-from bftkit.bench.load.cluster import LocalCluster
 from bftkit.bench.load.tally import APPLICATION, Tally
 from bftkit.bench.own_load import fillers, puts
 from bftkit.bench.running_cluster import RunningCluster

@@ -8,14 +8,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from bftkit.admin.processes.cluster import LocalCluster
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench import run as bench
-from bftkit.bench.load.cluster import LocalCluster
 from bftkit.bench.own_load import generated, puts
 from bftkit.cli.bench.own_load import LoadChoice
 from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE, USAGE, run
-from bftkit.config.addresses import address_hints
 from bftkit.errors import ConfigurationError
+from bftkit.host.config.addresses import address_hints
 from bftkit.node.load_application import load_application
 
 MODULE = """

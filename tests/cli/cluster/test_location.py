@@ -8,11 +8,11 @@ from pathlib import Path
 import click
 import pytest
 
+from bftkit.admin.processes.cluster import LocalCluster, NodeProcess
 from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
-from bftkit.bench.load.cluster import LocalCluster, NodeProcess
 from bftkit.cli.cluster.location import cluster_option
 from bftkit.cli.main import FINE, UNREACHABLE, USAGE, run
-from bftkit.config.addresses import address_hints
+from bftkit.host.config.addresses import address_hints
 
 
 @pytest.fixture(autouse=True)

@@ -16,7 +16,7 @@ from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.cli.cluster.members import _Joining
 from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE, USAGE, run
 from bftkit.node.reconfig.rotated_keys import read_rotated_keys
-from tests.network.loopback_net import loopback_net
+from tests.host.network.loopback_net import loopback_net
 
 
 @pytest.fixture

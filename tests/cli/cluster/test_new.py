@@ -11,7 +11,7 @@ import pytest
 
 from bftkit.admin.deploy import UNIT_FILE
 from bftkit.cli.main import FINE, USAGE, run
-from bftkit.config.loader import load_node_config
+from bftkit.host.config.loader import load_node_config
 from bftkit.plugins import load_engines
 
 MEMBERS = ["db1=db1.example.org", "db2=192.0.2.7:7000", "db3=[2001:db8::3]", "db4=127.0.0.1:7000"]

@@ -10,9 +10,9 @@ import pytest
 from bftkit.cli.cluster.status import COLUMNS, SHOWN, _table, whole_replicas
 from bftkit.cli.main import FINE, UNREACHABLE, USAGE, run
 from bftkit.client.client import Client
+from bftkit.client.status.node_status import Versions
 from bftkit.errors import OutcomeUnknown
 from bftkit.node.monitoring.versions import own_versions
-from bftkit.observability.node_status import Versions
 from tests.cli.node_statuses import replica, silent
 
 

@@ -11,15 +11,15 @@ from msgspec.structs import replace
 
 from bftkit.admin.doctor.findings import judge_space
 from bftkit.admin.each_group import by_groups
-from bftkit.audit.entry import decode_line, encode_line
 from bftkit.batteries.dictionary import Dict
 from bftkit.blocking import Client
 from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE, USAGE, run
 from bftkit.client.config import cluster_of
-from bftkit.observability.machine_report import DiskUse
+from bftkit.client.status.machine_report import DiskUse
+from bftkit.node.audit.entry import decode_line, encode_line
 from tests.admin.backup.clusters import contents
 from tests.admin.backup.group_sets import in_thread, write_groups
-from tests.routing.clusters import KEYS
+from tests.client.routing.clusters import KEYS
 
 pytestmark = pytest.mark.network
 

@@ -11,8 +11,8 @@ import pytest
 from bftkit.admin.observers import new_observer
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.cli.main import USAGE, run
-from bftkit.config.chain_file import read_chain
-from bftkit.reconfig.lease import LEASE_MS
+from bftkit.host.config.chain_file import read_chain
+from bftkit.protocol.reconfig.lease import LEASE_MS
 from tests.admin.backup.clusters import new_net, running
 
 

@@ -16,8 +16,8 @@ from bftkit.testing.faults.profile import Profile
 @pytest.fixture
 def broken(monkeypatch):
     """Replaces the durability gate with one that holds nothing back."""
-    from bftkit.replica import durability_gate as gate
-    from bftkit.replica.outputs import Append
+    from bftkit.replication.replica import durability_gate as gate
+    from bftkit.replication.replica.outputs import Append
 
     monkeypatch.setattr(gate, "_bypasses_barrier", lambda output: not isinstance(output, Append))
 

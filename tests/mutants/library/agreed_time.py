@@ -2,13 +2,13 @@
 
 from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
-from tests.replica.epochs import test_changes_at_a_time as changes
-from tests.replica.time import test_alarm as alarm
-from tests.replica.time import test_readings as readings
-from tests.replica.time.test_simulated_clocks import LYING, WRONG
+from tests.replication.replica.epochs import test_changes_at_a_time as changes
+from tests.replication.replica.time import test_alarm as alarm
+from tests.replication.replica.time import test_readings as readings
+from tests.replication.replica.time.test_simulated_clocks import LYING, WRONG
 
-_VALIDATION = "bftkit.replica.message_validation:"
-_LOOK = "bftkit.replica.time.alarm:Alarm.look"
+_VALIDATION = "bftkit.replication.replica.message_validation:"
+_LOOK = "bftkit.replication.replica.time.alarm:Alarm.look"
 
 MUTANTS = (
     Mutant(
@@ -56,21 +56,21 @@ MUTANTS = (
     Mutant(
         "time: old readings serve",
         "After a pause, a correct origin gives its commands the time from before it.",
-        "bftkit.replica.time.readings:ClockReadings.refresh",
+        "bftkit.replication.replica.time.readings:ClockReadings.refresh",
         rewriting("since - FRESH_PERIODS * self.period", "0"),
         (BatterySchedules("pbft"),),
     ),
     Mutant(
         "time: a Byzantine member may pass on readings",
         "It makes a correct origin take old readings for those of a quorum.",
-        "bftkit.replica.time.readings:ClockReadings.on_reading",
+        "bftkit.replication.replica.time.readings:ClockReadings.on_reading",
         rewriting("() if settings.distrusts else message.others", "message.others"),
         (GroupTest(readings.test_a_byzantine_member_cannot_pass_on_old_readings),),
     ),
     Mutant(
         "time: readings expire while a batch waits",
         "On slow links an origin never has a quorum of readings.",
-        "bftkit.replica.time.readings:ClockReadings.refresh",
+        "bftkit.replication.replica.time.readings:ClockReadings.refresh",
         rewriting(">= since - ", ">= self._context.now - "),
         (GroupTest(readings.test_answers_that_arrive_far_apart_do_not_stall_a_batch),),
     ),
@@ -91,7 +91,7 @@ MUTANTS = (
     Mutant(
         "time: no batch for a timer",
         "A due timer does not run in an idle group.",
-        "bftkit.replica.batching.dissemination:Dissemination.order_empty",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.order_empty",
         doing_nothing,
         (Schedules(profile=WRONG),),
     ),

@@ -14,14 +14,14 @@ from bftkit.core.leader_schedule import weights_problem
 from bftkit.core.membership import Member, Membership
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement, statement_bytes
-from bftkit.replica.messages import CheckpointVote, StableCheckpoint, message_problem
-from bftkit.replica.records import StepRecord
-from bftkit.replica.signing_guard import SigningGuard
-from bftkit.replica.sync.checkpoints import Checkpoints
+from bftkit.replication.replica.messages import CheckpointVote, StableCheckpoint, message_problem
+from bftkit.replication.replica.records import StepRecord
+from bftkit.replication.replica.signing_guard import SigningGuard
+from bftkit.replication.replica.sync.checkpoints import Checkpoints
 from bftkit.testing.solo import solo_spec
 from tests.mutants.library.schedules import AWAY, BUSY, CHANGING, SPLIT
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing, rewriting
-from tests.replica.parts import body_of, checkpoint_at, settings_of
+from tests.replication.replica.parts import body_of, checkpoint_at, settings_of
 
 
 def _thresholds(change: Callable[[Quorum], Quorum]) -> Any:
@@ -188,28 +188,28 @@ MUTANTS = (
     Mutant(
         "checkpoint: any certificate is good",
         "A certified checkpoint is taken from a peer without a look at its votes (PBFT §4.3).",
-        "bftkit.replica.messages:checkpoint_problem",
+        "bftkit.replication.replica.messages:checkpoint_problem",
         doing_nothing,
         (Schedules(profile=AWAY, behaviour="thin certificates"),),
     ),
     Mutant(
         "signing: what was signed is forgotten",
         "A restarted replica may sign another content for a slot.",
-        "bftkit.replica.signing_guard:SigningGuard.restore",
+        "bftkit.replication.replica.signing_guard:SigningGuard.restore",
         doing_nothing,
         (DirectCheck(_look_at_the_guard_after_a_restart),),
     ),
     Mutant(
         "signing: no low mark",
         "Slots below a stable checkpoint are forgotten, and may be signed again.",
-        "bftkit.replica.signing_guard:SigningGuard.stable",
+        "bftkit.replication.replica.signing_guard:SigningGuard.stable",
         _no_low_mark,
         (DirectCheck(_look_at_the_low_mark),),
     ),
     Mutant(
         "signing: every slot is remembered",
         "Slots below a stable checkpoint are kept for ever.",
-        "bftkit.replica.signing_guard:SigningGuard.stable",
+        "bftkit.replication.replica.signing_guard:SigningGuard.stable",
         _no_forgetting,
         (Schedules(profile=BUSY),),
     ),
@@ -230,14 +230,14 @@ MUTANTS = (
     Mutant(
         "checkpoint: different states are not noticed",
         "No state can get a quorum, and the members wait for one without a word.",
-        "bftkit.replica.sync.checkpoints:Checkpoints.may_become_stable",
+        "bftkit.replication.replica.sync.checkpoints:Checkpoints.may_become_stable",
         lambda original: lambda self, position: True,
         (DirectCheck(_look_at_three_states),),
     ),
     Mutant(
         "checkpoint: one member stops the group",
         "A single member that signs another state keeps all others from taking commands.",
-        "bftkit.replica.sync.checkpoints:Checkpoints.may_become_stable",
+        "bftkit.replication.replica.sync.checkpoints:Checkpoints.may_become_stable",
         _alarm_at_any_difference,
         (Schedules(profile=BUSY, behaviour="wrong roots"),),
     ),

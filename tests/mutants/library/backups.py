@@ -4,14 +4,14 @@ from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
+from bftkit.app.execution.requests import client_domain
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.merkle import MerkleRoot
-from bftkit.execution.requests import client_domain
 from bftkit.node.backup.file import SHORTEST_CHUNK_BYTES, BackupManifest
 from tests.admin.backup.group_sets import look_at_a_foreign_file, look_at_an_older_file
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing, rewriting
-from tests.replica.parts import genesis_of
+from tests.replication.replica.parts import genesis_of
 
 _STATE = replace(EMPTY_CHECKPOINT, position=8, height=8, state_root=b"s" * 32)
 
@@ -53,7 +53,7 @@ MUTANTS = (
     Mutant(
         "backup: the checkpoint needs no certificate",
         "A backup holds a state that a quorum has signed (decision 0060).",
-        "bftkit.reconfig.inclusion_proof:certification_problem",
+        "bftkit.protocol.reconfig.inclusion_proof:certification_problem",
         doing_nothing,
         (DirectCheck(_look_at_an_unsigned_checkpoint),),
     ),

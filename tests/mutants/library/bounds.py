@@ -5,8 +5,8 @@ from typing import Any
 import msgspec
 
 from bftkit.core.batch import BatchRef
-from bftkit.replica.batching.body_index import BodyIndex
-from bftkit.replica.sync.read_index import ReadQueue
+from bftkit.replication.replica.batching.body_index import BodyIndex
+from bftkit.replication.replica.sync.read_index import ReadQueue
 from bftkit.testing.checks.memory_bounds import READERS_AT_ONCE
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, REPEATING, SPLIT
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
@@ -14,10 +14,10 @@ from tests.node import test_apply_loop
 from tests.node.state import test_frequent_restarts
 from tests.plugins import test_hanging_application
 from tests.plugins.hotstuff import test_pacemaker
-from tests.replica import test_recovery
-from tests.replica.epochs import test_lagging_member
-from tests.replica.parts import settings_of
-from tests.replica.sync import test_catch_up, test_pending_snapshots
+from tests.replication.replica import test_recovery
+from tests.replication.replica.epochs import test_lagging_member
+from tests.replication.replica.parts import settings_of
+from tests.replication.replica.sync import test_catch_up, test_pending_snapshots
 
 _LONG = msgspec.structs.replace(BUSY, envelopes=80)
 """Many snapshots, one after the other."""
@@ -74,7 +74,7 @@ MUTANTS = (
         Mutant(
             f"work: {what} are never sent",
             "A limit on answers must not leave a correct member without them.",
-            f"bftkit.replica.{target}",
+            f"bftkit.replication.replica.{target}",
             doing_nothing,
             (Schedules(profile=profile),),
         )
@@ -88,70 +88,70 @@ MUTANTS = (
     Mutant(
         "sizes: committed batches are kept for ever",
         "A durable snapshot does not free the batches whose effect it contains.",
-        "bftkit.replica.batching.dissemination:Dissemination.trim",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.trim",
         doing_nothing,
         (Schedules(profile=BUSY),),
     ),
     Mutant(
         "sizes: snapshots are never removed",
         "The disk keeps every snapshot that was ever made.",
-        "bftkit.storage.snapshots.store:SnapshotStore.prune",
+        "bftkit.host.storage.snapshots.store:SnapshotStore.prune",
         lambda original: lambda self, keep=2: [],
         (Schedules(profile=_LONG), Schedules(profile=CRASHES)),
     ),
     Mutant(
         "sizes: segments are never removed",
         "The log keeps segments of which nothing is needed.",
-        "bftkit.storage.wal.log:Log.trim",
+        "bftkit.host.storage.wal.log:Log.trim",
         doing_nothing,
         (Schedules(profile=_LONG),),
     ),
     Mutant(
         "sizes: the log is never trimmed",
         "A durable snapshot makes nothing in the log needless.",
-        "bftkit.replica.sync.checkpointing:Checkpointing.trim",
+        "bftkit.replication.replica.sync.checkpointing:Checkpointing.trim",
         _never_trimmed,
         (Schedules(profile=msgspec.structs.replace(_LONG, envelopes=240, think_ms=2, duration_ms=8_000)),),
     ),
     Mutant(
         "sizes: only the newest certificate ahead is kept",
         "A member that always lags never reaches that one, so it saves no snapshot and trims nothing.",
-        "bftkit.replica.sync.checkpoints:Checkpoints.note_ahead",
+        "bftkit.replication.replica.sync.checkpoints:Checkpoints.note_ahead",
         rewriting("{min(known), max(known)}", "{max(known)}"),
         (GroupTest(test_pending_snapshots.test_a_member_that_always_lags_trims_its_log, (41, 4)),),
     ),
     Mutant(
         "sizes: a restart forgets the certificates ahead",
         "A lagging member whose runs are short reaches none, so it saves no snapshot and trims nothing.",
-        "bftkit.replica.sync.checkpointing:Checkpointing._note_ahead",
+        "bftkit.replication.replica.sync.checkpointing:Checkpointing._note_ahead",
         rewriting("oldest.position != self._logged_ahead", "False"),
         (GroupTest(test_pending_snapshots.test_a_member_that_always_lags_and_restarts_often_trims_its_log, (30, 8)),),
     ),
     Mutant(
         "sizes: a restart saves no overdue snapshot",
         "A lagging member whose runs are short keeps only states for which it gets no certificate.",
-        "bftkit.replica.sync.commit_log:CommitLog.execute_next",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.execute_next",
         rewriting("is_overdue or ", ""),
         (GroupTest(test_pending_snapshots.test_a_member_that_always_lags_and_restarts_often_trims_its_log, (50, 100)),),
     ),
     Mutant(
         "sizes: an overdue snapshot counts as saved",
         "An application's own database may be past that state. Each restart then begins the period again.",
-        "bftkit.replica.sync.checkpointing:Checkpointing.vote",
+        "bftkit.replication.replica.sync.checkpointing:Checkpointing.vote",
         rewriting("if is_overdue:", "if False:"),
         (GroupTest(test_frequent_restarts.test_the_log_stays_short, ("database", 0, 12)),),
     ),
     Mutant(
         "sizes: no snapshot is due at the end of an epoch",
         "A member that lags by whole epochs gets no other certificates, so it saves no snapshot and trims nothing.",
-        "bftkit.replica.sync.commit_log:CommitLog.execute_next",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.execute_next",
         rewriting("is_needed or self._is_due(", "is_needed or not at_cut and self._is_due("),
         (GroupTest(test_lagging_member.test_a_member_that_lags_by_more_than_an_epoch_trims_its_log),),
     ),
     Mutant(
         "snapshots: states are not compared once the end of the epoch is decided",
         "A member that lags saves a state that differs under the certificate of the others, and trims its log.",
-        "bftkit.replica.sync.checkpointing:Checkpointing.vote",
+        "bftkit.replication.replica.sync.checkpointing:Checkpointing.vote",
         rewriting("if position <", "if self._host.guard.epoch_closed or position <"),
         (GroupTest(test_lagging_member.test_a_state_that_differs_is_not_saved_after_the_epoch_has_ended),),
     ),
@@ -166,7 +166,7 @@ MUTANTS = (
         Mutant(
             f"sizes: the first snapshot after a restart trims {what}",
             "The log keeps what the snapshot of the earlier run needs, and no more.",
-            "bftkit.replica.sync.checkpointing:Checkpointing.restart_from",
+            "bftkit.replication.replica.sync.checkpointing:Checkpointing.restart_from",
             rewriting("= needed_from", f"= {index}"),
             fails(test_recovery.test_runs_with_one_snapshot_each_trim_the_log_and_keep_the_older_snapshot_usable, True),
         )
@@ -182,35 +182,35 @@ MUTANTS = (
     Mutant(
         "sizes: votes for any checkpoint are counted",
         "Votes are kept for checkpoints at any distance ahead, as many as a Byzantine member invents.",
-        "bftkit.replica.sync.checkpoints:_MAX_CHECKPOINTS_AHEAD",
+        "bftkit.replication.replica.sync.checkpoints:_MAX_CHECKPOINTS_AHEAD",
         lambda original: 1 << 40,
         (Schedules(profile=BUSY, behaviour="flooding checkpoints"),),
     ),
     Mutant(
         "sizes: votes of others are never forgotten",
         "The votes that have made a checkpoint stable are kept.",
-        "bftkit.replica.sync.checkpoints:Checkpoints.mark_stable",
+        "bftkit.replication.replica.sync.checkpoints:Checkpoints.mark_stable",
         _own_votes_only,
         (Schedules(profile=BUSY),),
     ),
     Mutant(
         "sizes: roots are never forgotten",
         "Height and log root of every checkpoint are kept.",
-        "bftkit.replica.sync.commit_log:CommitLog.trim",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.trim",
         _with_roots,
         (Schedules(profile=BUSY),),
     ),
     Mutant(
         "sizes: what was decided is not taken again",
         "The names of requests are kept after their decision, and one that comes again is never answered.",
-        "bftkit.replica.batching.mempool:Mempool.on_executing",
+        "bftkit.replication.replica.batching.mempool:Mempool.on_executing",
         rewriting("del self._known_keys[submission.key]", "pass"),
         (Schedules(profile=BUSY), Schedules(profile=REPEATING)),
     ),
     Mutant(
         "sizes: bodies that no peer has are requested for ever",
         "What was made up once is asked for until the end of time.",
-        "bftkit.replica.batching.body_index:BodyIndex.ask_again",
+        "bftkit.replication.replica.batching.body_index:BodyIndex.ask_again",
         lambda original: lambda self, executed, requested: original(self, executed, self.missing),
         (DirectCheck(_check_bodies_that_no_peer_has),),
     ),
@@ -255,14 +255,14 @@ MUTANTS = (
     Mutant(
         "sizes: any number of commits that were not requested",
         "A Byzantine peer fills the memory of a member whose application hangs.",
-        "bftkit.replica.epochs.commit_gate:CommitGate._decide_fetched",
+        "bftkit.replication.replica.epochs.commit_gate:CommitGate._decide_fetched",
         rewriting(">= MAX_UNEXECUTED", ">= 1 << 40"),
         (GroupTest(test_catch_up.test_a_peer_cannot_lengthen_a_full_backlog_with_commits_that_were_not_requested),),
     ),
     Mutant(
         "sizes: any number of readers",
         "Readers wait at one member, however many they are.",
-        "bftkit.replica.sync.read_index:MAX_READERS",
+        "bftkit.replication.replica.sync.read_index:MAX_READERS",
         lambda original: 1 << 40,
         (DirectCheck(_look_at_a_crowd_of_readers),),
     ),

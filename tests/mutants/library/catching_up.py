@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import msgspec
 
-from bftkit.replica.sync import peers
+from bftkit.replication.replica.sync import peers
 from tests.mutants.library.dissemination import LOSSY
 from tests.mutants.library.schedules import BUSY, CHANGING, CRASHES
 from tests.mutants.runner import Mutant, Schedules, rewriting
@@ -51,42 +51,42 @@ MUTANTS = (
     Mutant(
         "recovery: committed batches wait again",
         "A restarted replica takes committed batches for undecided ones, and never discards them from their tracks.",
-        "bftkit.replica.recovery:_History.undecided",
+        "bftkit.replication.replica.recovery:_History.undecided",
         rewriting(" and ref not in self.commits.used", ""),
         (Schedules(profile=CRASHES),),
     ),
     Mutant(
         "recovery: the engine does not learn of waiting batches",
         "Batches that were stored and not committed before a restart are never proposed or offered again.",
-        "bftkit.replica.batching.dissemination:Dissemination.start",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.start",
         rewriting("self.has_news = True", "self._tracks.closed.clear()"),
         (Schedules(profile=CRASHES),),
     ),
     Mutant(
         "recovery: reconfiguration commands in the log are overlooked",
         "A restarted replica misses a change that is ordered behind its snapshot, and runs past the end of the epoch.",
-        "bftkit.replica.recovery:_History.bodies",
+        "bftkit.replication.replica.recovery:_History.bodies",
         _without_commands,
         (Schedules("raft", 3, RESTARTING),),
     ),
     Mutant(
         "recovery: the pending change of the snapshot is forgotten",
         "A replica that restarts from a snapshot in the middle of a change does not end the epoch with the others.",
-        "bftkit.replica.recovery:recover",
+        "bftkit.replication.replica.recovery:recover",
         _without_changes,
         (Schedules("raft", 3, RESTARTING),),
     ),
     Mutant(
         "replica: a peer that is ahead starts no catch-up",
         "A replica that missed the last commits of an idle group stays behind, although its peers say that it lags.",
-        "bftkit.replica.sync.peers:Peers.on_status",
+        "bftkit.replication.replica.sync.peers:Peers.on_status",
         _without_catching_up,
         (Schedules(profile=LOSSY),),
     ),
     Mutant(
         "replica: small batches never make a snapshot due",
         "With short commands, commits pile up in memory and in the log, and a restart executes all of them again.",
-        "bftkit.replica.sync.commit_log:CommitLog._is_due",
+        "bftkit.replication.replica.sync.commit_log:CommitLog._is_due",
         _by_bytes_only,
         (Schedules("raft", 3, BUSY),),
     ),

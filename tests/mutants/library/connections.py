@@ -6,20 +6,20 @@ from datetime import UTC, datetime
 import anyio
 from anyio.streams.stapled import StapledObjectStream
 
+from bftkit.core.channel import PROPOSALS
 from bftkit.core.epoch import Revocation
 from bftkit.errors import HandshakeRefused
-from bftkit.network.authenticator import Authenticator
-from bftkit.network.connection import STALLED_WRITE_MS, FramedConnection, NetworkTuning
-from bftkit.network.listener import UnauthenticatedConnections
-from bftkit.wire.auth import SigningKey
-from bftkit.wire.framing import CAPS, HANDSHAKE_FRAMES, FrameDecoder, FrameType, encode_frame
-from bftkit.wire.handshake import ChannelIdentity, Handshake, LocalIdentity
-from bftkit.wire.priority_channel import PROPOSALS
-from tests.member import test_requests
+from bftkit.host.network.authenticator import Authenticator
+from bftkit.host.network.connection import STALLED_WRITE_MS, FramedConnection, NetworkTuning
+from bftkit.host.network.listener import UnauthenticatedConnections
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.protocol.wire.framing import CAPS, HANDSHAKE_FRAMES, FrameDecoder, FrameType, encode_frame
+from bftkit.protocol.wire.handshake import ChannelIdentity, Handshake, LocalIdentity
+from tests.host.network import test_entrances
+from tests.host.network.stalled_peer import StalledPeer
 from tests.mutants.library.wire import shake_hands
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing, fails
-from tests.network import test_entrances
-from tests.network.stalled_peer import StalledPeer
+from tests.replication.member import test_requests
 from tests.virtual_time import run_in_virtual_time
 
 
@@ -171,63 +171,63 @@ MUTANTS = (
     Mutant(
         "handshake: a revoked certificate is accepted",
         "A client goes on after the operators have revoked its certificate.",
-        "bftkit.wire.handshake:revocation_problem",
+        "bftkit.protocol.wire.handshake:revocation_problem",
         doing_nothing,
         (DirectCheck(_look_at_a_revoked_client),),
     ),
     Mutant(
         "member: waiting requests of a revoked client are submitted",
         "A revoked client fills its queue, and the member serves that while the connection closes.",
-        "bftkit.member.requests:Requests.drop_revoked",
+        "bftkit.replication.member.requests:Requests.drop_revoked",
         doing_nothing,
         fails(test_requests.test_waiting_requests_of_a_revoked_client_are_not_submitted_in_the_next_epoch, True),
     ),
     Mutant(
         "handshake: a refused claim keeps its entrance",
         "Workers that fail in a loop lock out the others at their address.",
-        "bftkit.network.listener:Entrances.on_refused",
+        "bftkit.host.network.listener:Entrances.on_refused",
         doing_nothing,
         fails(test_entrances.test_a_claim_counts_as_refused_at_one_address_until_it_authenticates_or_is_forgotten),
     ),
     Mutant(
         "connection: a backlog is never dropped",
         "A peer that has lost messages and reads again gets all old batches before the state that it needs.",
-        "bftkit.network.outbox:Outbox.drop_backlog",
+        "bftkit.host.network.outbox:Outbox.drop_backlog",
         doing_nothing,
         (DirectCheck(_look_at_a_stalled_write),),
     ),
     Mutant(
         "connection: pings are read without a pause",
         "A peer may flood a node with PING and PONG frames, which no allowance limits.",
-        "bftkit.network.connection:SIGNAL_PAUSE_S",
+        "bftkit.host.network.connection:SIGNAL_PAUSE_S",
         lambda original: 0.0,
         (DirectCheck(_look_at_a_flood_of_signals),),
     ),
     Mutant(
         "connection: long address frames pause no longer than pings",
         "A peer may have a node decode hundreds of the longest ADDRESSES frames in a second, and pays for none.",
-        "bftkit.network.connection:SIGNAL_BYTES",
+        "bftkit.host.network.connection:SIGNAL_BYTES",
         lambda original: 1 << 40,
         (DirectCheck(_look_at_long_address_frames),),
     ),
     Mutant(
         "handshake: a member reconnects without a pause",
         "A member may keep a node busy with one handshake after the other, which no allowance limits.",
-        "bftkit.network.authenticator:Authenticator._wait_for_turn",
+        "bftkit.host.network.authenticator:Authenticator._wait_for_turn",
         lambda original: lambda self, peer: anyio.lowlevel.checkpoint(),
         (DirectCheck(_look_at_a_member_that_keeps_reconnecting),),
     ),
     Mutant(
         "handshake: failures cost their address nothing",
         "Any host may keep a node busy with handshakes that it lets fail.",
-        "bftkit.network.listener:UnauthenticatedConnections.charge",
+        "bftkit.host.network.listener:UnauthenticatedConnections.charge",
         doing_nothing,
         (DirectCheck(_look_at_an_address_that_keeps_failing),),
     ),
     Mutant(
         "handshake: new addresses have no common budget",
         "A host with many addresses may keep a node busy with handshakes.",
-        "bftkit.network.listener:FREE_ATTEMPTS",
+        "bftkit.host.network.listener:FREE_ATTEMPTS",
         lambda original: 1 << 40,
         (DirectCheck(_look_at_ever_new_addresses),),
     ),

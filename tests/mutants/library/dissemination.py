@@ -13,14 +13,14 @@ MUTANTS = (
     Mutant(
         "bodies: one that arrives after its commit waits for another",
         "A batch whose body comes late stays in its track for ever, and is proposed again.",
-        "bftkit.replica.batching.dissemination:Dissemination._store",
+        "bftkit.replication.replica.batching.dissemination:Dissemination._store",
         rewriting("not self._bodies.is_committed(body.ref.digest)", "True"),
         (Schedules(profile=msgspec.structs.replace(LOSSY, lost_bulk=4)),),
     ),
     Mutant(
         "bodies: those of a commit are not fetched",
         "A replica that learns of a commit without having voted for it lacks the batch, and executes nothing more.",
-        "bftkit.replica.batching.dissemination:Dissemination.on_decided",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.on_decided",
         rewriting("self._fetch([", "(["),
         (Schedules(profile=LOSSY),),
     ),

@@ -6,17 +6,17 @@ import msgspec
 
 from bftkit.client.admin_messages import GetBlocks
 from tests.client import test_epoch_gate as clients
-from tests.history import test_store as history
-from tests.member import test_missed_end as members
 from tests.mutants.runner import GroupTest, Mutant, answering, doing_nothing, fails, rewriting
-from tests.observer import test_lease as observers
-from tests.reconfig import test_lease as leases
-from tests.reconfig import test_tolerance as tolerance
-from tests.reconfig import test_trust as anchors
-from tests.replica.batching import test_proposers as proposers
-from tests.replica.epochs import test_unproven_log as logs
-from tests.replica.sync import test_certified_log as pages
-from tests.replica.sync import test_state_sources as sources
+from tests.node.history import test_store as history
+from tests.protocol.reconfig import test_lease as leases
+from tests.protocol.reconfig import test_tolerance as tolerance
+from tests.protocol.reconfig import test_trust as anchors
+from tests.replication.member import test_missed_end as members
+from tests.replication.observer import test_lease as observers
+from tests.replication.replica.batching import test_proposers as proposers
+from tests.replication.replica.epochs import test_unproven_log as logs
+from tests.replication.replica.sync import test_certified_log as pages
+from tests.replication.replica.sync import test_state_sources as sources
 from tests.trust.schedule import run_seed
 
 
@@ -65,14 +65,14 @@ MUTANTS = (
     Mutant(
         "trust: old keys prove a row",
         "A verifier accepts only the signers of the newest known epoch.",
-        "bftkit.reconfig.trust:TrustAnchor.proof_problem",
+        "bftkit.protocol.reconfig.trust:TrustAnchor.proof_problem",
         answering(None),
         (Forgery("forged row proof"),),
     ),
     Mutant(
         "trust: a member needs no lease",
         "A member executes the commits of Raft only under a lease.",
-        "bftkit.replica.epochs.confirmations:Confirmations.has_lease",
+        "bftkit.replication.replica.epochs.confirmations:Confirmations.has_lease",
         answering(True),
         (Forgery("n3 decides"),),
     ),
@@ -86,7 +86,7 @@ MUTANTS = (
     Mutant(
         "trust: a proof may bypass the anchor",
         "The chain in a proof must contain the anchor.",
-        "bftkit.reconfig.trust:TrustAnchor.proof_problem",
+        "bftkit.protocol.reconfig.trust:TrustAnchor.proof_problem",
         rewriting("!= self:", "is None:"),
         fails(anchors.test_a_longer_chain_that_bypasses_the_anchor_is_refused),
     ),
@@ -100,84 +100,84 @@ MUTANTS = (
     Mutant(
         "trust: a minority grants a lease",
         "A lease counts from the oldest nonce of a quorum.",
-        "bftkit.reconfig.lease:EpochLease.add",
+        "bftkit.protocol.reconfig.lease:EpochLease.add",
         rewriting("[-self._quorum]", "[-1]"),
         fails(leases.test_a_lease_counts_from_the_oldest_nonce_that_the_quorum_needs),
     ),
     Mutant(
         "trust: any nonce counts",
         "Only nonces of this run and epoch count.",
-        "bftkit.reconfig.lease:EpochLease.is_own",
+        "bftkit.protocol.reconfig.lease:EpochLease.is_own",
         answering(True),
         fails(leases.test_nonces_of_another_run_or_epoch_or_with_an_altered_time_do_not_count),
     ),
     Mutant(
         "trust: a lease survives a suspension",
         "A lease also expires by the wall clock.",
-        "bftkit.reconfig.lease:EpochLease.is_valid",
+        "bftkit.protocol.reconfig.lease:EpochLease.is_valid",
         rewriting("self._read_clock()", "0"),
         fails(leases.test_a_suspension_that_only_the_wall_clock_shows_ends_the_lease),
     ),
     Mutant(
         "trust: a lease never expires",
         "A lease expires by the monotonic clock.",
-        "bftkit.reconfig.lease:EpochLease.is_valid",
+        "bftkit.protocol.reconfig.lease:EpochLease.is_valid",
         rewriting("now - start", "0"),
         fails(leases.test_a_lease_counts_from_the_oldest_nonce_that_the_quorum_needs),
     ),
     Mutant(
         "trust: a relay may forge confirmations",
         "Each relayed confirmation is verified.",
-        "bftkit.replica.messages:EpochConfirmation.is_signed",
+        "bftkit.replication.replica.messages:EpochConfirmation.is_signed",
         answering(True),
         fails(members.test_a_forged_confirmation_does_not_count),
     ),
     Mutant(
         "trust: an observer's neighbour may forge confirmations",
         "An observer verifies each confirmation.",
-        "bftkit.observer.evidence:KnownEpochs.is_signed",
+        "bftkit.replication.observer.evidence:KnownEpochs.is_signed",
         answering(True),
         (GroupTest(observers.test_a_member_of_an_ended_epoch_cannot_feed_an_observer, ((0, 1, 2),)),),
     ),
     Mutant(
         "trust: an observer needs no lease",
         "An observer accepts positions only under a lease.",
-        "bftkit.observer.fetching:Fetcher._on_supply",
+        "bftkit.replication.observer.fetching:Fetcher._on_supply",
         rewriting("if not self._lease.is_valid:", "if False:"),
         (GroupTest(observers.test_a_member_of_an_ended_epoch_cannot_feed_an_observer, ((0,),)),),
     ),
     Mutant(
         "trust: an observer takes any snapshot",
         "An observer downloads only a proven snapshot.",
-        "bftkit.observer.fetching:Fetcher._is_proven",
+        "bftkit.replication.observer.fetching:Fetcher._is_proven",
         answering(True),
         (GroupTest(observers.test_an_uncertified_snapshot_needs_the_signatures_of_f_plus_one_members),),
     ),
     Mutant(
         "trust: a read index needs no lease",
         "A read index passes the gate like a commit.",
-        "bftkit.replica.epochs.commit_gate:CommitGate.on_read_index",
+        "bftkit.replication.replica.epochs.commit_gate:CommitGate.on_read_index",
         rewriting("has_lease():", "has_lease() and False:"),
         fails(members.test_a_read_index_waits_too),
     ),
     Mutant(
         "trust: a lease outlasts the handoff",
         "Once the handoff is known, only the certified log counts.",
-        "bftkit.replica.epochs.commit_gate:CommitGate.on_transitions",
+        "bftkit.replication.replica.epochs.commit_gate:CommitGate.on_transitions",
         doing_nothing,
         fails(members.test_a_lease_releases_nothing_once_the_handoff_is_known),
     ),
     Mutant(
         "trust: any page of positions counts",
         "A page must lead to a certified hash.",
-        "bftkit.replica.sync.certified_log:CertifiedLog.add",
+        "bftkit.replication.replica.sync.certified_log:CertifiedLog.add",
         rewriting("hashes[-1] != self._certified[-1].commit_hash", "False"),
         fails(pages.test_a_page_with_other_batches_or_another_division_into_positions_is_refused),
     ),
     Mutant(
         "trust: a false checkpoint certifies blocks",
         "Only a checkpoint with a correct signer keeps the blocks of a false log.",
-        "bftkit.replica.epochs.transition:last_true_height",
+        "bftkit.replication.replica.epochs.transition:last_true_height",
         answering(4),
         (GroupTest(logs.test_the_blocks_of_a_false_log_are_discarded_also_after_a_restart, (30,)),),
     ),
@@ -205,70 +205,70 @@ MUTANTS = (
     Mutant(
         "trust: removed keys are harmless",
         "A removed key counts as hostile forever.",
-        "bftkit.reconfig.tolerance:hostile_keys",
+        "bftkit.protocol.reconfig.tolerance:hostile_keys",
         rewriting("len(old.members) - retained + ", ""),
         fails(tolerance.test_removed_keys_count_as_hostile_forever),
     ),
     Mutant(
         "trust: one offer proves a snapshot",
         "An uncertified snapshot needs f + 1 equal offers.",
-        "bftkit.replica.sync.state_transfer:certifies_bytes",
+        "bftkit.replication.replica.sync.state_transfer:certifies_bytes",
         answering(True),
         fails(sources.test_an_uncertified_snapshot_needs_f_plus_one_equal_offers),
     ),
     Mutant(
         "trust: a restart renews a proposer's budget",
         "The use of a proposer's budget is logged.",
-        "bftkit.replica.batching.dissemination:Dissemination.on_body",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.on_body",
         rewriting("proposer is not None and", "False and"),
         fails(proposers.test_the_budget_of_a_proposer_survives_restarts_and_trimming),
     ),
     Mutant(
         "trust: void batches are stored",
         "A further version is stored only for the next position.",
-        "bftkit.replica.batching.dissemination:Dissemination.needs",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.needs",
         rewriting("request.position <=", "0 <="),
         fails(proposers.test_further_versions_of_certified_batches_are_stored_only_for_the_next_position),
     ),
     Mutant(
         "trust: a fork replaces the anchor",
         "A member rejects transitions that contradict the known ones.",
-        "bftkit.replica.epochs.transition:first_fork",
+        "bftkit.replication.replica.epochs.transition:first_fork",
         answering(None),
         (GroupTest(logs.test_a_fork_does_not_replace_the_chain_of_the_operator),),
     ),
     Mutant(
         "trust: an offer needs no lease",
         "A part of the chain does not make one offer count.",
-        "bftkit.replica.sync.state_transfer:StateTransfer._includes_honest",
+        "bftkit.replication.replica.sync.state_transfer:StateTransfer._includes_honest",
         rewriting("self._confirmations.has_lease()", "newest.epoch > settings.epoch"),
         fails(members.test_a_part_of_the_chain_does_not_make_one_offer_count),
     ),
     Mutant(
         "trust: a member without a lease logs without end",
         "The records of an unconfirmed epoch are bounded.",
-        "bftkit.replica.epochs.commit_gate:CommitGate.extend_record_limit",
+        "bftkit.replication.replica.epochs.commit_gate:CommitGate.extend_record_limit",
         answering(True),
         fails(members.test_a_member_without_a_lease_logs_a_bounded_number_of_records),
     ),
     Mutant(
         "trust: a contradicted epoch certifies blocks",
         "No checkpoint of an epoch with a proven lie certifies a block.",
-        "bftkit.replica.sync.commit_log:CommitLog.distrust_after",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.distrust_after",
         doing_nothing,
         (GroupTest(logs.test_a_hidden_transition_does_not_make_a_false_checkpoint_count),),
     ),
     Mutant(
         "trust: an old key speaks for its successor",
         "Only the present key of a member shows that it has entered an epoch.",
-        "bftkit.replica.sync.peers:Peers.enter_epoch",
+        "bftkit.replication.replica.sync.peers:Peers.enter_epoch",
         rewriting("not in self._keys", "is None"),
         (GroupTest(logs.test_a_stolen_key_cannot_claim_that_its_successor_has_entered_an_epoch),),
     ),
     Mutant(
         "trust: a quorum of the newest epoch needs an old lease",
         "Offers count without a lease if they come from a quorum of the newest known epoch.",
-        "bftkit.replica.sync.state_transfer:StateTransfer._includes_honest",
+        "bftkit.replication.replica.sync.state_transfer:StateTransfer._includes_honest",
         rewriting("len(successors) >=", "-1 >="),
         (GroupTest(logs.test_a_quorum_of_the_newest_epoch_needs_no_lease_of_an_earlier_one),),
     ),

@@ -5,21 +5,21 @@ from typing import Any
 
 import msgspec
 
-from bftkit.config.chain_file import ChainFile, verify_chain_file
+from bftkit.app.execution.executor import Executor
 from bftkit.core.batch import BatchBody, make_batch
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.ids import digest_of
 from bftkit.core.outputs import Send
 from bftkit.errors import MalformedMessage
-from bftkit.execution.executor import Executor
-from bftkit.reconfig.change import Change, ChangeRequest, change_problem, config_after
-from bftkit.reconfig.commands import CommitChange, ProposeChange, encode_control
-from bftkit.reconfig.epoch_chain import BrokenChain, Thresholds, verify_epoch_chain
-from bftkit.replica.inputs import EngineLoaded
-from bftkit.replica.message_validation import validate_message
-from bftkit.replica.messages import Commits, NoProgress
-from bftkit.replica.outputs import LoadEngine
+from bftkit.host.config.chain_file import ChainFile, verify_chain_file
+from bftkit.protocol.reconfig.change import Change, ChangeRequest, change_problem, config_after
+from bftkit.protocol.reconfig.commands import CommitChange, ProposeChange, encode_control
+from bftkit.protocol.reconfig.epoch_chain import BrokenChain, Thresholds, verify_epoch_chain
+from bftkit.replication.replica.inputs import EngineLoaded
+from bftkit.replication.replica.message_validation import validate_message
+from bftkit.replication.replica.messages import Commits, NoProgress
+from bftkit.replication.replica.outputs import LoadEngine
 from bftkit.testing.byzantine.members import tolerated_byzantine
 from bftkit.testing.engine_specs import spec_of, usual_options
 from bftkit.testing.sim.node import SimulatedNode
@@ -37,7 +37,7 @@ from tests.mutants.runner import (
     fails,
     rewriting,
 )
-from tests.replica.epochs import test_skip_epochs, test_unproven_log
+from tests.replication.replica.epochs import test_skip_epochs, test_unproven_log
 
 ONCE = msgspec.structs.replace(CHANGING, swaps=1, clients=2)
 
@@ -237,21 +237,21 @@ MUTANTS = (
     Mutant(
         "handoff: learners are heard like members",
         "Who has no vote says what only members may say.",
-        "bftkit.replica.message_validation:_authorize",
+        "bftkit.replication.replica.message_validation:_authorize",
         lambda original: lambda settings, sender, request: None,
         (DirectCheck(_look_at_a_learner_that_votes),),
     ),
     Mutant(
         "handoff: one signature is enough",
         "An epoch begins with the word of one member.",
-        "bftkit.reconfig.epoch_chain:thresholds",
+        "bftkit.protocol.reconfig.epoch_chain:thresholds",
         lambda original: lambda old, new: Thresholds(1, 1),
         (Schedules(profile=CHANGING),),
     ),
     Mutant(
         "handoff: those who leave speak for those who stay",
         "Members of the epoch that ends count as members of the next one.",
-        "bftkit.reconfig.epoch_chain:same_members",
+        "bftkit.protocol.reconfig.epoch_chain:same_members",
         lambda original: lambda old, new: True,
         (Schedules("raft", 5, CHANGING),),
     ),
@@ -272,77 +272,77 @@ MUTANTS = (
     Mutant(
         "handoff: another state is taken for one's own",
         "A member whose state is not what was handed over goes on with it.",
-        "bftkit.replica.epochs.transition:NextEpoch.try_enter",
+        "bftkit.replication.replica.epochs.transition:NextEpoch.try_enter",
         _taking_their_word,
         (DirectCheck(_look_at_a_state_of_its_own),),
     ),
     Mutant(
         "handoff: one member proves a crash-tolerant epoch",
         "Once a Byzantine epoch has begun, no single member proves what was decided before (decision 0099).",
-        "bftkit.replica.epochs.commit_gate:needs_certified_log",
+        "bftkit.replication.replica.epochs.commit_gate:needs_certified_log",
         lambda original: lambda config, later: False,
         (ArrangedSchedules(_with_false_commits),),
     ),
     Mutant(
         "handoff: a lagging member waits for all remaining peers",
         "A smaller group stops after one crash, because its lagging member never skips to the newest epoch.",
-        "bftkit.replica.epochs.skip_epochs:reachable_transitions",
+        "bftkit.replication.replica.epochs.skip_epochs:reachable_transitions",
         rewriting("_most_absent(newest)", "0"),
         (GroupTest(test_skip_epochs.test_a_majority_of_a_smaller_group_brings_back_its_lagging_member, (7,)),),
     ),
     Mutant(
         "handoff: lagging members wait for each other",
         "A group with two lagging members stops after f crashes, although a quorum is up.",
-        "bftkit.replica.epochs.skip_epochs:reachable_transitions",
+        "bftkit.replication.replica.epochs.skip_epochs:reachable_transitions",
         rewriting("_most_absent(newest)", "newest.faults"),
         (GroupTest(test_skip_epochs.test_two_lagging_members_do_not_wait_for_each_other),),
     ),
     Mutant(
         "handoff: the operator's chain does not end the trust",
         "A member takes commits on one peer's word, although it holds the proof that a Byzantine epoch has begun.",
-        "bftkit.replica.epochs.transition:NextEpoch.try_enter",
+        "bftkit.replication.replica.epochs.transition:NextEpoch.try_enter",
         rewriting("if self.known:", "if self.proven:"),
         fails(test_skip_epochs.test_a_supplied_chain_ends_the_trust_in_single_members),
     ),
     Mutant(
         "handoff: the operator's chain discards the final state",
         "The members that are left all wait for a snapshot, which each of them could have saved.",
-        "bftkit.replica.epochs.transition:NextEpoch.on_chain_given",
+        "bftkit.replication.replica.epochs.transition:NextEpoch.on_chain_given",
         rewriting("self._commits.ends_at(links[-1].start)", "False"),
         (GroupTest(test_skip_epochs.test_a_supplied_chain_does_not_make_members_discard_the_final_state),),
     ),
     Mutant(
         "handoff: a logged certificate outlives its epoch",
         "A member that was deceived in a crash-tolerant epoch freezes when the true log reaches that position.",
-        "bftkit.replica.recovery:_History._enter",
+        "bftkit.replication.replica.recovery:_History._enter",
         rewriting("self.ahead = None", "pass"),
         (GroupTest(test_unproven_log.test_a_false_certificate_in_the_log_ends_with_its_epoch),),
     ),
     Mutant(
         "handoff: offers of removed members count",
         "Two Byzantine members lead a lagging one to an epoch for which no correct member has a snapshot.",
-        "bftkit.replica.epochs.skip_epochs:reachable_transitions",
+        "bftkit.replication.replica.epochs.skip_epochs:reachable_transitions",
         rewriting("(offered[peer] for peer in peers)", "offered"),
         fails(test_skip_epochs.test_the_offer_of_a_removed_member_does_not_count_in_the_smaller_group),
     ),
     Mutant(
         "handoff: a skip forgets the later transitions",
         "A member stays in a crash-tolerant epoch whose end it knows, and trusts single peers there (decision 0099).",
-        "bftkit.replica.epochs.transition:NextEpoch.skip_to",
+        "bftkit.replication.replica.epochs.transition:NextEpoch.skip_to",
         rewriting("self._enter(", "self.proven = (); self._enter("),
         fails(test_skip_epochs.test_no_offer_makes_a_member_trust_a_crash_tolerant_epoch_whose_end_it_knows),
     ),
     Mutant(
         "handoff: a larger group needs no more offers",
         "Its Byzantine members lead a lagging one to an epoch for which no correct member has a snapshot.",
-        "bftkit.replica.epochs.skip_epochs:reachable_transitions",
+        "bftkit.replication.replica.epochs.skip_epochs:reachable_transitions",
         rewriting("newest.weak", "1"),
         (GroupTest(test_skip_epochs.test_a_larger_group_needs_more_offers),),
     ),
     Mutant(
         "handoff: promoted learners confirm a snapshot",
         "The f + 1 offers that prove a snapshot may all be Byzantine.",
-        "bftkit.replica.sync.state_transfer:StateTransfer._includes_honest",
+        "bftkit.replication.replica.sync.state_transfer:StateTransfer._includes_honest",
         rewriting("newest.quorum.weak", "settings.membership.quorum.weak"),
         fails(test_skip_epochs.test_promoted_learners_do_not_confirm_a_snapshot_of_the_smaller_group),
     ),
@@ -355,63 +355,71 @@ MUTANTS = (
             (GroupTest(test_skip_epochs.test_promoted_learners_alone_bring_back_a_lagging_member, (25,)),),
         )
         for what, target, change in (
-            ("bodies", "bftkit.replica.batching.body_index:BodyIndex._sources", rewriting(".others", ".other_members")),
-            ("snapshot", "bftkit.replica.epochs.epoch_sync:EpochSync._is_member", rewriting("bool(known)", "False")),
+            (
+                "bodies",
+                "bftkit.replication.replica.batching.body_index:BodyIndex._sources",
+                rewriting(".others", ".other_members"),
+            ),
+            (
+                "snapshot",
+                "bftkit.replication.replica.epochs.epoch_sync:EpochSync._is_member",
+                rewriting("bool(known)", "False"),
+            ),
         )
     ),
     Mutant(
         "handoff: changes are not in the root",
         "A state may be handed on with another change under way than the log says.",
-        "bftkit.execution.executor:Executor.roots",
+        "bftkit.app.execution.executor:Executor.roots",
         lambda original: lambda self: (original(self)[0], self.sessions.root()),
         (DirectCheck(_look_at_the_root),),
     ),
     Mutant(
         "handoff: sessions are not in the root",
         "A state may be handed on with other sessions, so that commands execute twice.",
-        "bftkit.execution.executor:Executor.roots",
+        "bftkit.app.execution.executor:Executor.roots",
         lambda original: lambda self: (original(self)[0], digest_of("around", self.changes.state)),
         (DirectCheck(_look_at_the_root),),
     ),
     Mutant(
         "change: anybody may ask",
         "A change begins though no operator has signed it.",
-        "bftkit.reconfig.change:authority_problem",
+        "bftkit.protocol.reconfig.change:authority_problem",
         doing_nothing,
         (ArrangedSchedules(_with_an_uninvited_change),),
     ),
     Mutant(
         "change: a downgrade needs no consent",
         "A group that survives liars becomes one that does not, and nobody has said so.",
-        "bftkit.reconfig.change:_faults_problem",
+        "bftkit.protocol.reconfig.change:_faults_problem",
         doing_nothing,
         (DirectCheck(_look_at_downgrades),),
     ),
     Mutant(
         "change: nobody need be ready",
         "An epoch ends when one member could go on in the next one.",
-        "bftkit.reconfig.commands:ready_needed",
+        "bftkit.protocol.reconfig.commands:ready_needed",
         lambda original: lambda old, change: 1,
         (ArrangedSchedules(_with_missing_engines),),
     ),
     Mutant(
         "change: members are taken after the seal",
         "The next epoch has the members, and the engine, that somebody has asked for after the end was ordered.",
-        "bftkit.reconfig.commands:ChangeStateMachine._apply",
+        "bftkit.protocol.reconfig.commands:ChangeStateMachine._apply",
         _listening_on,
         (Schedules(profile=CHANGING),),
     ),
     Mutant(
         "change: what was cancelled comes back",
         "A change that is over begins again when its request is repeated.",
-        "bftkit.reconfig.commands:ChangeStateMachine._close",
+        "bftkit.protocol.reconfig.commands:ChangeStateMachine._close",
         _forgetting_what_is_over,
         (Schedules(profile=CHANGING),),
     ),
     Mutant(
         "change: the height that operators chose is ignored",
         "A change that is signed for a later height takes effect at once, and can no longer be cancelled.",
-        "bftkit.reconfig.commands:ChangeStateMachine._apply",
+        "bftkit.protocol.reconfig.commands:ChangeStateMachine._apply",
         _ending_at_once,
         (Schedules("raft", 3, CHANGING),),
     ),

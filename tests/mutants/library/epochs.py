@@ -10,12 +10,12 @@ from bftkit.core.ids import DIGEST_BYTES
 from bftkit.core.inputs import Received
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement
-from bftkit.reconfig.commands import ChangeStateMachine, ProposeChange
-from bftkit.reconfig.epoch_chain import HANDOFF_KIND
-from bftkit.replica.outputs import Append, EnterEpoch
-from bftkit.replica.records import RecordKind, StepRecord
-from bftkit.replica.signing_guard import SigningGuard
-from bftkit.replica.sync.commit_log import CommitLog
+from bftkit.protocol.reconfig.commands import ChangeStateMachine, ProposeChange
+from bftkit.protocol.reconfig.epoch_chain import HANDOFF_KIND
+from bftkit.replication.replica.outputs import Append, EnterEpoch
+from bftkit.replication.replica.records import RecordKind, StepRecord
+from bftkit.replication.replica.signing_guard import SigningGuard
+from bftkit.replication.replica.sync.commit_log import CommitLog
 from bftkit.testing.faults.disk_files import CrashMode
 from tests.mutants.library.schedules import CHANGING
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
@@ -212,147 +212,147 @@ MUTANTS = (
     Mutant(
         "epochs: the engine goes on after the end",
         "The engine is not informed that its epoch has ended, and continues to vote.",
-        "bftkit.replica.engine_io:EngineHost.close_epoch",
+        "bftkit.replication.replica.engine_io:EngineHost.close_epoch",
         doing_nothing,
         (CALM,),
     ),
     Mutant(
         "epochs: no fence",
         "A member that has signed the end of an epoch signs other things in it.",
-        "bftkit.replica.signing_guard:SigningGuard.admit",
+        "bftkit.replication.replica.signing_guard:SigningGuard.admit",
         _without_fence,
         (CALM, CRASHING),
     ),
     Mutant(
         "epochs: the fence is in memory only",
         "After a restart a member signs on in an epoch whose end it had signed.",
-        "bftkit.replica.signing_guard:SigningGuard.restore",
+        "bftkit.replication.replica.signing_guard:SigningGuard.restore",
         _fence_in_memory,
         (DirectCheck(_look_at_the_fence_after_a_restart),),
     ),
     Mutant(
         "epochs: the new epoch is not recorded",
         "After a restart a member is in the epoch before.",
-        "bftkit.replica.context:ReplicaContext.append_transitions",
+        "bftkit.replication.replica.context:ReplicaContext.append_transitions",
         _unrecorded,
         (CRASHING,),
     ),
     Mutant(
         "epochs: no barrier in front of the new epoch",
         "A member speaks in the next epoch before it is on its disk that this one is over.",
-        "bftkit.replica.context:ReplicaContext.append_transitions",
+        "bftkit.replication.replica.context:ReplicaContext.append_transitions",
         _without_barrier,
         (CRASHING,),
     ),
     Mutant(
         "epochs: the new epoch is recorded behind its first votes",
         "The handoff comes into the log behind what the next engine records.",
-        "bftkit.replica.replica:Replica._finish",
+        "bftkit.replication.replica.replica:Replica._finish",
         _recorded_late,
         (CRASHING,),
     ),
     Mutant(
         "epochs: the end is wherever a member is",
         "Members hand over the state at what they have decided last, in place of the cut.",
-        "bftkit.replica.epochs.epoch_end:EpochEnd._end",
+        "bftkit.replication.replica.epochs.epoch_end:EpochEnd._end",
         _ending_where_it_is,
         (BEHIND,),
     ),
     Mutant(
         "epochs: the whole position is kept",
         "Batches behind the end of an epoch execute when they stand at the same position.",
-        "bftkit.replica.sync.commit_log:CommitLog.truncate_at_epoch_end",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.truncate_at_epoch_end",
         _whole_position,
         (BEHIND,),
     ),
     Mutant(
         "epochs: nothing is cut off",
         "What was decided behind the end of an epoch is executed.",
-        "bftkit.replica.sync.commit_log:CommitLog.truncate_at_epoch_end",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.truncate_at_epoch_end",
         lambda original: lambda self, position, height: (),
         (CALM,),
     ),
     Mutant(
         "epochs: what was cut off stays committed",
         "Batches that were decided behind the end of an epoch are kept as if they had a height.",
-        "bftkit.replica.sync.commit_log:CommitLog.truncate_at_epoch_end",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.truncate_at_epoch_end",
         _forgetting_what_is_behind,
         (DirectCheck(_look_behind_an_end),),
     ),
     Mutant(
         "epochs: the newest change wins",
         "A change begins while another one is under way.",
-        "bftkit.reconfig.commands:ChangeStateMachine._apply",
+        "bftkit.protocol.reconfig.commands:ChangeStateMachine._apply",
         _newest_first,
         (CALM,),
     ),
     Mutant(
         "epochs: old messages are heard",
         "What was said in an epoch that is over reaches the engine of the next one.",
-        "bftkit.replica.replica:Replica._on_received",
+        "bftkit.replication.replica.replica:Replica._on_received",
         _any_epoch,
         (CALM,),
     ),
     Mutant(
         "epochs: no state is needed",
         "A replica that skips to an epoch without its state executes from the state that it has.",
-        "bftkit.replica.sync.commit_log:CommitLog.lacks_state",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.lacks_state",
         lambda original: property(lambda self: False),
         (AWAY, FIVE),
     ),
     Mutant(
         "epochs: lagging members are not informed",
         "A member that missed a transition is never sent it.",
-        "bftkit.replica.epochs.epoch_sync:EpochSync.on_other_epoch",
+        "bftkit.replication.replica.epochs.epoch_sync:EpochSync.on_other_epoch",
         doing_nothing,
         (AWAY,),
     ),
     Mutant(
         "epochs: new members find no snapshot",
         "The state at the cut is not kept for those who come without one.",
-        "bftkit.replica.sync.checkpointing:Checkpointing.save_stable_state",
+        "bftkit.replication.replica.sync.checkpointing:Checkpointing.save_stable_state",
         doing_nothing,
         (msgspec.structs.replace(FIVE, first=29),),
     ),
     Mutant(
         "epochs: everything is said once",
         "Ready votes and transition votes are sent only once.",
-        "bftkit.replica.epochs.transition:NextEpoch.on_timer",
+        "bftkit.replication.replica.epochs.transition:NextEpoch.on_timer",
         doing_nothing,
         (BEHIND,),
     ),
     Mutant(
         "epochs: changes are not in the snapshot",
         "A replica that starts from a snapshot does not know the reconfiguration that was open in it.",
-        "bftkit.execution.executor:Executor.snapshot",
+        "bftkit.app.execution.executor:Executor.snapshot",
         _without_changes,
         (AWAY, CRASHING),
     ),
     Mutant(
         "recovery: handoffs are forgotten",
         "A replica that starts again takes what its log says of several epochs for that of one.",
-        "bftkit.replica.recovery:_History.take",
+        "bftkit.replication.replica.recovery:_History.take",
         _without_handoffs,
         (CRASHING,),
     ),
     Mutant(
         "recovery: what was cut off is back",
         "A replica that starts again knows of decisions behind the end of an epoch.",
-        "bftkit.replica.recovery:_History._enter",
+        "bftkit.replication.replica.recovery:_History._enter",
         _cutting_nothing,
         (CRASHING, BEHIND),
     ),
     Mutant(
         "epochs: the signing guard keeps the votes of the last epoch",
         "Views begin at 0 again, so members refuse to sign the votes of the new engine and the group stalls.",
-        "bftkit.replica.engine_io:EngineHost.enter_epoch",
+        "bftkit.replication.replica.engine_io:EngineHost.enter_epoch",
         _keeping_slots,
         (Schedules(profile=CHANGING),),
     ),
     Mutant(
         "epochs: timers and early messages overtake the start of their epoch",
         "The runtime gets outputs of an epoch that it has not entered, and the new engine loses its election timer.",
-        "bftkit.replica.durability_gate:DurabilityGate.submit",
+        "bftkit.replication.replica.durability_gate:DurabilityGate.submit",
         _passing_the_start_of_an_epoch,
         (Schedules("raft", 3, msgspec.structs.replace(CHANGING, sync_us=(100, 20_000))),),
     ),

@@ -1,7 +1,7 @@
 """The genesis of an application, broken on purpose."""
 
+from tests.app.typed import test_first_state
 from tests.mutants.runner import Mutant, fails, rewriting
-from tests.typed import test_first_state
 
 MUTANTS = (
     Mutant(
@@ -21,7 +21,7 @@ MUTANTS = (
     Mutant(
         "genesis: it runs in later epochs",
         "A member that joins and a restored cluster start from a snapshot.",
-        "bftkit.execution.first_state:begin",
+        "bftkit.app.execution.first_state:begin",
         rewriting("genesis.start == EMPTY_CHECKPOINT", "True"),
         fails(test_first_state.test_an_epoch_that_starts_from_a_state_runs_no_genesis),
     ),

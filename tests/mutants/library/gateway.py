@@ -1,10 +1,10 @@
 """Idempotency keys and the gateway's guard, broken on purpose."""
 
+from tests.app.typed import test_idempotency as keys
 from tests.mutants.runner import Mutant, fails, rewriting
-from tests.typed import test_idempotency as keys
 from tests.web import test_guard as guard
 
-_CLAIM, _ADMIT = "bftkit.typed.idempotency:IdempotencyKeys._claim", "bftkit.web.guard:Guard.admit"
+_CLAIM, _ADMIT = "bftkit.app.typed.idempotency:IdempotencyKeys._claim", "bftkit.web.guard:Guard.admit"
 _IN_TIME = fails(keys.test_a_repeat_that_is_sent_in_time_is_never_executed_however_late_it_is_ordered)
 _FULL = fails(keys.test_a_full_share_or_table_refuses_new_keys_and_keeps_the_old_ones)
 _LOCAL = fails(guard.test_only_this_machine_reads_without_a_token_and_never_writes)
@@ -27,14 +27,14 @@ MUTANTS = (
     Mutant(
         "keys: callers share their keys",
         "No caller can take the key, or read the result, of another (decision 0078).",
-        "bftkit.typed.idempotency:_name_of",
+        "bftkit.app.typed.idempotency:_name_of",
         rewriting("caller() + ", ""),
         fails(keys.test_a_key_belongs_to_one_caller),
     ),
     Mutant(
         "keys: an exception is not kept",
         "A repeat gets the outcome of the first call (decision 0078).",
-        "bftkit.typed.idempotency:IdempotencyKeys.apply",
+        "bftkit.app.typed.idempotency:IdempotencyKeys.apply",
         rewriting("not is_local(error)", "False"),
         fails(keys.test_a_refusal_is_final_for_its_key),
     ),

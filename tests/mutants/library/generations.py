@@ -7,11 +7,11 @@ from tempfile import TemporaryDirectory
 
 import anyio
 
-from bftkit.observability.causes import Survey, agreed_time_ahead
+from bftkit.client.status.causes import Survey, agreed_time_ahead
 from tests.admin.backup import test_generations
 from tests.cli.node_statuses import replica
+from tests.client.status.test_causes import four
 from tests.mutants.runner import DirectCheck, Mutant, fails, rewriting
-from tests.observability.test_causes import four
 
 
 def _in_directory(test: Callable[[Path], Awaitable[None]]) -> None:
@@ -51,7 +51,7 @@ MUTANTS = (
     _mutant(
         "counters continue from the backup",
         "Fencing tokens, job numbers and timer numbers rise across a restore.",
-        "execution.blocks:next_number",
+        "app.execution.blocks:next_number",
         "generation() * GENERATION_SPAN",
         "0",
         _NUMBERS,
@@ -75,7 +75,7 @@ MUTANTS = (
     _mutant(
         "one member reports a wrong time",
         "A Byzantine member cannot make the tools advise a restore.",
-        "observability.causes:agreed_time_ahead",
+        "client.status.causes:agreed_time_ahead",
         "len(survey.names) - survey.quorum",
         "0",
         (DirectCheck(_look_at_one_false_report),),

@@ -3,13 +3,13 @@
 from collections.abc import Callable
 from typing import Any
 
-from tests.execution import test_governing as by_the_log
+from tests.app.execution import test_governing as by_the_log
 from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, rewriting
-from tests.replica.epochs import test_governing as by_members
+from tests.replication.replica.epochs import test_governing as by_members
 
-_BLOCK = "bftkit.execution.governing:GovernedBlock."
-_AUTHORITY = "bftkit.reconfig.commands:authority_problem"
-_EVIDENCE = "bftkit.replica.message_validation:evidence_problem"
+_BLOCK = "bftkit.app.execution.governing:GovernedBlock."
+_AUTHORITY = "bftkit.protocol.reconfig.commands:authority_problem"
+_EVIDENCE = "bftkit.replication.replica.message_validation:evidence_problem"
 _QUORUM = by_members.test_only_a_quorum_of_a_governed_group_stands_for_the_operators
 _GUILT = by_members.test_evidence_is_only_what_no_correct_member_signs
 _ONCE = by_the_log.test_evidence_runs_once_for_a_member_and_epoch_also_after_a_snapshot
@@ -48,7 +48,7 @@ MUTANTS = (
     _mutant(
         "a change grants the permission",
         "A reconfiguration lets the application govern.",
-        "tests.replica.epochs.test_governing:change_problem",
+        "tests.replication.replica.epochs.test_governing:change_problem",
         "new.governed != old.governed",
         "False",
         by_members.test_no_change_lets_an_application_govern,
@@ -56,7 +56,7 @@ MUTANTS = (
     _mutant(
         "a change of another epoch is signed",
         "A member signs what its application has requested for another epoch.",
-        "bftkit.replica.epochs.governing:Governing._change",
+        "bftkit.replication.replica.epochs.governing:Governing._change",
         "is_current and ",
         "",
         by_members.test_a_member_signs_only_the_change_that_its_own_state_requests,
@@ -64,14 +64,14 @@ MUTANTS = (
     Mutant(
         "governing: a silent member vetoes",
         "The change of an application waits for all members.",
-        "bftkit.execution.governing:next_step",
+        "bftkit.app.execution.governing:next_step",
         rewriting("allow_missing=True", "allow_missing=False"),
         (GroupTest(by_members.test_a_silent_member_cannot_veto_a_change),),
     ),
     _mutant(
         "new members vote at once",
         "A new member gets a vote before it holds the state (Raft thesis §4.2.1).",
-        "bftkit.execution.governing:next_step",
+        "bftkit.app.execution.governing:next_step",
         "if new_learners:",
         "if False:",
         _IN_ORDER,
@@ -79,7 +79,7 @@ MUTANTS = (
     _mutant(
         "requests are not checked",
         "A request is accepted although the group must not make its change.",
-        "bftkit.execution.governing:next_step",
+        "bftkit.app.execution.governing:next_step",
         "change_problem(Genesis(before, EMPTY_CHECKPOINT), change) or ",
         "",
         by_the_log.test_a_downgrade_must_be_allowed_and_the_faults_of_the_genesis_stay_tolerated,
@@ -87,7 +87,7 @@ MUTANTS = (
     Mutant(
         "governing: a failed command requests",
         "The request of a command that has raised is carried out.",
-        "bftkit.execution.governing:GroupCalls.undo",
+        "bftkit.app.execution.governing:GroupCalls.undo",
         doing_nothing,
         fails(by_the_log.test_a_command_that_raises_requests_nothing),
     ),
@@ -102,7 +102,7 @@ MUTANTS = (
     _mutant(
         "the order of the genesis file counts",
         "Members whose genesis files list them in different orders request different changes, and diverge.",
-        "bftkit.execution.executor:Executor.__init__",
+        "bftkit.app.execution.executor:Executor.__init__",
         ".in_order()",
         "",
         by_the_log.test_the_order_of_the_members_in_a_genesis_file_changes_no_request,
@@ -134,7 +134,7 @@ MUTANTS = (
     _mutant(
         "signatures of a request are not verified",
         "One member forges the signatures of a quorum, and changes the group.",
-        "bftkit.replica.message_validation:control_claims",
+        "bftkit.replication.replica.message_validation:control_claims",
         "certificate_claims(domain, request.authority, authority_keys(genesis.config, request.authority))",
         "()",
         _QUORUM,
@@ -142,7 +142,7 @@ MUTANTS = (
     _mutant(
         "an abandoned epoch drops requests",
         "Requests that wait are lost in a fallback.",
-        "bftkit.execution.executor:Executor.enter_epoch",
+        "bftkit.app.execution.executor:Executor.enter_epoch",
         "self.changes.state.governance.requests",
         "()",
         by_the_log.test_a_request_outlasts_a_change_of_the_operators_and_an_abandoned_epoch,
@@ -150,7 +150,7 @@ MUTANTS = (
     _mutant(
         "no block follows an abandoned epoch",
         "After a fallback, a request waits for the next command of a client.",
-        "bftkit.replica.epochs.governing:Governing._lacks_block",
+        "bftkit.replication.replica.epochs.governing:Governing._lacks_block",
         "return is_outdated",
         "return False",
         by_members.test_a_request_gets_a_block_after_an_abandoned_epoch,
@@ -198,7 +198,7 @@ MUTANTS = (
     _mutant(
         "evidence is not verified",
         "Forged signatures accuse a member.",
-        "bftkit.replica.message_validation:control_claims",
+        "bftkit.replication.replica.message_validation:control_claims",
         "in evidence.claims()",
         "in ()",
         _GUILT,
@@ -206,7 +206,7 @@ MUTANTS = (
     _mutant(
         "evidence with another key",
         "The signatures of one member accuse another.",
-        "bftkit.replica.message_validation:control_problem",
+        "bftkit.replication.replica.message_validation:control_problem",
         " and members[evidence.signer].public_key == public_key",
         "",
         _GUILT,

@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from typing import Any
 
-from tests.history import test_feed, test_in_memory, test_remote, test_store
 from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, rewriting
+from tests.node.history import test_feed, test_in_memory, test_remote, test_store
 
 _ONCE = test_feed.test_every_subscriber_sees_every_event_once_and_in_order, range(6)
 _QUICK_LIAR = test_feed.test_a_quick_liar_neither_slows_a_reader_down_nor_forges_bodies
@@ -67,21 +67,21 @@ MUTANTS = (
     _mutant(
         "the events of a failed command stay",
         "Subscribers see what has not happened.",
-        "execution.events:BlockEvents.undo",
+        "app.execution.events:BlockEvents.undo",
         doing_nothing,
         test_in_memory.test_the_events_of_a_failed_command_vanish_and_events_are_limited,
     ),
     _mutant(
         "the hash leaves out the events",
         "Members with different events sign one checkpoint.",
-        "execution.blocks:block_body",
+        "app.execution.blocks:block_body",
         rewriting("failures, events))", "failures, ()))"),
         test_in_memory.test_the_hash_of_a_block_covers_its_events,
     ),
     _mutant(
         "the state is committed before the blocks are durable",
         "A loss of power leaves a gap on all members.",
-        "execution.executor:Executor.sync_blocks",
+        "app.execution.executor:Executor.sync_blocks",
         doing_nothing,
         test_in_memory.test_the_blocks_of_a_committed_state_survive_a_loss_of_power,
     ),
@@ -116,7 +116,7 @@ MUTANTS = (
     _mutant(
         "a watch ignores the members",
         "A watch of the members misses their change.",
-        "execution.blocks:BlockUse.is_used",
+        "app.execution.blocks:BlockUse.is_used",
         lambda _: property(lambda use: False, lambda use, value: None),
         test_in_memory.test_a_watch_notices_other_members,
     ),

@@ -8,20 +8,27 @@ import anyio
 import msgspec
 import pytest
 
+from bftkit.app.execution.requests import (
+    AnyRequest,
+    ClientRequest,
+    CloseSession,
+    OpenSession,
+    ReadRequest,
+    SignedCommands,
+)
 from bftkit.core.skip import BATCH
 from bftkit.errors import ConfigurationError, MalformedMessage
-from bftkit.execution.requests import AnyRequest, ClientRequest, CloseSession, OpenSession, ReadRequest, SignedCommands
+from tests.app.execution import test_ordered_queries, test_sessions
+from tests.app.typed import test_user_code_in_codecs as codecs
 from tests.core import test_bounds
-from tests.execution import test_ordered_queries, test_sessions
 from tests.hostile import simulated
 from tests.hostile.campaign import draw
 from tests.hostile.moves import moves
 from tests.hostile.record import Record
-from tests.member import test_skip_gate
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, answering, fails, rewriting
-from tests.replica.epochs import test_learner
-from tests.typed import test_user_code_in_codecs as codecs
-from tests.wire import test_permissions
+from tests.protocol.wire import test_permissions
+from tests.replication.member import test_skip_gate
+from tests.replication.replica.epochs import test_learner
 
 
 class _Unbounded(ClientRequest, frozen=True, tag=1):
@@ -65,7 +72,7 @@ MUTANTS = [
     Mutant(
         "hostile: the sequences in a batch are unbounded",
         "Sums of the numbers in a request can be encoded.",
-        "bftkit.execution.requests:decode_batch",
+        "bftkit.app.execution.requests:decode_batch",
         lambda original: _decode_unbounded,
         (GroupTest(generated_batches_leave_the_state_encodable),),
     ),
@@ -86,42 +93,42 @@ MUTANTS = [
     Mutant(
         "hostile: user code in a decoder counts as damage",
         "An exception of the application fails only its call.",
-        "bftkit.typed.values:ValueCodec.user_error",
+        "bftkit.app.typed.values:ValueCodec.user_error",
         answering(None),
         (DirectCheck(_look_at_a_row_that_raises),),
     ),
     Mutant(
         "hostile: a row of another program only fails its call",
         "An error that concerns one machine stops its node.",
-        "bftkit.typed.values:ValueCodec.user_error",
+        "bftkit.app.typed.values:ValueCodec.user_error",
         answering(ValueError()),
         fails(codecs.test_a_row_of_another_program_still_stops_the_node),
     ),
     Mutant(
         "hostile: a minority skips an entry",
         "A member skips a log entry only together with a quorum.",
-        "bftkit.member.skip_gate:SkipGate.end_turn",
+        "bftkit.replication.member.skip_gate:SkipGate.end_turn",
         rewriting("quorum.quorum", "quorum.weak"),
         (GroupTest(test_skip_gate.test_a_minority_does_not_skip_an_entry_of_its_own_log, (BATCH,)),),
     ),
     Mutant(
         "hostile: a learner asks the engine about a vote",
         "No message of a member crashes a learner.",
-        "bftkit.replica.replica:Replica.is_redundant",
+        "bftkit.replication.replica.replica:Replica.is_redundant",
         rewriting("not settings.has_vote or ", ""),
         (GroupTest(test_learner.test_a_learner_survives_messages_that_are_meant_for_members, ("pbft",)),),
     ),
     Mutant(
         "hostile: the root leaves out results that are stored apart",
         "A peer cannot change any result in a snapshot.",
-        "bftkit.execution.sessions:_digest",
+        "bftkit.app.execution.sessions:_digest",
         rewriting("(first, separate[first])", "first"),
         fails(test_sessions.test_the_root_covers_results_that_are_stored_apart),
     ),
     Mutant(
         "hostile: a withheld answer takes no room",
         "The answers that one batch of reads computes are bounded.",
-        "bftkit.execution.ordered_queries:OrderedQueries.answer",
+        "bftkit.app.execution.ordered_queries:OrderedQueries.answer",
         rewriting("room -= size", "room -= len(reply.answer)"),
         fails(test_ordered_queries.test_an_answer_that_is_too_long_takes_the_room_of_its_batch),
     ),

@@ -5,12 +5,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from bftkit.core.batch import BatchHeader, batch_statement
-from tests.member import test_ingress
 from tests.mutants.library.schedules import CHANGING, CRASHES
 from tests.mutants.library.tracks import FLOODING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, answering, doing_nothing, fails, rewriting
-from tests.replica.batching import test_dissemination, test_tracks, test_used_numbers
-from tests.replica.batching.engine_view import settled
+from tests.replication.member import test_ingress
+from tests.replication.replica.batching import test_dissemination, test_tracks, test_used_numbers
+from tests.replication.replica.batching.engine_view import settled
 
 
 def _without_numbers(original: Any) -> Any:
@@ -41,7 +41,7 @@ MUTANTS = (
     Mutant(
         "numbers: a void reference takes effect",
         "Only the first decided reference with a number gets a height.",
-        "bftkit.replica.sync.commit_log:CommitLog.add",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.add",
         rewriting(
             "tuple(filter(self.used.use, entry.refs))", "tuple(ref for ref in entry.refs if self.used.use(ref) or True)"
         ),
@@ -50,35 +50,35 @@ MUTANTS = (
     Mutant(
         "numbers: one behind a gap takes effect again",
         "A number is used once, also while a lower one is unused.",
-        "bftkit.replica.batching.used_numbers:UsedNumbers.use",
+        "bftkit.replication.replica.batching.used_numbers:UsedNumbers.use",
         rewriting(" or (origin, ref.number) in above:", ":"),
         fails(test_used_numbers.test_a_log_with_void_references_has_the_heights_roots_and_paths_of_one_without_them),
     ),
     Mutant(
         "numbers: a closed gap is not passed",
         "When a gap closes, the window moves past all used numbers behind it.",
-        "bftkit.replica.batching.used_numbers:UsedNumbers.use",
+        "bftkit.replication.replica.batching.used_numbers:UsedNumbers.use",
         rewriting("while (origin, low + 1)", "if (origin, low + 1)"),
         fails(test_used_numbers.test_a_track_without_gaps_takes_no_more_room_as_it_grows),
     ),
     Mutant(
         "numbers: checkpoints hold none",
         "A replica that continues from a snapshot finds the same references void as the others.",
-        "bftkit.replica.batching.used_numbers:UsedNumbers.encode",
+        "bftkit.replication.replica.batching.used_numbers:UsedNumbers.encode",
         answering(b""),
         (Schedules(profile=CRASHES),),
     ),
     Mutant(
         "numbers: checkpoints lack those behind a gap",
         "A checkpoint holds the used numbers above an unused one too.",
-        "bftkit.replica.batching.used_numbers:UsedNumbers.encode",
+        "bftkit.replication.replica.batching.used_numbers:UsedNumbers.encode",
         rewriting("sorted(self._above)", "[]"),
         (GroupTest(test_used_numbers.test_a_replica_that_fetches_a_snapshot_executes_no_number_again),),
     ),
     Mutant(
         "numbers: the bytes depend on what was looked up",
         "Replicas with the same log sign the same checkpoint.",
-        "bftkit.replica.batching.used_numbers:UsedNumbers.encode",
+        "bftkit.replication.replica.batching.used_numbers:UsedNumbers.encode",
         rewriting(" if track[1]", ""),
         (Schedules(profile=CRASHES),),
     ),
@@ -92,21 +92,21 @@ MUTANTS = (
     Mutant(
         "numbers: those of an installed snapshot are ignored",
         "A replica takes the used numbers from the checkpoint that it skips to.",
-        "bftkit.replica.sync.commit_log:CommitLog.skip_to_checkpoint",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.skip_to_checkpoint",
         rewriting("UsedNumbers(checkpoint.tracks)", "UsedNumbers()"),
         (GroupTest(test_used_numbers.test_a_replica_that_fetches_a_snapshot_executes_no_number_again),),
     ),
     Mutant(
         "numbers: a restart forgets those of the snapshot",
         "A restarted replica takes the used numbers from the checkpoint of its snapshot.",
-        "bftkit.replica.sync.commit_log:CommitLog.__init__",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.__init__",
         rewriting("UsedNumbers(base.tracks)", "UsedNumbers()"),
         (Schedules(profile=CRASHES),),
     ),
     Mutant(
         "numbers: they outlive their epoch",
         "All tracks begin at 1 in each epoch.",
-        "bftkit.replica.sync.commit_log:CommitLog.enter_epoch",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.enter_epoch",
         doing_nothing,
         (
             GroupTest(
@@ -118,7 +118,7 @@ MUTANTS = (
     Mutant(
         "numbers: a restart carries them into the next epoch",
         "Recovery lets the tracks begin again at each transition in the log.",
-        "bftkit.replica.recovery:_History._enter",
+        "bftkit.replication.replica.recovery:_History._enter",
         rewriting("self.commits.enter_epoch()", "pass"),
         (
             GroupTest(
@@ -130,7 +130,7 @@ MUTANTS = (
     Mutant(
         "numbers: a restart revives batches of an earlier epoch",
         "Undecided batches end with their epoch, also those in the log.",
-        "bftkit.replica.recovery:_History.undecided",
+        "bftkit.replication.replica.recovery:_History.undecided",
         rewriting("ref.epoch == settings.epoch and ", ""),
         (
             GroupTest(
@@ -142,21 +142,21 @@ MUTANTS = (
     Mutant(
         "numbers: a batch of another epoch is taken",
         "A batch of an earlier epoch is not stored, although its number is free again.",
-        "bftkit.replica.batching.tracks:Tracks.takes",
+        "bftkit.replication.replica.batching.tracks:Tracks.takes",
         rewriting("epoch == self._context.settings.epoch and ", ""),
         fails(test_tracks.test_no_batch_is_stored_with_a_used_number_or_of_another_epoch),
     ),
     Mutant(
         "numbers: a batch of another epoch gets votes",
         "The engine never gets a batch of an earlier epoch, even if its body is still here.",
-        "bftkit.replica.batching.dissemination:Dissemination.want",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.want",
         rewriting("ref.epoch == settings.epoch and ", ""),
         (GroupTest(test_dissemination.test_a_reference_of_an_earlier_epoch_gets_no_vote_although_its_body_is_here),),
     ),
     Mutant(
         "numbers: undecided batches outlive their epoch",
         "A replica discards its undecided batches when the next epoch begins.",
-        "bftkit.replica.batching.body_index:BodyIndex.enter_epoch",
+        "bftkit.replication.replica.batching.body_index:BodyIndex.enter_epoch",
         rewriting("if digest not in self._decided_at", "if False"),
         (Schedules(profile=CHANGING),),
     ),
@@ -177,35 +177,35 @@ MUTANTS = (
     Mutant(
         "numbers: a request that has become void waits on",
         "The engine's requests are looked at after each decision: their bodies may be deleted everywhere.",
-        "bftkit.replica.batching.dissemination:Dissemination.on_decided",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.on_decided",
         rewriting("self.requested or ", ""),
         (DirectCheck(_look_at_a_request_that_becomes_void),),
     ),
     Mutant(
         "numbers: the losing version stays pending",
         "The engine stops proposing and watching a version whose number another one has used.",
-        "bftkit.replica.batching.dissemination:Dissemination.on_decided",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.on_decided",
         rewriting("self._settle(void)", "pass"),
         fails(test_tracks.test_a_further_version_is_for_votes_alone_and_the_decided_one_voids_the_others),
     ),
     Mutant(
         "numbers: the losing version is kept",
         "A replica deletes the other versions of a used number.",
-        "bftkit.replica.batching.dissemination:Dissemination._discard",
+        "bftkit.replication.replica.batching.dissemination:Dissemination._discard",
         rewriting("self._delete(self._bodies.discard([ref.digest for ref in refs]))", "pass"),
         (FLOODING,),
     ),
     Mutant(
         "numbers: void batches are forwarded",
         "An engine that forwards a void batch is told to stop watching it.",
-        "bftkit.replica.batching.dissemination:Dissemination.offer",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.offer",
         rewriting("self._settle([ref for ref in output.refs if ref in used])", "pass"),
         fails(test_dissemination.test_a_void_batch_that_the_engine_forwards_is_settled_and_not_offered),
     ),
     Mutant(
         "numbers: the signature of the origin is not verified",
         "No member can make a batch in another one's name.",
-        "bftkit.replica.message_validation:_origin_problem",
+        "bftkit.replication.replica.message_validation:_origin_problem",
         rewriting("if not verify(", "if False and not verify("),
         fails(
             test_ingress.test_an_invalid_message_is_rejected_and_the_next_one_accepted,
@@ -215,7 +215,7 @@ MUTANTS = (
     Mutant(
         "numbers: a batch from its origin is not verified",
         "An origin cannot have a correct leader propose what no other member takes.",
-        "bftkit.replica.message_validation:validate_body",
+        "bftkit.replication.replica.message_validation:validate_body",
         rewriting("is_current and settings.distrusts", "is_current and settings.distrusts and sender != ref.origin"),
         fails(
             test_ingress.test_an_invalid_message_is_rejected_and_the_next_one_accepted,

@@ -6,6 +6,9 @@ from unittest.mock import patch
 import msgspec
 from msgspec.structs import replace
 
+from bftkit.app.execution import requests as client_messages
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.requests import ReadReply, ReadRequest, client_domain
 from bftkit.core.batch import make_batch
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.epoch import EpochConfig, Genesis
@@ -13,17 +16,14 @@ from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.core.outputs import ReadIndexReady
 from bftkit.core.quorum import FaultModel
-from bftkit.execution import requests as client_messages
-from bftkit.execution.executor import Executor
-from bftkit.execution.requests import ReadReply, ReadRequest, client_domain
-from bftkit.replica.sync.read_index import ReadQueue
+from bftkit.protocol.wire.auth import SigningKey, verify
+from bftkit.replication.replica.sync.read_index import ReadQueue
 from bftkit.testing.faults.profile import Profile
-from bftkit.wire.auth import SigningKey, verify
+from tests.app.execution import test_ordered_queries
 from tests.client import test_equal_answers
-from tests.execution import test_ordered_queries
-from tests.member import test_reads
 from tests.mutants.library.schedules import BYZANTINE_REPLIES, READING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules
+from tests.replication.member import test_reads
 
 KEY = SigningKey(bytes(range(32)))
 NONCE = bytes(16)
@@ -42,7 +42,7 @@ LATE_ANSWERS = Profile(
 LYING = replace(LATE_ANSWERS, byzantine=1, cuts=4)
 """The same in a group with broken links, and with a member that confirms the oldest state."""
 
-OWN = "bftkit.replica.sync.voted_positions:VotedPositions.own"
+OWN = "bftkit.replication.replica.sync.voted_positions:VotedPositions.own"
 
 
 def _at_once(original: Any) -> Any:
@@ -179,21 +179,21 @@ MUTANTS = (
     Mutant(
         "reads: the state as it is will do",
         "A replica answers a read from its state without asking whether that is recent.",
-        "bftkit.replica.sync.read_index:ReadQueue.add",
+        "bftkit.replication.replica.sync.read_index:ReadQueue.add",
         _at_once,
         (Schedules("solo", 1, READING),),
     ),
     Mutant(
         "reads: the position is not awaited",
         "A replica answers a read before it has executed what the engine named.",
-        "bftkit.replica.sync.read_index:ReadQueue.due",
+        "bftkit.replication.replica.sync.read_index:ReadQueue.due",
         _before_execution,
         (Schedules("solo", 1, READING),),
     ),
     Mutant(
         "reads: a late reader joins a question under way",
         "A position that was asked for before the call of a read serves it.",
-        "bftkit.replica.sync.read_index:ReadQueue.add",
+        "bftkit.replication.replica.sync.read_index:ReadQueue.add",
         _joins_late,
         (Schedules("raft", 3, LATE_ANSWERS), DirectCheck(_look_at_late_readers)),
     ),
@@ -214,7 +214,7 @@ MUTANTS = (
     Mutant(
         "reads: the signature does not cover the question",
         "Another question is answered under the name of a client's read.",
-        "bftkit.execution.requests:read_statement",
+        "bftkit.app.execution.requests:read_statement",
         _any_question,
         (DirectCheck(_look_at_exchanged_questions),),
     ),
@@ -258,28 +258,28 @@ MUTANTS = (
     Mutant(
         "reads: the epoch of the client does not matter",
         "A client counts an answer by the rules and the members of another epoch.",
-        "bftkit.member.reads:Readers._queue_up",
+        "bftkit.replication.member.reads:Readers._queue_up",
         _any_epoch,
         (GroupTest(test_reads.test_a_client_of_another_epoch_is_refused),),
     ),
     Mutant(
         "reads: the positions of other members are not awaited",
         "A node answers its own program once a quorum has responded, whatever it has voted for.",
-        "bftkit.replica.sync.voted_positions:VotedPositions.on_position",
+        "bftkit.replication.replica.sync.voted_positions:VotedPositions.on_position",
         _position_ignored,
         (Schedules(profile=LYING),),
     ),
     Mutant(
         "reads: positions from before the read count",
         "A member's answer to an earlier request serves a later read.",
-        "bftkit.replica.sync.voted_positions:VotedPositions.on_position",
+        "bftkit.replication.replica.sync.voted_positions:VotedPositions.on_position",
         _any_token,
         (GroupTest(test_reads.test_positions_from_before_a_read_do_not_count),),
     ),
     Mutant(
         "reads: a retransmitted read runs again",
         "A slow query runs once more for each retransmission of its client.",
-        "bftkit.execution.ordered_queries:OrderedQueries._keep",
+        "bftkit.app.execution.ordered_queries:OrderedQueries._keep",
         _forgetful,
         (GroupTest(test_ordered_queries.test_a_read_that_is_ordered_again_gets_its_first_answer),),
     ),

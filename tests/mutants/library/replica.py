@@ -5,31 +5,31 @@ from typing import Any
 
 import msgspec
 
-from bftkit.clock import SystemClock
+from bftkit.app.execution.executor import Executor
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import ZERO_DIGEST
 from bftkit.core.merkle import MerkleTree
 from bftkit.core.outputs import Broadcast, Send
-from bftkit.execution.executor import Executor
+from bftkit.host.clock import SystemClock
+from bftkit.host.storage.memory import MemoryStorage
+from bftkit.host.storage.snapshots.file import CHUNK_BYTES
+from bftkit.host.storage.snapshots.store import SnapshotStore
+from bftkit.host.storage.wal.log import Log
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.state.in_files import StateInFiles
-from bftkit.replica.batching.mempool import Mempool
-from bftkit.replica.inputs import Submission
-from bftkit.replica.outputs import Append, InstallSnapshot, SaveSnapshot
-from bftkit.replica.records import RecordKind
-from bftkit.storage.memory import MemoryStorage
-from bftkit.storage.snapshots.file import CHUNK_BYTES
-from bftkit.storage.snapshots.store import SnapshotStore
-from bftkit.storage.wal.log import Log
+from bftkit.protocol.wire.auth import verify
+from bftkit.replication.replica.batching.mempool import Mempool
+from bftkit.replication.replica.inputs import Submission
+from bftkit.replication.replica.outputs import Append, InstallSnapshot, SaveSnapshot
+from bftkit.replication.replica.records import RecordKind
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Sum
 from bftkit.testing.simulation import finish, seeded_world
-from bftkit.wire.auth import verify
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, SPLIT
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
-from tests.replica import test_recovery
-from tests.replica.batching import test_mempool
+from tests.replication.replica import test_recovery
+from tests.replication.replica.batching import test_mempool
 
 
 def _no_barrier(original: Any) -> Any:
@@ -142,70 +142,70 @@ MUTANTS = (
     Mutant(
         "gate: everything may pass",
         "A vote leaves before it is on the disk.",
-        "bftkit.replica.durability_gate:_bypasses_barrier",
+        "bftkit.replication.replica.durability_gate:_bypasses_barrier",
         lambda original: lambda output: not isinstance(output, Append),
         (Schedules(profile="calm"),),
     ),
     Mutant(
         "gate: messages may pass",
         "Messages leave before the record that they rest on is on the disk.",
-        "bftkit.replica.durability_gate:_bypasses_barrier",
+        "bftkit.replication.replica.durability_gate:_bypasses_barrier",
         lambda original: lambda output: isinstance(output, Send | Broadcast) or original(output),
         (Schedules(profile="calm"),),
     ),
     Mutant(
         "replica: no record is a barrier",
         "A step's record is written some time, and its votes leave at once.",
-        "bftkit.replica.context:ReplicaContext.append",
+        "bftkit.replication.replica.context:ReplicaContext.append",
         _no_barrier,
         (Schedules(profile=CRASHES), Schedules(profile="crash")),
     ),
     Mutant(
         "replica: a body is no barrier",
         "A vote for a batch leaves while the batch is only on its way to the disk.",
-        "bftkit.replica.context:ReplicaContext.append_body",
+        "bftkit.replication.replica.context:ReplicaContext.append_body",
         _body_without_barrier,
         (Schedules(engine="raft", profile=CRASHES),),
     ),
     Mutant(
         "replica: needed records are trimmed",
         "The log is trimmed beyond the oldest body that is still needed.",
-        "bftkit.replica.batching.body_index:BodyIndex.oldest_index",
+        "bftkit.replication.replica.batching.body_index:BodyIndex.oldest_index",
         _no_oldest,
         (GroupTest(test_recovery.test_after_two_snapshots_the_log_is_trimmed_and_what_is_left_suffices_for_either),),
     ),
     Mutant(
         "replica: the log is trimmed before the snapshot is durable",
         "A checkpoint is stable, its state is about to be written, and the log that led there goes already.",
-        "bftkit.replica.sync.checkpointing:Checkpointing.on_certificate",
+        "bftkit.replication.replica.sync.checkpointing:Checkpointing.on_certificate",
         _trimmed_too_early,
         (Schedules(engine="raft", replicas=1, profile=CRASHES),),
     ),
     Mutant(
         "replica: batches wait for ever",
         "Requests that wait are put into a batch only when others come.",
-        "bftkit.replica.batching.dissemination:Dissemination.close_batches",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.close_batches",
         rewriting("waiting_requests and", "waiting_requests > 1 and"),
         (Schedules(profile="calm"),),
     ),
     Mutant(
         "replica: nothing is fetched again",
         "A body that did not come at the first request is never asked for again.",
-        "bftkit.replica.batching.body_index:BodyIndex.ask_again",
+        "bftkit.replication.replica.batching.body_index:BodyIndex.ask_again",
         lambda original: lambda self, executed, asked=(): [],
         (Schedules(profile=SPLIT, first=12), Schedules(profile="network")),
     ),
     Mutant(
         "replica: what is missing is waited for",
         "A decided position waits for a body without a timer that would ask for it once more.",
-        "bftkit.replica.batching.dissemination:Dissemination._arm",
+        "bftkit.replication.replica.batching.dissemination:Dissemination._arm",
         doing_nothing,
         (Schedules(profile=SPLIT), Schedules(profile="network")),
     ),
     Mutant(
         "replica: missing commits are not requested",
         "A lagging replica never requests what it lacks.",
-        "bftkit.replica.sync.catch_up:CatchUp.on_timer",
+        "bftkit.replication.replica.sync.catch_up:CatchUp.on_timer",
         doing_nothing,
         (Schedules(profile=AWAY), Schedules(profile="crash")),
     ),
@@ -219,63 +219,63 @@ MUTANTS = (
     Mutant(
         "replica: bodies are never forgotten",
         "What a durable snapshot has made unnecessary is kept, and counts as decided.",
-        "bftkit.replica.batching.body_index:BodyIndex.discard_through",
+        "bftkit.replication.replica.batching.body_index:BodyIndex.discard_through",
         lambda original: lambda self, position: (),
         (Schedules(profile=BUSY),),
     ),
     Mutant(
         "replica: decided positions are never trimmed",
         "The decisions below a durable snapshot are kept.",
-        "bftkit.replica.sync.commit_log:CommitLog.trim",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.trim",
         doing_nothing,
         (Schedules(profile=BUSY),),
     ),
     Mutant(
         "replica: requests are never refused",
         "Requests wait for a batch, however many, in place of being refused.",
-        "bftkit.replica.batching.mempool:Mempool.admit",
+        "bftkit.replication.replica.batching.mempool:Mempool.admit",
         _admitting,
         fails(test_mempool.test_requests_that_are_too_large_or_too_many_are_refused),
     ),
     Mutant(
         "replica: requests of a revoked client go on",
         "A request that a member has accepted before a revocation opens a session after it.",
-        "bftkit.replica.batching.mempool:Mempool.drop_revoked",
+        "bftkit.replication.replica.batching.mempool:Mempool.drop_revoked",
         lambda original: lambda self: [],
         fails(test_mempool.test_the_requests_of_clients_that_were_revoked_since_the_previous_epoch_are_dropped),
     ),
     Mutant(
         "replica: requests leave silently",
         "A request that has to make room for another client's is forgotten, and its client waits in vain.",
-        "bftkit.replica.batching.mempool:Mempool._forget_request",
+        "bftkit.replication.replica.batching.mempool:Mempool._forget_request",
         lambda original: lambda self, submission: original(self, submission)[:0],
         (DirectCheck(_look_at_who_makes_room),),
     ),
     Mutant(
         "replica: any number of own batches",
         "A replica makes batches at once, without a limit on those in flight.",
-        "bftkit.replica.batching.dissemination:Dissemination.next_number",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.next_number",
         rewriting("self._tracks.free_number() if is_due else 0", "self._tracks.free_number(is_control=True)"),
         (Schedules(profile=msgspec.structs.replace(BUSY, partitions=6)),),
     ),
     Mutant(
         "replica: snapshots are saved ahead of the engine's record",
         "A snapshot becomes durable before the engine's record of its position, so a restart from it knows too little.",
-        "bftkit.replica.replica:Replica._finish",
+        "bftkit.replication.replica.replica:Replica._finish",
         _snapshots_first,
         (DirectCheck(_look_at_what_is_saved),),
     ),
     Mutant(
         "recovery: decided positions are forgotten",
         "A replica that starts again knows of no decision above its snapshot, though its log held them.",
-        "bftkit.replica.recovery:_History.take",
+        "bftkit.replication.replica.recovery:_History.take",
         _without(RecordKind.COMMIT),
         (Schedules(profile=CRASHES),),
     ),
     Mutant(
         "recovery: stable checkpoints are forgotten",
         "A restarted replica begins at its snapshot even if a later checkpoint was stable.",
-        "bftkit.replica.recovery:_History.take",
+        "bftkit.replication.replica.recovery:_History.take",
         _without(RecordKind.STABLE),
         (Schedules(profile=CRASHES),),
     ),

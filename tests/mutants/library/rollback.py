@@ -8,7 +8,7 @@ from bftkit.testing.faults.profile import Profile
 from tests.admin.lost_volume import bind_a_second_volume, start_on_an_empty_volume
 from tests.mutants.library.schedules import POWER_CUTS
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, rewriting
-from tests.replica.rollback.new_logs import (
+from tests.replication.replica.rollback.new_logs import (
     answer_before_the_disk,
     second_log_replaces_the_first,
     vote_after_a_restart,
@@ -87,56 +87,56 @@ MUTANTS = (
     Mutant(
         "new log: a member without a mark counts as a witness",
         "A replica casts its first vote when enough members know no earlier log, before they have stored the new one.",
-        "bftkit.replica.rollback.tracker:IncarnationTracker.confirm",
+        "bftkit.replication.replica.rollback.tracker:IncarnationTracker.confirm",
         _without_a_mark,
         (DirectCheck(vote_after_a_restart),),
     ),
     Mutant(
         "new log: a restart replaces the witnesses",
         "A replica that restarts before its first vote waits for a quorum only.",
-        "bftkit.replica.rollback.tracker:IncarnationTracker.record",
+        "bftkit.replication.replica.rollback.tracker:IncarnationTracker.record",
         _witnessed_by_a_restart,
         (Schedules(engine="raft", replicas=3, profile=RESTARTING), DirectCheck(vote_after_a_restart)),
     ),
     Mutant(
         "new log: a witness answers before its disk",
         "A member returns the first mark of a peer while a crash could still lose it.",
-        "bftkit.replica.context:ReplicaContext.append_incarnations",
+        "bftkit.replication.replica.context:ReplicaContext.append_incarnations",
         _without_a_barrier,
         (Schedules(engine="raft", replicas=3, profile=SLOW_DISKS), DirectCheck(answer_before_the_disk)),
     ),
     Mutant(
         "new log: a longer log replaces the first",
         "A member accepts the mark of a peer's second log if its numbers are higher.",
-        "bftkit.replica.rollback.incarnation:ProgressMark.precedes",
+        "bftkit.replication.replica.rollback.incarnation:ProgressMark.precedes",
         _in_any_log,
         (DirectCheck(second_log_replaces_the_first),),
     ),
     Mutant(
         "rollback: lost votes are not noticed",
         "A replica whose disk was restored from a backup goes on, even if peers return newer marks.",
-        "bftkit.replica.rollback.tracker:IncarnationTracker.covers",
+        "bftkit.replication.replica.rollback.tracker:IncarnationTracker.covers",
         lambda original: lambda self, mark: True,
         (Schedules(engine="raft", profile=SET_BACK),),
     ),
     Mutant(
         "rollback: a replica does not wait for its marks",
         "A replica votes after a restart before its peers could return its marks.",
-        "bftkit.replica.rollback.tracker:IncarnationTracker.begin",
+        "bftkit.replication.replica.rollback.tracker:IncarnationTracker.begin",
         _at_once,
         (Schedules(engine="raft", profile=SET_BACK),),
     ),
     Mutant(
         "rollback: a restarted replica waits for the marks of all members",
         "While one member is gone, no restarted replica votes again, so the next restart stops the group.",
-        "bftkit.replica.rollback.tracker:IncarnationTracker.missing",
+        "bftkit.replication.replica.rollback.tracker:IncarnationTracker.missing",
         _waiting_for_all,
         (Schedules("raft", 3, replace(POWER_CUTS, wipes=1, duration_ms=1_500)),),
     ),
     Mutant(
         "new log: every run gives the log another identity",
         "After an ordinary restart a replica takes its intact disk for an emptied one, and never votes again.",
-        "bftkit.replica.rollback.tracker:IncarnationTracker.begin",
+        "bftkit.replication.replica.rollback.tracker:IncarnationTracker.begin",
         _with_a_new_identity,
         (Schedules("raft", 3, POWER_CUTS),),
     ),

@@ -1,7 +1,7 @@
 """The rules of a sharded application, broken on purpose (decision 0081)."""
 
+from tests.client.routing import test_members, test_transfer
 from tests.mutants.runner import Mutant, doing_nothing, fails, rewriting
-from tests.routing import test_members, test_transfer
 
 _REJECTS = fails(test_members.test_a_group_rejects_the_keys_of_another)
 
@@ -9,35 +9,35 @@ MUTANTS = (
     Mutant(
         "routing: any group executes a call",
         "A write lands where no reader looks.",
-        "bftkit.typed.procedures:Procedure.require_own",
+        "bftkit.app.typed.procedures:Procedure.require_own",
         doing_nothing,
         _REJECTS,
     ),
     Mutant(
         "routing: a call for another group is scheduled",
         "A scheduled command never takes effect.",
-        "bftkit.typed.timers:Timers.add",
+        "bftkit.app.typed.timers:Timers.add",
         rewriting("known.require_own(arguments)", "pass"),
         _REJECTS,
     ),
     Mutant(
         "routing: members do not compare shard_by",
         "Members reject different commands.",
-        "bftkit.typed.active_schema:ActiveSchema._require",
+        "bftkit.app.typed.active_schema:ActiveSchema._require",
         rewriting("shard().groups > 1", "False"),
         fails(test_members.test_only_members_of_a_sharded_cluster_compare_shard_by),
     ),
     Mutant(
         "routing: any group proves a row",
         "A row that exists is proved absent.",
-        "bftkit.typed.row_proof:RowProof.verify",
+        "bftkit.app.typed.row_proof:RowProof.verify",
         rewriting("self.group != expected", "False"),
         fails(test_members.test_no_other_group_proves_that_a_row_is_absent),
     ),
     Mutant(
         "routing: a genesis that lists the groups is one of them",
         "A client forges money with a group of its own.",
-        "bftkit.execution.shard:Shard.has_group",
+        "bftkit.app.execution.shard:Shard.has_group",
         rewriting("first.cluster_digest() in self.digests", "True"),
         fails(test_transfer.test_forged_proofs_move_no_money),
     ),

@@ -6,25 +6,25 @@ from unittest.mock import patch
 
 import msgspec
 
+from bftkit.app.execution.requests import EVICTED, CloseSession, OpenSession, Refusal, SessionOpened, SignedCommands
+from bftkit.app.execution.sessions import SessionTable
 from bftkit.client.retry_policy import AVOIDED_MS, SessionPolicy
 from bftkit.client.session import ClientSession
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.execution.requests import EVICTED, CloseSession, OpenSession, Refusal, SessionOpened, SignedCommands
-from bftkit.execution.sessions import SessionTable
+from bftkit.protocol.wire.auth import SigningKey
 from bftkit.testing.simulation import seeded_world
-from bftkit.wire.auth import SigningKey
+from tests.app.execution import test_executor, test_sessions
+from tests.app.typed import test_limits
 from tests.client import test_deferred_commands, test_eviction
 from tests.client.test_runtime import Rig
 from tests.client.test_session_pool import open_pool, receivers
-from tests.execution import test_executor, test_sessions
-from tests.member import test_requests
 from tests.mutants.library.dissemination import LOSSY
 from tests.mutants.library.schedules import AWAY, BUSY, BYZANTINE_REPLIES, CRASHES, CROWDED, POWER_CUTS, REPEATING
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, answering, doing_nothing, fails, rewriting
-from tests.typed import test_limits
-from tests.wire import test_pieces
+from tests.protocol.wire import test_pieces
+from tests.replication.member import test_requests
 
 TIGHT = msgspec.structs.replace(REPEATING, session_reply_bytes=10)
 
@@ -205,7 +205,7 @@ def _fails(test: Callable[..., None], *arguments: Any) -> DirectCheck:
 
 
 def _an_idle_caller_needs_no_tombstone() -> None:
-    with patch("bftkit.execution.sessions.LEAST_TOMBSTONES", 1):
+    with patch("bftkit.app.execution.sessions.LEAST_TOMBSTONES", 1):
         test_eviction.check_an_idle_caller(test_eviction.crowded(), 5)
 
 
@@ -243,14 +243,14 @@ MUTANTS = (
     Mutant(
         "sessions: a tombstone covers only acknowledged commands",
         "A command whose reply was lost before the eviction is executed again in the next session.",
-        "bftkit.execution.sessions:SessionTable._evict",
+        "bftkit.app.execution.sessions:SessionTable._evict",
         _without_the_marks,
         (Schedules("raft", 3, _EVICTING),),
     ),
     Mutant(
         "sessions: every command of an evicted session may move",
         "Replicas say that commands never ran, without a look at the tombstone.",
-        "bftkit.execution.sessions:SessionTable.refuse_evicted",
+        "bftkit.app.execution.sessions:SessionTable.refuse_evicted",
         lambda original: lambda self, tombstone, first, count: Refusal(tombstone.id, first, count, EVICTED),
         (Schedules("raft", 3, _EVICTING),),
     ),
@@ -271,119 +271,119 @@ MUTANTS = (
     Mutant(
         "sessions: closing needs no signature",
         "The origin of a batch may close the session of any client.",
-        "bftkit.execution.executor:request_claims",
+        "bftkit.app.execution.executor:request_claims",
         _unverified(CloseSession),
         (_fails(test_eviction.test_only_its_client_closes_a_session),),
     ),
     Mutant(
         "sessions: shares count for each key",
         "A client that takes a new key for each session evicts those of all others.",
-        "bftkit.execution.sessions:SessionTable.open",
+        "bftkit.app.execution.sessions:SessionTable.open",
         _in_the_name_of_the_key,
         (_fails(test_sessions.test_a_client_that_opens_many_sessions_closes_only_its_own),),
     ),
     Mutant(
         "sessions: a client chooses its holder",
         "A client opens sessions in the shares of others.",
-        "bftkit.member.requests:ClientRequests._problem",
+        "bftkit.replication.member.requests:ClientRequests._problem",
         _taking_any_holder,
         (_fails(test_requests.test_a_session_counts_for_the_certificate_of_the_connection),),
     ),
     Mutant(
         "sessions: everything is admitted",
         "A repeated request is executed once more.",
-        "bftkit.execution.sessions:SessionTable.admit",
+        "bftkit.app.execution.sessions:SessionTable.admit",
         doing_nothing,
         (Schedules(profile=REPEATING),),
     ),
     Mutant(
         "sessions: what was executed is not marked",
         "A sequence executes twice where it stands in two envelopes.",
-        "bftkit.execution.sessions:SessionTable.finish",
+        "bftkit.app.execution.sessions:SessionTable.finish",
         _executes_again,
         (Schedules(profile=REPEATING),),
     ),
     Mutant(
         "sessions: told apart by content",
         "Of two requests with the same sequences both execute where their commands differ.",
-        "bftkit.execution.executor:Executor._admit",
+        "bftkit.app.execution.executor:Executor._admit",
         _told_apart_by_content,
         (Schedules(profile=REPEATING),),
     ),
     Mutant(
         "sessions: requests are not verified",
         "The origin of a batch may invent requests of any client.",
-        "bftkit.execution.executor:request_claims",
+        "bftkit.app.execution.executor:request_claims",
         _unverified(SignedCommands),
         (Schedules(profile=REPEATING, behaviour="inventing requests"),),
     ),
     Mutant(
         "sessions: opening needs no signature",
         "The origin of a batch may open sessions in the name of any client.",
-        "bftkit.execution.executor:request_claims",
+        "bftkit.app.execution.executor:request_claims",
         _unverified(OpenSession),
         (Schedules(profile=REPEATING, behaviour="proposing invented batches"),),
     ),
     Mutant(
         "sessions: the window moves under an envelope",
         "An envelope that was refused for good executes once the low mark of its session has risen.",
-        "bftkit.execution.sessions:SessionTable.admit",
+        "bftkit.app.execution.sessions:SessionTable.admit",
         _by_the_low_mark,
         (Schedules(profile=msgspec.structs.replace(REPEATING, session_window=5), first=25),),
     ),
     Mutant(
         "sessions: none is ever closed",
         "There may be more sessions than the limits of the group allow.",
-        "bftkit.execution.sessions:SessionTable._evict",
+        "bftkit.app.execution.sessions:SessionTable._evict",
         doing_nothing,
         (Schedules(profile=msgspec.structs.replace(REPEATING, max_sessions=2)),),
     ),
     Mutant(
         "sessions: the budget stops no command",
         "If a session acknowledges nothing, all its results are kept, beyond the budget.",
-        "bftkit.execution.sessions:SessionTable.room",
+        "bftkit.app.execution.sessions:SessionTable.room",
         answering(1 << 30),
         (Schedules(profile=TIGHT),),
     ),
     Mutant(
         "sessions: a stopped command counts as executed",
         "The commands behind the budget never run, and their client gets no result.",
-        "bftkit.execution.sessions:SessionTable.finish",
+        "bftkit.app.execution.sessions:SessionTable.finish",
         rewriting("(1 << done) - 1", "(1 << count) - 1"),
         fails(test_deferred_commands.test_deferred_commands_keep_their_order_although_more_are_submitted_meanwhile),
     ),
     Mutant(
         "sessions: the lowest envelope waits for room",
         "Later results fill the budget, and their client can never acknowledge them.",
-        "bftkit.execution.sessions:SessionTable.room",
+        "bftkit.app.execution.sessions:SessionTable.room",
         rewriting("room if room > 0 else 1", "room if room > 0 else 0"),
         (Schedules("raft", 3, TIGHT),),
     ),
     Mutant(
         "sessions: a deferred envelope is overtaken",
         "The commands of one call of `submit_many` run in another order.",
-        "bftkit.execution.sessions:SessionTable.room",
+        "bftkit.app.execution.sessions:SessionTable.room",
         rewriting("session.deferred > session.low", "False"),
         fails(test_executor.test_a_deferred_envelope_is_not_overtaken_within_a_batch),
     ),
     Mutant(
         "sessions: a reply holds all results of apply_batch",
         "The reply is longer than its client accepts.",
-        "bftkit.execution.sessions:_cut",
+        "bftkit.app.execution.sessions:_cut",
         lambda original: lambda results, budget: [results],
         fails(test_executor.test_apply_batch_is_not_interrupted_and_its_results_come_in_several_replies),
     ),
     Mutant(
         "sessions: the limits of the first epoch stay",
         "A member that has run since then defers other commands than one that has joined later.",
-        "bftkit.execution.sessions:SessionTable.use_limits",
+        "bftkit.app.execution.sessions:SessionTable.use_limits",
         doing_nothing,
         fails(test_executor.test_raised_limits_come_with_a_snapshot_and_outlast_an_abandoned_epoch),
     ),
     Mutant(
         "tables: the result is measured after the transaction",
         "A command whose result is too large fails, and its changes stay.",
-        "bftkit.typed.procedures:Procedure.execute",
+        "bftkit.app.typed.procedures:Procedure.execute",
         rewriting("not self.is_query", "False"),
         fails(
             test_limits.test_a_command_beyond_a_limit_changes_nothing,
@@ -402,28 +402,28 @@ MUTANTS = (
     Mutant(
         "client: a reply may have any number of pieces",
         "A Byzantine member fills the memory of a client.",
-        "bftkit.wire.pieces:PieceJoiner.join",
+        "bftkit.protocol.wire.pieces:PieceJoiner.join",
         rewriting("size > longest", "False"),
         fails(test_pieces.test_pieces_without_an_end_do_not_fill_the_memory),
     ),
     Mutant(
         "sessions: not in the snapshot",
         "A restored state knows no sessions, so that commands execute twice.",
-        "bftkit.execution.sessions:SessionTable.dump",
+        "bftkit.app.execution.sessions:SessionTable.dump",
         _no_sessions,
         (Schedules(profile=CRASHES), Schedules(profile=AWAY)),
     ),
     Mutant(
         "sessions: one may be there twice",
         "A snapshot of a Byzantine member has the certified root, and one more session under an id that is taken.",
-        "bftkit.execution.sessions:_are_distinct",
+        "bftkit.app.execution.sessions:_are_distinct",
         lambda original: lambda stored: True,
         (DirectCheck(_look_at_a_doubled_session),),
     ),
     Mutant(
         "sessions: another answer for a repeated request",
         "The answer to a repeated request is not the one that was given.",
-        "bftkit.execution.sessions:SessionTable.admit",
+        "bftkit.app.execution.sessions:SessionTable.admit",
         _own_time,
         (Schedules(profile=REPEATING),),
     ),
@@ -472,35 +472,35 @@ MUTANTS = (
     Mutant(
         "sessions: a repeated opening makes another session",
         "A client that repeats its first request gets several ids, and takes the room of other clients' sessions.",
-        "bftkit.execution.sessions:SessionTable.open",
+        "bftkit.app.execution.sessions:SessionTable.open",
         _opening_again,
         (Schedules(profile=REPEATING),),
     ),
     Mutant(
         "sessions: the root misses changes of a session",
         "Checkpoints certify outdated sessions, so a lagging replica refuses the snapshots of correct members.",
-        "bftkit.execution.sessions:SessionTable._touch",
+        "bftkit.app.execution.sessions:SessionTable._touch",
         _keeping_digests,
         (Schedules(profile=CRASHES),),
     ),
     Mutant(
         "sessions: acknowledgements free nothing",
         "A session keeps a mark for every command that it has ever executed, in memory and in each snapshot.",
-        "bftkit.execution.sessions:SessionTable.begin",
+        "bftkit.app.execution.sessions:SessionTable.begin",
         _without_acknowledgements,
         (Schedules("raft", 3, msgspec.structs.replace(BUSY, session_window=8)),),
     ),
     Mutant(
         "executor: a client gets the results of another",
         "Every request of a batch is answered with the results of the batch's first commands.",
-        "bftkit.execution.executor:Executor._apply",
+        "bftkit.app.execution.executor:Executor._apply",
         rewriting("results[start:]", "results[: len(results) - start]"),
         (Schedules("raft", 3, REPEATING),),
     ),
     Mutant(
         "sessions: a restored table does not know how they were opened",
         "After a restart from a snapshot, a repeated opening gives the client another session than at other replicas.",
-        "bftkit.execution.sessions:SessionTable._load",
+        "bftkit.app.execution.sessions:SessionTable._load",
         _without_openings,
         (Schedules("raft", 3, msgspec.structs.replace(POWER_CUTS, repeat=1.0, loss=0.2, clients=6)),),
     ),

@@ -6,18 +6,18 @@ from unittest.mock import patch
 
 import msgspec
 
+from bftkit.app.execution import executor
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.requests import OpenSession, SignedCommands, open_session_statement
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
-from bftkit.execution import executor
-from bftkit.execution.executor import Executor
-from bftkit.execution.requests import OpenSession, SignedCommands, open_session_statement
-from bftkit.replica.outputs import Execute
+from bftkit.protocol.wire.auth import verify
+from bftkit.replication.replica.outputs import Execute
 from bftkit.testing import Profile, World
-from bftkit.wire.auth import verify
-from tests.execution import test_executor
+from tests.app.execution import test_executor
 from tests.mutants.library.schedules import CHANGING, REPEATING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, fails, rewriting
-from tests.replica.parts import CLIENT, Journal, batch_of, genesis_of
+from tests.replication.replica.parts import CLIENT, Journal, batch_of, genesis_of
 from tests.testing.byzantine import test_wasted_work
 
 
@@ -94,35 +94,35 @@ MUTANTS = (
     Mutant(
         "executor: signatures are not verified",
         "One invalid signature voids the whole batch (decision 0054).",
-        "bftkit.execution.executor:request_claims",
+        "bftkit.app.execution.executor:request_claims",
         lambda original: lambda *arguments: (),
         (Schedules(profile=REPEATING, behaviour="proposing invented batches"),),
     ),
     Mutant(
         "requests: signatures are bound to the name of the cluster alone",
         "A client's signature is valid in one cluster (decision 0054).",
-        "bftkit.execution.executor:client_domain",
+        "bftkit.app.execution.executor:client_domain",
         _by_name,
         (DirectCheck(_look_at_another_cluster),),
     ),
     Mutant(
         "requests: signatures are bound to the current epoch",
         "A client's signature stays valid when the epoch changes (decision 0054).",
-        "bftkit.execution.executor:Executor.enter_epoch",
+        "bftkit.app.execution.executor:Executor.enter_epoch",
         _by_epoch,
         (Schedules(profile=CHANGING),),
     ),
     Mutant(
         "executor: an unknown session voids its batch",
         "Commands of a session that is not open are refused alone (decision 0054).",
-        "bftkit.execution.executor:request_claims",
+        "bftkit.app.execution.executor:request_claims",
         _any_session_has_an_owner,
         (DirectCheck(_look_at_an_unknown_session),),
     ),
     Mutant(
         "replica: every member is trusted to have verified signatures",
         "Only the members of a crash-tolerant epoch trust each other (decision 0054).",
-        "bftkit.replica.sync.commit_log:CommitLog.execute_next",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.execute_next",
         _trusting,
         (Schedules(profile=REPEATING, behaviour="proposing invented batches"), DirectCheck(_look_at_trust)),
     ),
@@ -136,21 +136,21 @@ MUTANTS = (
     Mutant(
         "executor: any key opens a session",
         "A key of small order is refused where it is registered (decision 0054).",
-        "bftkit.execution.executor:Executor._open_or_close",
+        "bftkit.app.execution.executor:Executor._open_or_close",
         _any_key,
         fails(test_executor.test_a_key_of_small_order_opens_no_session),
     ),
     Mutant(
         "executor: an invalid batch blames no member",
         "A batch with an invalid signature is reported as evidence against its origin.",
-        "bftkit.execution.executor:Executor._execute",
+        "bftkit.app.execution.executor:Executor._execute",
         rewriting("self.invalid_height, requests = height, []", "requests = []"),
         fails(test_executor.test_only_a_batch_that_no_correct_member_makes_is_invalid),
     ),
     Mutant(
         "executor: one valid signature is enough",
         "One invalid signature voids the whole batch, wherever it stands.",
-        "bftkit.execution.executor:Executor._open",
+        "bftkit.app.execution.executor:Executor._open",
         rewriting("not all(starmap(self._verify, claims))", "not any([*starmap(self._verify, claims)] or [True])"),
         fails(test_executor.test_signatures_are_verified_up_to_the_first_invalid_one),
     ),

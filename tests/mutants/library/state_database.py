@@ -10,19 +10,19 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
+from bftkit.app.typed.machine import interface_of
 from bftkit.errors import BftkitError
 from bftkit.node.state import in_database
 from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import WIDE_LIMITS, seeded_world
-from bftkit.typed.machine import interface_of
+from tests.app.typed import test_row_proof
+from tests.app.typed.registry import Registry
 from tests.integration import test_tables_upgrade
 from tests.mutants.library.schedules import POWER_CUTS
 from tests.mutants.runner import ArrangedSchedules, GroupTest, Mutant, doing_nothing
 from tests.node.state import test_damage, test_in_database, test_program_file, test_transfer
-from tests.typed import test_row_proof
-from tests.typed.registry import Registry
 
 _KEEPER = "bftkit.node.state.in_database:StateInDatabase"
 _WORKLOAD = Workload(Registry, interface_of(Registry).make_command, replace(WIDE_LIMITS, clock_ms=0))
@@ -141,7 +141,7 @@ MUTANTS = (
     Mutant(
         "state database: a command is repeated after a full disk",
         "An error of the database within a command stops the node (decision 0065).",
-        "bftkit.state.rows:Rows.fail",
+        "bftkit.protocol.state.rows:Rows.fail",
         _keeping_the_kind,
         # With this mutant the node hangs, and the test waits twice in vain.
         (_in_cluster(test_in_database.test_a_full_disk_within_a_command_stops_the_node, patience_s=15),),
@@ -170,7 +170,7 @@ MUTANTS = (
     Mutant(
         "state database: the stable checkpoint is released",
         "A node can always read the state of its stable checkpoint (decision 0065).",
-        "bftkit.state.versions:StateVersions.commit",
+        "bftkit.protocol.state.versions:StateVersions.commit",
         _forgetting_the_stable_state,
         (
             _in_cluster(
@@ -192,35 +192,35 @@ MUTANTS = (
     Mutant(
         "state database: chunks are not verified",
         "Each chunk of a typed state is verified against the certified root before it is stored (decision 0065).",
-        "bftkit.state.stream:verify_chunk",
+        "bftkit.protocol.state.stream:verify_chunk",
         lambda original: lambda *arguments: True,
         (_in_cluster(test_transfer.test_a_lying_source_gets_nothing_onto_the_disk, lie="false chunks"),),
     ),
     Mutant(
         "state database: no snapshot for a member without a state",
         "An idle group takes a snapshot from which a member without a state can continue (decision 0065).",
-        "bftkit.replica.sync.checkpointing:Checkpointing.on_fetch_state",
+        "bftkit.replication.replica.sync.checkpointing:Checkpointing.on_fetch_state",
         lambda original: lambda self, sender, message: self._serving.offer_state(sender),
         (_in_cluster(test_transfer.test_repeated_requests_force_snapshots_only_after_growing_pauses),),
     ),
     Mutant(
         "state database: a snapshot for every request",
         "A peer cannot replace the snapshots that another one is fetching, again and again (decision 0065).",
-        "bftkit.replica.sync.checkpointing:Checkpointing.on_fetch_state",
+        "bftkit.replication.replica.sync.checkpointing:Checkpointing.on_fetch_state",
         _without_pauses,
         (_in_cluster(test_transfer.test_repeated_requests_force_snapshots_only_after_growing_pauses),),
     ),
     Mutant(
         "state database: a snapshot that is fetched is replaced",
         "A large snapshot stays while it is fetched, so that the download can end (decision 0065).",
-        "bftkit.replica.sync.commit_log:CommitLog.note_fetched",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.note_fetched",
         doing_nothing,
         (_in_cluster(test_transfer.test_a_large_snapshot_is_not_replaced_early_while_it_is_fetched, is_fetched=True),),
     ),
     Mutant(
         "state database: programs are not compared",
         "A program with other fields or commands than the schema in force is refused (decision 0101).",
-        "bftkit.typed.active_schema:Program.require_extends",
+        "bftkit.app.typed.active_schema:Program.require_extends",
         doing_nothing,
         (
             _in_cluster(
@@ -232,7 +232,7 @@ MUTANTS = (
     Mutant(
         "state database: results are not compared",
         "A changed program that gives other results for the log does not start (decision 0066).",
-        "bftkit.execution.blocks:block_body",
+        "bftkit.app.execution.blocks:block_body",
         lambda original: lambda batch, results, *others: original(batch, [], *others),
         (
             _in_cluster(
@@ -245,7 +245,7 @@ MUTANTS = (
     Mutant(
         "state database: the declared name is not compared",
         "A node runs only the application that its genesis names (decision 0066).",
-        "bftkit.replica.settings:ReplicaSettings._application_problem",
+        "bftkit.replication.replica.settings:ReplicaSettings._application_problem",
         doing_nothing,
         (_in_cluster(test_tables_upgrade.test_the_declared_name_counts_and_not_that_of_the_class),),
     ),

@@ -12,18 +12,18 @@ from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.outputs import Send
 from bftkit.node.runtime import SNAPSHOT_DIRECTORY
-from bftkit.replica.inputs import Executed
-from bftkit.replica.messages import FetchSnapshot, SnapshotAvailable, SnapshotChunk
-from bftkit.replica.outputs import Execute
-from bftkit.replica.recovery import recover
+from bftkit.replication.replica.inputs import Executed
+from bftkit.replication.replica.messages import FetchSnapshot, SnapshotAvailable, SnapshotChunk
+from bftkit.replication.replica.outputs import Execute
+from bftkit.replication.replica.recovery import recover
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import finish, seeded_world
 from tests.mutants.library.schedules import AWAY, BUSY, CHANGING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
-from tests.replica import test_message_validation
-from tests.replica.epochs import test_epochs_gone_wrong, test_unproven_log
-from tests.replica.sync import test_withheld_chunks
+from tests.replication.replica import test_message_validation
+from tests.replication.replica.epochs import test_epochs_gone_wrong, test_unproven_log
+from tests.replication.replica.sync import test_withheld_chunks
 
 FETCHING = msgspec.structs.replace(AWAY, duration_ms=500, crashes=1, down_ms=(1_500, 100), clients=6, envelopes=30)
 """One member that is away until everything heals, and needs a state then."""
@@ -183,14 +183,14 @@ MUTANTS = (
     Mutant(
         "bodies: those of who has left are refused",
         "A batch that must be executed once more is not taken from others when its maker has left the group.",
-        "bftkit.replica.batching.dissemination:Dissemination.on_body",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.on_body",
         _only_of_members,
         (Schedules("pbft", 5, "changes", 1_000_163, 1), DirectCheck(_check_a_batch_of_a_removed_member)),
     ),
     Mutant(
         "executor: what comes after a leap is forgotten",
         "A replica that skips to a later epoch, and then executes up to there by itself, executes nothing in it.",
-        "bftkit.replica.replica:Replica._on_executed",
+        "bftkit.replication.replica.replica:Replica._on_executed",
         _waiting_on,
         (DirectCheck(_look_at_work_behind_a_leap),),
     ),
@@ -204,35 +204,35 @@ MUTANTS = (
     Mutant(
         "states: a download is never given up",
         "A replica waits for the source of its download without a limit, even if others have offers.",
-        "bftkit.replica.sync.state_transfer:StateTransfer._should_continue",
+        "bftkit.replication.replica.sync.state_transfer:StateTransfer._should_continue",
         lambda original: lambda self, download: True,
         (Schedules(profile=FETCHING, behaviour="keeping parts", speak=_keeping_parts),),
     ),
     Mutant(
         "states: each chunk is requested once",
         "One member that withholds a chunk keeps a replica from getting a snapshot that correct members have too.",
-        "bftkit.replica.sync.snapshot_download:Download.tick",
+        "bftkit.replication.replica.sync.snapshot_download:Download.tick",
         _with_endless_patience,
         (Schedules(profile=msgspec.structs.replace(FETCHING, envelopes=14), behaviour="withholding states"),),
     ),
     Mutant(
         "states: failures are forgotten",
         "A member whose download was given up is asked again before others have had their turn.",
-        "bftkit.replica.sync.state_transfer:StateTransfer._record_failure",
+        "bftkit.replication.replica.sync.state_transfer:StateTransfer._record_failure",
         doing_nothing,
         (DirectCheck(_look_at_a_second_chance),),
     ),
     Mutant(
         "states: chunks that were withheld are forgotten",
         "A member that withheld chunks is asked for those of the next snapshot, though others have it.",
-        "bftkit.replica.sync.snapshot_download:Download.__init__",
+        "bftkit.replication.replica.sync.snapshot_download:Download.__init__",
         _without_late,
         (DirectCheck(_look_at_withheld_chunks),),
     ),
     Mutant(
         "states: readmitted members lose their record",
         "A member that withheld chunks is asked for those of the next snapshot, once all members were excluded.",
-        "bftkit.replica.sync.snapshot_download:Download.readmit_all",
+        "bftkit.replication.replica.sync.snapshot_download:Download.readmit_all",
         _forgiving,
         fails(
             test_withheld_chunks.test_to_withhold_once_outweighs_any_earlier_lateness_of_correct_members,
@@ -244,7 +244,7 @@ MUTANTS = (
     Mutant(
         "states: a late source holds a download until the next tick",
         "A replica waits for a snapshot that only a late member has, although f + 1 members offer a newer one.",
-        "bftkit.replica.sync.state_transfer:StateTransfer._on_snapshot_gone",
+        "bftkit.replication.replica.sync.state_transfer:StateTransfer._on_snapshot_gone",
         rewriting("download.sources <= download.excluded", "False"),
         (
             GroupTest(
@@ -255,14 +255,14 @@ MUTANTS = (
     Mutant(
         "states: waiting batches in them wait on",
         "A replica that installs a snapshot keeps batches whose numbers are used in it, and waits for their decision.",
-        "bftkit.replica.batching.tracks:Tracks.on_snapshot_installed",
+        "bftkit.replication.replica.batching.tracks:Tracks.on_snapshot_installed",
         rewriting("if self._commits.used.is_used(*slot)", "if False"),
         (Schedules(profile=FETCHING),),
     ),
     Mutant(
         "states: former members are believed",
         "A checkpoint of an earlier epoch needs the word of f + 1 present members (decision 0032).",
-        "bftkit.replica.sync.state_transfer:StateTransfer._is_certified",
+        "bftkit.replication.replica.sync.state_transfer:StateTransfer._is_certified",
         lambda original: lambda self, offer: True,
         fails(
             test_epochs_gone_wrong.test_a_checkpoint_of_an_earlier_epoch_needs_the_word_of_an_honest_present_member,
@@ -273,7 +273,7 @@ MUTANTS = (
     Mutant(
         "states: no certificate of an earlier epoch is believed",
         "One intact snapshot of an earlier epoch is enough, if f + 1 present members have signed it (decision 0032).",
-        "bftkit.replica.sync.state_transfer:StateTransfer._is_certified",
+        "bftkit.replication.replica.sync.state_transfer:StateTransfer._is_certified",
         lambda original: lambda self, offer: offer.epoch == self._context.settings.epoch,
         (
             Schedules("pbft", 4, "all", 808_465, 1),
@@ -286,7 +286,7 @@ MUTANTS = (
     Mutant(
         "states: the certificate of an earlier epoch is not verified",
         "A replica would count forged signatures, save them and pass them on.",
-        "bftkit.replica.message_validation:_validate_snapshot_offer",
+        "bftkit.replication.replica.message_validation:_validate_snapshot_offer",
         lambda original: (
             lambda settings, verify, message: (
                 message if message.epoch < settings.epoch else original(settings, verify, message)
@@ -300,7 +300,7 @@ MUTANTS = (
     Mutant(
         "states: the transitions in an offer of an earlier epoch are not verified",
         "One member could lead a replica without a state into an invented epoch.",
-        "bftkit.replica.message_validation:_verify_links",
+        "bftkit.replication.replica.message_validation:_verify_links",
         lambda original: (
             lambda genesis, links, verify: original(genesis, links if genesis.config.epoch else (), verify)
         ),
@@ -309,7 +309,7 @@ MUTANTS = (
     Mutant(
         "states: an offer without transitions is taken for a lie",
         "A correct member cannot know that its peer has lost its data, and its epochs with it.",
-        "bftkit.replica.message_validation:_validate_snapshot_offer",
+        "bftkit.replication.replica.message_validation:_validate_snapshot_offer",
         lambda original: (
             lambda settings, verify, message: original(
                 settings,
@@ -324,21 +324,21 @@ MUTANTS = (
     Mutant(
         "states: an installation that outlasts its epoch counts in the next",
         "A crash-tolerant epoch may have certified a false state behind its end (decision 0099).",
-        "bftkit.replica.replica:Replica._on_snapshot_installed",
+        "bftkit.replication.replica.replica:Replica._on_snapshot_installed",
         lambda original: lambda self, event: (self.state_transfer.finish_install(event.head), original(self, event)),
         fails(test_unproven_log.test_a_false_snapshot_whose_installation_outlasts_its_epoch_halts_the_replica),
     ),
     Mutant(
         "states: a checkpoint of a discarded log is believed",
         "A snapshot of an earlier epoch must lie on the log that continues it (decisions 0032 and 0099).",
-        "bftkit.replica.sync.commit_log:CommitLog.passes_through",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.passes_through",
         lambda original: lambda self, checkpoint: True,
         (GroupTest(test_unproven_log.test_a_checkpoint_of_a_discarded_log_is_not_installed_in_a_later_epoch, (1,)),),
     ),
     Mutant(
         "states: a snapshot is saved with later transitions",
         "A restart would skip the commits between the snapshot and the start of the present epoch.",
-        "bftkit.replica.sync.state_transfer:links_to",
+        "bftkit.replication.replica.sync.state_transfer:links_to",
         lambda original: lambda links, checkpoint: links,
         (GroupTest(test_epochs_gone_wrong.test_a_member_serves_a_snapshot_of_an_earlier_epoch_and_restarts_from_it),),
     ),
@@ -352,14 +352,14 @@ MUTANTS = (
     Mutant(
         "start: the parts are not compared",
         "A member starts with a state, a log and an engine that do not belong together.",
-        "bftkit.replica.recovery_check:start_problem",
+        "bftkit.replication.replica.recovery_check:start_problem",
         doing_nothing,
         (DirectCheck(_look_at_a_foreign_snapshot),),
     ),
     Mutant(
         "handoff: the state at the end of trust is not kept",
         "Members keep the state from which a Byzantine fault-tolerant epoch follows on Raft (decision 0099).",
-        "bftkit.replica.sync.commit_log:CommitLog.keep_state_at_end",
+        "bftkit.replication.replica.sync.commit_log:CommitLog.keep_state_at_end",
         doing_nothing,
         (GroupTest(test_unproven_log.test_false_commits_from_before_the_next_epoch_was_known_are_replaced, (3,)),),
     ),

@@ -6,10 +6,10 @@ from typing import Any
 import msgspec
 
 from bftkit.errors import CorruptLog, StorageError, StorageFull
-from bftkit.storage.atomic_write import TEMPORARY_SUFFIX
-from bftkit.storage.file_header import PREAMBLE_BYTES
-from bftkit.storage.snapshots.store import SUFFIX, SnapshotStore
-from bftkit.storage.wal.log import Log
+from bftkit.host.storage.atomic_write import TEMPORARY_SUFFIX
+from bftkit.host.storage.file_header import PREAMBLE_BYTES
+from bftkit.host.storage.snapshots.store import SUFFIX, SnapshotStore
+from bftkit.host.storage.wal.log import Log
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode
 from tests.mutants.library.schedules import CRASHES
@@ -140,7 +140,7 @@ MUTANTS = (
     Mutant(
         "log: a failed sync is tried again",
         "After a failed fsync the next one succeeds, and nothing is on the disk (fsyncgate).",
-        "bftkit.storage.wal.log:Log._write",
+        "bftkit.host.storage.wal.log:Log._write",
         _retried_sync,
         (
             Schedules(profile=msgspec.structs.replace(CRASHES, sync_errors=8, power_cuts=4)),
@@ -150,49 +150,49 @@ MUTANTS = (
     Mutant(
         "log: a rename without its directory",
         "A file that was renamed is back under its old name after a loss of power.",
-        "bftkit.storage.atomic_write:replace_file",
+        "bftkit.host.storage.atomic_write:replace_file",
         _without_directory_sync,
         (Schedules(profile=CRASHES), Schedules(profile="disk")),
     ),
     Mutant(
         "log: payloads are not verified",
         "A record whose payload is torn or rotten is taken for whole.",
-        "bftkit.storage.wal.record:RecordCodec.verify",
+        "bftkit.host.storage.wal.record:RecordCodec.verify",
         lambda original: lambda self, header, payload_digest: True,
         (Schedules(profile=CRASHES), DirectCheck(_look_at_damaged_records)),
     ),
     Mutant(
         "log: the first bad record ends it",
         "Whatever follows a bad record is cut, though it was durable.",
-        "bftkit.storage.wal.segment:SegmentReader.find_proof",
+        "bftkit.host.storage.wal.segment:SegmentReader.find_proof",
         lambda original: lambda self, bad: None,
         (DirectCheck(_look_at_damaged_records),),
     ),
     Mutant(
         "log: nothing is synced",
         "A record counts as durable as soon as it is written.",
-        "bftkit.storage.wal.log:Log._write",
+        "bftkit.host.storage.wal.log:Log._write",
         _never_synced,
         (Schedules(profile=CRASHES), Schedules(profile="disk")),
     ),
     Mutant(
         "log: files go before it is noted",
         "Segments are removed though the mark that says so is not on the disk.",
-        "bftkit.storage.wal.log:Log._set_mark",
+        "bftkit.host.storage.wal.log:Log._set_mark",
         _mark_in_memory,
         (Schedules(profile=CRASHES), Schedules(profile="disk")),
     ),
     Mutant(
         "snapshot: what is read is not verified",
         "A state that the disk has damaged is handed out.",
-        "bftkit.storage.snapshots.store:SnapshotStore._chunk",
+        "bftkit.host.storage.snapshots.store:SnapshotStore._chunk",
         _unverified_chunk,
         (DirectCheck(_look_at_damaged_snapshots),),
     ),
     Mutant(
         "snapshot: what a kill has left is trusted",
         "A snapshot whose name no sync has covered is relied on, and gone after a loss of power.",
-        "bftkit.storage.atomic_write:settle_names",
+        "bftkit.host.storage.atomic_write:settle_names",
         doing_nothing,
         (DirectCheck(_look_at_names_after_a_kill),),
     ),

@@ -11,20 +11,20 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from bftkit.app.typed.machine import interface_of
 from bftkit.errors import StateDamaged
-from bftkit.state import nodes
-from bftkit.state.proof import prove_value
-from bftkit.state.stream import verify_chunk
+from bftkit.protocol.state import nodes
+from bftkit.protocol.state.proof import prove_value
+from bftkit.protocol.state.stream import verify_chunk
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
-from bftkit.typed.machine import interface_of
+from tests.app.typed import test_parts, test_schema, test_table, test_transaction, test_values
+from tests.app.typed.registry import Registry
 from tests.mutants.library.schedules import AWAY, CRASHES, POWER_CUTS
 from tests.mutants.runner import ArrangedSchedules, DirectCheck, Hunt, Mutant, doing_nothing, rewriting
-from tests.state import test_nodes, test_proof, test_stream, test_tree, test_versions
-from tests.state.states import rows_with, sample
-from tests.typed import test_parts, test_schema, test_table, test_transaction, test_values
-from tests.typed.registry import Registry
+from tests.protocol.state import test_nodes, test_proof, test_stream, test_tree, test_versions
+from tests.protocol.state.states import rows_with, sample
 
 
 def _on_tables(profile: Profile, faults: str) -> ArrangedSchedules:
@@ -82,7 +82,7 @@ def _an_edit_is_named(edit: str) -> None:
 def _never_merging(original: Any) -> Any:
     def subtree(self: Any, ref: Any, depth: int, changes: Any) -> Any:
         with pytest.MonkeyPatch.context() as monkeypatch:
-            monkeypatch.setattr("bftkit.state.tree.children_of", lambda node: [(b"", 1, False, 0)])
+            monkeypatch.setattr("bftkit.protocol.state.tree.children_of", lambda node: [(b"", 1, False, 0)])
             return original(self, ref, depth, changes)
 
     return subtree
@@ -116,7 +116,7 @@ def _trusting_the_size(original: Any) -> Any:
 def _with_whole_leaves(original: Any) -> Any:
     def prove_value(*arguments: Any) -> Any:
         with pytest.MonkeyPatch.context() as monkeypatch:
-            monkeypatch.setattr("bftkit.state.proof.HASHED_BYTES", None)
+            monkeypatch.setattr("bftkit.protocol.state.proof.HASHED_BYTES", None)
             return original(*arguments)
 
     return prove_value
@@ -162,7 +162,7 @@ MUTANTS = (
     _mutant(
         "subtrees are never merged",
         "The root depends on when a replica has hashed its rows, and not on the content alone.",
-        "state.tree:_Update.subtree",
+        "protocol.state.tree:_Update.subtree",
         _never_merging,
         CRASHING,
         _by(test_tree.test_many_small_rows_come_and_go_in_any_order),
@@ -170,28 +170,28 @@ MUTANTS = (
     _mutant(
         "the keys themselves are the paths",
         "Keys with a common beginning make the tree deep.",
-        "state.nodes:path_of",
+        "protocol.state.nodes:path_of",
         lambda original: lambda key, piece=0: key[:8].ljust(8) + original(key, piece)[8:],
         _by(test_tree.test_chosen_keys_do_not_make_the_tree_deep, lambda: [b"x" * 9 + b"%d" % n for n in range(99)]),
     ),
     _mutant(
         "rows have no checksum",
         "A flipped bit changes the value of a row.",
-        "state.nodes:open_record",
+        "protocol.state.nodes:open_record",
         _without_checksum,
         _by(test_nodes.test_a_flipped_bit_never_gives_a_wrong_value_whatever_is_cached),
     ),
     _mutant(
         "nodes are cached by number",
         "A damaged link leads to another node in the cache, which is not verified.",
-        "state.nodes:NodeStore.leaf",
+        "protocol.state.nodes:NodeStore.leaf",
         _by_number,
         _by(test_nodes.test_a_flipped_bit_never_gives_a_wrong_value_whatever_is_cached),
     ),
     _mutant(
         "replaced nodes are deleted at once",
         "The state of a stable checkpoint cannot be read any more.",
-        "state.versions:_Change.retire",
+        "protocol.state.versions:_Change.retire",
         lambda original: lambda self, numbers, last_number: self.removed.extend(numbers),
         FETCHING,
         CRASHING,
@@ -199,91 +199,91 @@ MUTANTS = (
     _mutant(
         "released versions stay",
         "The database grows with each checkpoint.",
-        "state.versions:_Change.collect",
+        "protocol.state.versions:_Change.collect",
         doing_nothing,
         _by(test_versions.test_a_released_version_frees_its_nodes_while_older_and_newer_ones_are_kept),
     ),
     _mutant(
         "a return keeps the later keys",
         "A replica that returns to a checkpoint scans other rows than it has.",
-        "state.tree:differing_keys",
+        "protocol.state.tree:differing_keys",
         lambda original: lambda *trees: (),
         _by(test_versions.test_a_return_to_a_version_brings_back_its_keys),
     ),
     _mutant(
         "a full disk loses keys",
         "The keys that the database has undone are not written again.",
-        "state.rows:Rows.rewrite_keys",
+        "protocol.state.rows:Rows.rewrite_keys",
         doing_nothing,
         _by(test_versions.test_a_commit_after_a_full_disk_has_all_keys),
     ),
     _mutant(
         "the scan reads nothing",
         "Damage stays unseen until a command or a peer needs the row.",
-        "state.versions:StateVersions.scan",
+        "protocol.state.versions:StateVersions.scan",
         lambda original: lambda self, most_bytes: True,
         _by(test_versions.test_the_scan_finds_a_key_that_the_index_lacks),
     ),
     _mutant(
         "a loaded state has no keys",
         "A replica that has fetched a snapshot scans empty tables.",
-        "state.stream:Loader.tree",
+        "protocol.state.stream:Loader.tree",
         lambda original: lambda self, ref, is_indexed: original(self, ref, is_indexed=False),
         FETCHING,
     ),
     _mutant(
         "a source names the size of the state",
         "A lying source makes a replica wait for, and reserve, a state of any size.",
-        "state.stream:verify_chunk",
+        "protocol.state.stream:verify_chunk",
         _trusting_the_size,
         DirectCheck(_look_at_size),
     ),
     _mutant(
         "any root is the certified one",
         "A proof or a chunk of another state is accepted.",
-        "state.stream:Trees.are_of",
+        "protocol.state.stream:Trees.are_of",
         lambda original: lambda self, checkpoint: True,
         _by(test_proof.test_a_proof_of_another_state_is_refused),
     ),
     _mutant(
         "a proof has whole leaves",
         "The proof of a row shows the values of its neighbours.",
-        "state.proof:prove_value",
+        "protocol.state.proof:prove_value",
         _with_whole_leaves,
         DirectCheck(_look_at_neighbours),
     ),
     _mutant(
         "objects outlive their command",
         "Changes in place are not in the root, and a restart loses them.",
-        "typed.transaction:ObjectState.run",
+        "app.typed.transaction:ObjectState.run",
         _keeping_objects,
         msgspec.structs.replace(CRASHING, first=14),
     ),
     _mutant(
         "a failed command keeps its keys",
         "The index of the keys differs from the rows after a command has raised.",
-        "typed.transaction:ObjectState._undo",
+        "app.typed.transaction:ObjectState._undo",
         _keeping_keys,
         CRASHING,
     ),
     _mutant(
         "a failed command keeps its rows",
         "A command that raises has changed the state.",
-        "typed.transaction:ObjectState._undo",
+        "app.typed.transaction:ObjectState._undo",
         _keeping_rows,
         _by(test_transaction.test_a_command_that_fails_has_changed_nothing, test_transaction.OnNode, "Rejected"),
     ),
     _mutant(
         "a query may assign",
         "A query sees changes that no command has made.",
-        "typed.transaction:ObjectState._require_writable",
+        "app.typed.transaction:ObjectState._require_writable",
         doing_nothing,
         _by(test_transaction.test_a_query_cannot_change_the_state, test_transaction.OnNode),
     ),
     _mutant(
         "a command may catch an error of the database",
         "A replica with a damaged database answers with another result than the others.",
-        "typed.transaction:ObjectState.fail",
+        "app.typed.transaction:ObjectState.fail",
         _forgetting,
         _by(
             test_transaction.test_user_code_cannot_turn_an_error_of_the_database_into_a_result,
@@ -293,49 +293,49 @@ MUTANTS = (
     _mutant(
         "a read reserves no stack",
         "A recursive command fails earlier on a replica with a cold cache.",
-        "typed.transaction:DATABASE_CALLS",
+        "app.typed.transaction:DATABASE_CALLS",
         lambda original: 0,
         _by(_a_recursion_ends_at_the_same_depth),
     ),
     _mutant(
         "a scan fetches all keys",
         "A scan costs the size of the table, and not what it returns.",
-        "typed.transaction:ObjectState.keys",
+        "app.typed.transaction:ObjectState.keys",
         _reading_all_keys,
         _by(test_table.test_a_scan_costs_what_it_returns_also_after_many_deletions_at_the_front),
     ),
     _mutant(
         "a set is stored as a list",
         "Each replica stores its elements in another order.",
-        "typed.values:_require_same_types",
+        "app.typed.values:_require_same_types",
         doing_nothing,
         _by(test_values.test_a_misfit_is_refused_with_one_kind_of_error, "set for list"),
     ),
     _mutant(
         "a default that can be changed is left out",
         "All rows share that one object until the next restart.",
-        "typed.shapes:_is_mutable",
+        "app.typed.shapes:_is_mutable",
         lambda original: lambda value: False,
         _by(test_values.test_decoded_values_share_no_default_that_can_be_changed),
     ),
     _mutant(
         "defaults are stored",
         "A program with a new attribute computes another root than the one before it.",
-        "typed.values:ValueCodec.encode",
+        "app.typed.values:ValueCodec.encode",
         rewriting("self._decode_wire is None", "True"),
         _by(test_schema.test_a_new_attribute_is_stored_only_after_the_upgrade),
     ),
     _mutant(
         "any type continues any other",
         "A program starts on rows that it reads differently.",
-        "typed.schema:_shape_differences",
+        "app.typed.schema:_shape_differences",
         lambda original: lambda place, old, new: (),
         _by(_an_edit_is_named, "renamed attribute"),
     ),
     _mutant(
         "two procedures may have one name",
         "A call of a part's command runs another method.",
-        "typed.machine:_place_procedures",
+        "app.typed.machine:_place_procedures",
         rewriting("if first is not part or any", "if False and any"),
         _by(test_parts.test_classes_that_do_not_combine_are_refused, test_parts.Hiding),
     ),

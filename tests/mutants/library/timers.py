@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from bftkit.clock import SystemClock
-from bftkit.replica.sync.timers import PROGRESS_TIMER, SYNC_TIMER
+from bftkit.host.clock import SystemClock
+from bftkit.replication.replica.sync.timers import PROGRESS_TIMER, SYNC_TIMER
 from tests.mutants.library.schedules import AWAY, BUSY, SPLIT
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing, rewriting
 
@@ -46,35 +46,35 @@ MUTANTS = (
     Mutant(
         "timers: time is that of the wall clock",
         "Timers, timeouts and leases count by the time of day, which may be set (Raft §6.4.1).",
-        "bftkit.clock:SystemClock.now_ms",
+        "bftkit.host.clock:SystemClock.now_ms",
         lambda original: lambda self: round(self.wall_time().timestamp() * 1_000),
         (DirectCheck(_check_timers_after_the_date_was_set),),
     ),
     Mutant(
         "timers: missing bodies are asked for twice",
         "The timer that asks for missing bodies again is not set again.",
-        "bftkit.replica.batching.dissemination:Dissemination.on_fetch_timeout",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.on_fetch_timeout",
         rewriting("self._arm()", "pass"),
         (Schedules(profile=SPLIT, first=12), Schedules(profile="network")),
     ),
     Mutant(
         "timers: no second source is asked",
         "The timer that looks whether a state or decisions have come is never set.",
-        "bftkit.replica.sync.timers:arm",
+        "bftkit.replication.replica.sync.timers:arm",
         _without(SYNC_TIMER),
         (Schedules(profile=AWAY), Schedules(profile="crash")),
     ),
     Mutant(
         "timers: checkpoint votes are said once",
         "The timer that repeats what is not stable is never set.",
-        "bftkit.replica.sync.timers:arm",
+        "bftkit.replication.replica.sync.timers:arm",
         _without(PROGRESS_TIMER),
         (Schedules(profile=BUSY),),
     ),
     Mutant(
         "timers: batches are made only on other inputs",
         "Requests wait for others until the batch is full, though nothing of this member is on its way.",
-        "bftkit.replica.batching.dissemination:Dissemination.close_batches",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.close_batches",
         doing_nothing,
         (Schedules(profile=msgspec.structs.replace(BUSY, clients=1)),),
     ),

@@ -2,10 +2,10 @@
 
 from typing import Any
 
+from bftkit.app.execution.requests import CommandFailure, Result
+from bftkit.app.execution.user_code import CommandRunner
 from bftkit.core.batch import CommittedBatch
 from bftkit.errors import ApplicationError
-from bftkit.execution.requests import CommandFailure, Result
-from bftkit.execution.user_code import CommandRunner
 from tests.mutants.runner import DirectCheck, Mutant
 
 
@@ -63,21 +63,21 @@ MUTANTS = (
     Mutant(
         "user code: the text of an exception is a result",
         "Two replicas answer with other texts, for these may hold an address in memory.",
-        "bftkit.execution.user_code:failure_of",
+        "bftkit.app.execution.user_code:failure_of",
         _with_text,
         (DirectCheck(_look_at_texts),),
     ),
     Mutant(
         "user code: every exception is a result",
         "A replica without memory goes on, with another state than the others.",
-        "bftkit.execution.user_code:is_local",
+        "bftkit.app.execution.user_code:is_local",
         lambda original: lambda error: False,
         (DirectCheck(_look_at_memory),),
     ),
     Mutant(
         "user code: commands run where the stack is",
         "A recursive command fails on the replica that calls it from deeper in the stack.",
-        "bftkit.execution.user_code:at_fixed_depth",
+        "bftkit.app.execution.user_code:at_fixed_depth",
         lambda original: lambda function, argument: function(argument),
         (DirectCheck(_look_at_depth),),
     ),

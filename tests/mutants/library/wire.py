@@ -9,15 +9,15 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from bftkit.core.membership import Member, Membership
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import MalformedMessage, WireError
-from bftkit.network.addresses.book import AddressBook
-from bftkit.network.addresses.record import AddressRecord
-from bftkit.replica.messages import FetchCommits
-from bftkit.wire.auth import SigningKey, verify
-from bftkit.wire.codec import Codec
-from bftkit.wire.framing import FrameDecoder, FrameType, frame_header
-from bftkit.wire.handshake import ChannelIdentity, Handshake, LocalIdentity
+from bftkit.host.network.addresses.book import AddressBook
+from bftkit.host.network.addresses.record import AddressRecord
+from bftkit.protocol.wire.auth import SigningKey, verify
+from bftkit.protocol.wire.codec import Codec
+from bftkit.protocol.wire.framing import FrameDecoder, FrameType, frame_header
+from bftkit.protocol.wire.handshake import ChannelIdentity, Handshake, LocalIdentity
+from bftkit.replication.replica.messages import FetchCommits
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
-from tests.wire.test_auth import GROUP_ORDER, TORSION, secret_scalar
+from tests.protocol.wire.test_auth import GROUP_ORDER, TORSION, secret_scalar
 
 
 def _look_at_long_frames() -> str | None:
@@ -150,35 +150,35 @@ MUTANTS = (
     Mutant(
         "addresses: records are not verified",
         "A faulty member can hide a correct one for good, by a record with the greatest counter.",
-        "bftkit.network.addresses.record:AddressRecord.is_valid",
+        "bftkit.host.network.addresses.record:AddressRecord.is_valid",
         lambda original: lambda record, cluster: True,
         (DirectCheck(_look_at_forged_addresses),),
     ),
     Mutant(
         "wire: the length of a frame is not looked at",
         "A header may announce more than its type allows.",
-        "bftkit.wire.framing:_kinds_of",
+        "bftkit.protocol.wire.framing:_kinds_of",
         lambda original: lambda accepted: {word: (kind, 1 << 40) for word, (kind, _) in original(accepted).items()},
         (DirectCheck(_look_at_long_frames),),
     ),
     Mutant(
         "wire: any encoding is taken",
         "A message may be encoded in two ways, so that replicas may differ on what was said.",
-        "bftkit.wire.codec:Codec.decode",
+        "bftkit.protocol.wire.codec:Codec.decode",
         _any_encoding,
         (DirectCheck(_look_at_second_encodings),),
     ),
     Mutant(
         "handshake: keys are not compared",
         "Any key may speak for a member.",
-        "bftkit.wire.handshake:Handshake._check_member",
+        "bftkit.protocol.wire.handshake:Handshake._check_member",
         doing_nothing,
         (DirectCheck(_look_at_strangers),),
     ),
     Mutant(
         "handshake: the certificate is not compared",
         "The consensus key is not bound to the connection over which it is shown.",
-        "bftkit.wire.handshake:Handshake._check_channel",
+        "bftkit.protocol.wire.handshake:Handshake._check_channel",
         doing_nothing,
         (DirectCheck(_look_at_borrowed_names),),
     ),
@@ -192,14 +192,14 @@ MUTANTS = (
     Mutant(
         "auth: the equation has no cofactor",
         "Signatures are verified by the rules of OpenSSL, so replicas may differ on one (ZIP-215).",
-        "bftkit.wire.auth:verify",
+        "bftkit.protocol.wire.auth:verify",
         _without_the_cofactor,
         (DirectCheck(_look_at_the_cofactor),),
     ),
     Mutant(
         "auth: S may be L or more",
         "A second valid signature can be made from a first one, without the key (ZIP-215).",
-        "bftkit.wire.auth:verify",
+        "bftkit.protocol.wire.auth:verify",
         _reducing_s,
         (DirectCheck(_look_at_a_large_s),),
     ),

@@ -5,14 +5,14 @@ from msgspec.structs import replace
 from bftkit.core.batch import FULL_US, make_batch
 from bftkit.core.inputs import SuspectLeader
 from bftkit.core.outputs import Send
-from bftkit.member.accounts import SAVED_US
-from bftkit.member.ingress import PORTION_FRAMES
-from bftkit.replica.outputs import SendBody
-from bftkit.wire.framing import Frame, FrameType
-from tests.member import test_accounts
-from tests.member.parts import Driven
+from bftkit.protocol.wire.framing import Frame, FrameType
+from bftkit.replication.member.accounts import SAVED_US
+from bftkit.replication.member.ingress import PORTION_FRAMES
+from bftkit.replication.replica.outputs import SendBody
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing, fails, rewriting
-from tests.replica.parts import Note, body_of, scripted_spec, settings_of
+from tests.replication.member import test_accounts
+from tests.replication.member.parts import Driven
+from tests.replication.replica.parts import Note, body_of, scripted_spec, settings_of
 
 
 def _look_at_a_leader_in_debt() -> str | None:
@@ -36,91 +36,91 @@ MUTANTS = (
     Mutant(
         "accounts: a member owes nothing",
         "The work that a member causes is charged to it.",
-        "bftkit.member.accounts:Accounts.charge",
+        "bftkit.replication.member.accounts:Accounts.charge",
         doing_nothing,
         fails(test_accounts.test_a_debt_is_bounded_and_time_pays_it_back),
     ),
     Mutant(
         "accounts: a debt has no limit",
         "Nothing of an attack lasts for long after its end.",
-        "bftkit.member.accounts:Accounts.charge",
+        "bftkit.replication.member.accounts:Accounts.charge",
         rewriting("max(-SAVED_US, self._left_us[peer] - us)", "self._left_us[peer] - us"),
         fails(test_accounts.test_a_debt_is_bounded_and_time_pays_it_back),
     ),
     Mutant(
         "accounts: savings have no limit",
         "A member that was quiet for long cannot flood for long.",
-        "bftkit.member.accounts:Accounts._earn",
+        "bftkit.replication.member.accounts:Accounts._earn",
         rewriting("min(SAVED_US, left_us + earned_us)", "left_us + earned_us"),
         fails(test_accounts.test_a_lone_flood_gets_its_share_and_what_was_saved_however_long_it_was_quiet),
     ),
     Mutant(
         "accounts: time pays no debt",
         "A member in debt is read again, also in an idle group.",
-        "bftkit.member.accounts:Accounts._earn",
+        "bftkit.replication.member.accounts:Accounts._earn",
         rewriting("= share_us / max(1, faults) + ", "= "),
         fails(test_accounts.test_a_debt_is_bounded_and_time_pays_it_back),
     ),
     Mutant(
         "accounts: busy members wait for each other",
         "Correct members that cause the same work never wait, however much it is.",
-        "bftkit.member.accounts:Accounts._earn",
+        "bftkit.replication.member.accounts:Accounts._earn",
         rewriting("2 * charged", "0 * charged"),
         fails(test_accounts.test_busy_correct_members_never_wait_and_a_flood_gets_at_most_twice_their_work),
     ),
     Mutant(
         "accounts: a flood raises its own limit",
         "The f busiest members do not raise what an account earns.",
-        "bftkit.member.accounts:Accounts._earn",
+        "bftkit.replication.member.accounts:Accounts._earn",
         rewriting("charged[faults]", "charged[0]"),
         fails(test_accounts.test_as_many_floods_as_are_tolerated_divide_one_share_and_earn_nothing_for_each_other),
     ),
     Mutant(
         "accounts: each flood gets a whole share",
         "All faulty members together take one share, however large the group is.",
-        "bftkit.member.accounts:Accounts._earn",
+        "bftkit.replication.member.accounts:Accounts._earn",
         rewriting(" / max(1, faults)", ""),
         fails(test_accounts.test_as_many_floods_as_are_tolerated_divide_one_share_and_earn_nothing_for_each_other),
     ),
     Mutant(
         "accounts: old work earns for ever",
         "Only the work of the last period raises what an account earns.",
-        "bftkit.member.accounts:Accounts._earn",
+        "bftkit.replication.member.accounts:Accounts._earn",
         rewriting("self._charged_us.clear()", "pass"),
         fails(test_accounts.test_busy_correct_members_never_wait_and_a_flood_gets_at_most_twice_their_work),
     ),
     Mutant(
         "accounts: a member in debt is read",
         "The frames of a member in debt wait.",
-        "bftkit.member.ingress:Ingress._take_portion",
+        "bftkit.replication.member.ingress:Ingress._take_portion",
         rewriting("distrusts and self._accounts.is_in_debt(peer)", "False"),
         fails(test_accounts.test_a_member_in_debt_delays_no_other_and_its_frames_stay_in_order),
     ),
     Mutant(
         "accounts: a leader in debt is waited for",
         "A leader that is paused again and again is suspected.",
-        "bftkit.member.ingress:Ingress._pause",
+        "bftkit.replication.member.ingress:Ingress._pause",
         rewriting("inbox.pauses % SUSPECTED_PAUSES == 0", "False"),
         (DirectCheck(_look_at_a_leader_in_debt),),
     ),
     Mutant(
         "accounts: a pause never ends",
         "The account of a paused member is looked at again after each period.",
-        "bftkit.member.ingress:Ingress._end_pauses",
+        "bftkit.replication.member.ingress:Ingress._end_pauses",
         doing_nothing,
         fails(test_accounts.test_a_member_in_debt_delays_no_other_and_its_frames_stay_in_order),
     ),
     Mutant(
         "accounts: a whole read passes for one debt",
         "The account is looked at again after each portion of frames.",
-        "bftkit.member.ingress:_portion",
+        "bftkit.replication.member.ingress:_portion",
         lambda original: lambda frames: len(frames),
         fails(test_accounts.test_one_read_is_charged_as_it_passes, Frame(FrameType.VOTE, b""), PORTION_FRAMES),
     ),
     Mutant(
         "accounts: invalid batches are cheap",
         "A member pays for a rejected batch as for a full one: a lane may have verified its requests.",
-        "bftkit.member.ingress:Ingress._take_frame",
+        "bftkit.replication.member.ingress:Ingress._take_frame",
         rewriting("FULL_US * is_body", "0"),
         fails(
             test_accounts.test_the_sender_pays_for_a_message_whether_it_is_valid_or_not,
@@ -131,28 +131,28 @@ MUTANTS = (
     Mutant(
         "accounts: needless batches are free",
         "A member pays for a batch of which it could know that it is of no use.",
-        "bftkit.member.ingress:Ingress._is_redundant_body",
+        "bftkit.replication.member.ingress:Ingress._is_redundant_body",
         rewriting("return not is_needed", "self._is_free = True; return not is_needed"),
         fails(test_accounts.test_a_batch_that_is_stored_is_free_and_its_copies_and_other_versions_are_not),
     ),
     Mutant(
         "accounts: needed batches are charged",
         "A member does not pay for a batch that the replica needs.",
-        "bftkit.member.ingress:Ingress._take_frame",
+        "bftkit.replication.member.ingress:Ingress._take_frame",
         rewriting(" and not self._is_free", ""),
         fails(test_accounts.test_a_batch_that_is_stored_is_free_and_its_copies_and_other_versions_are_not),
     ),
     Mutant(
         "accounts: an origin repeats its batches for free",
         "Each number is free only once.",
-        "bftkit.member.ingress:Ingress._is_redundant_body",
+        "bftkit.replication.member.ingress:Ingress._is_redundant_body",
         rewriting(" and ref.number > self._newest_batch.get(sender, 0)", ""),
         fails(test_accounts.test_a_batch_that_is_stored_is_free_and_its_copies_and_other_versions_are_not),
     ),
     Mutant(
         "accounts: one new decision makes old ones free",
         "A member pays for the commits that it sends and that the replica has already.",
-        "bftkit.member.ingress:Ingress._take_frame",
+        "bftkit.replication.member.ingress:Ingress._take_frame",
         rewriting(
             "min(len(message.entries), self._replica.commits.position - position)",
             "len(message.entries) * (self._replica.commits.position > position)",
@@ -162,28 +162,28 @@ MUTANTS = (
     Mutant(
         "accounts: relayed batches are verified ahead",
         "Lanes verify only batches that come from their origin and will be taken.",
-        "bftkit.member.ingress:Ingress._items",
+        "bftkit.replication.member.ingress:Ingress._items",
         rewriting("made.origin == sender and self._replica.tracks.takes(made.epoch, sender, made.number)", "True"),
         fails(test_accounts.test_lanes_verify_ahead_only_the_batches_that_come_from_their_origin_and_will_be_stored),
     ),
     Mutant(
         "accounts: answers are free",
         "A member pays for the answers to its requests.",
-        "bftkit.member.egress:Egress.answer",
+        "bftkit.replication.member.egress:Egress.answer",
         rewriting("encoded is not None and", "False and"),
         (DirectCheck(_look_at_what_answers_cost),),
     ),
     Mutant(
         "accounts: requested batches are free",
         "A member pays for the batches that it requests.",
-        "bftkit.member.egress:Egress._transmit_body",
+        "bftkit.replication.member.egress:Egress._transmit_body",
         rewriting("self._accounts.charge(peer,", "(peer,"),
         (DirectCheck(_look_at_what_answers_cost),),
     ),
     Mutant(
         "accounts: a member in debt is sent old batches",
         "Requests for decided batches wait while their sender is in debt.",
-        "bftkit.member.egress:Egress._may_send_old_body",
+        "bftkit.replication.member.egress:Egress._may_send_old_body",
         rewriting(" and not is_in_debt", ""),
         fails(test_accounts.test_a_member_in_debt_gets_old_bodies_later_and_undecided_ones_at_once),
     ),

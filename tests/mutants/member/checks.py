@@ -1,16 +1,16 @@
 """The checks of typed classes, broken on purpose."""
 
 from bftkit.core.quorum import FaultModel
+from tests.app.typed import test_checks as typed_checks
 from tests.client import test_checked_runs
-from tests.member import test_checks
 from tests.mutants.runner import GroupTest, Mutant, answering, fails, rewriting
-from tests.typed import test_checks as typed_checks
+from tests.replication.member import test_checks
 
 MUTANTS = (
     Mutant(
         "checks: a lagging member refuses",
         "A check refuses only in a state that has every acknowledged command.",
-        "bftkit.member.checks:Checks.on_checked",
+        "bftkit.replication.member.checks:Checks.on_checked",
         rewriting("held.refusals or not any(refusals)", "True"),
         (
             GroupTest(
@@ -21,21 +21,21 @@ MUTANTS = (
     Mutant(
         "checks: a refusal stands without a read index",
         "A member that cannot learn the recent state does not refuse for good.",
-        "bftkit.member.checks:Checks._on_recent",
+        "bftkit.replication.member.checks:Checks._on_recent",
         rewriting("else instead", "else refusal"),
         (GroupTest(test_checks.test_a_member_that_cannot_learn_the_recent_state_does_not_refuse_for_good),),
     ),
     Mutant(
         "checks: an executed command is checked again",
         "A repeated command gets its result, whatever its check says now.",
-        "bftkit.execution.checks:_refusal",
+        "bftkit.app.execution.checks:_refusal",
         rewriting("request.acknowledged) is not None", "request.acknowledged) is False"),
         (GroupTest(test_checks.test_a_repeated_command_gets_its_result_although_the_check_would_refuse_it_now),),
     ),
     Mutant(
         "checks: later requests do not wait",
         "No request of a connection overtakes one that is being checked.",
-        "bftkit.member.requests:ClientRequests._hold",
+        "bftkit.replication.member.requests:ClientRequests._hold",
         rewriting("client.is_held = True", "pass"),
         (GroupTest(test_checks.test_no_request_overtakes_one_whose_check_is_repeated),),
     ),
@@ -49,7 +49,7 @@ MUTANTS = (
     Mutant(
         "checks: a check may write",
         "A check runs on one member alone, so it cannot change the state.",
-        "bftkit.typed.machine:TypedMachine._check",
+        "bftkit.app.typed.machine:TypedMachine._check",
         rewriting("may_write=False", "may_write=True"),
         fails(typed_checks.test_a_check_cannot_change_the_state),
     ),

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from tests.member import test_leadership as members
 from tests.mutants.runner import GroupTest, Mutant
+from tests.replication.member import test_leadership as members
 
 
 def _any_ping_answers(original: Any) -> Any:
@@ -35,21 +35,21 @@ MUTANTS = (
     Mutant(
         "leadership: a minority names the leader",
         "A member names only a leader that a quorum backs.",
-        "bftkit.member.leadership:_backed_by",
+        "bftkit.replication.member.leadership:_backed_by",
         lambda original: lambda needed, backed: original(needed - 1, backed),
         (GroupTest(members.test_the_word_of_a_byzantine_leader_is_not_enough),),
     ),
     Mutant(
         "leadership: hearing a member counts as being heard",
         "Only the answer to its own ping shows a member that its messages arrive.",
-        "bftkit.member.leadership:Leadership.on_ping",
+        "bftkit.replication.member.leadership:Leadership.on_ping",
         _any_ping_answers,
         (GroupTest(_only_outward_loss),),
     ),
     Mutant(
         "leadership: members that cast no votes count for readiness",
         "A member is ready only while a quorum takes part.",
-        "bftkit.member.leadership:Leadership.update",
+        "bftkit.replication.member.leadership:Leadership.update",
         _led_without_quorum,
         (GroupTest(_hanging_disks),),
     ),

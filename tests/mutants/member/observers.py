@@ -1,11 +1,11 @@
 """What observers verify, and how they and their sources choose each other, broken on purpose (decision 0083)."""
 
 from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, rewriting
-from tests.observer import test_attacks, test_chain, test_gossip, test_relay, test_server
+from tests.replication.observer import test_attacks, test_chain, test_gossip, test_relay, test_server
 
-_EPOCHS = "bftkit.observer.evidence:KnownEpochs."
-_CHAIN = "bftkit.observer.chain:ObservedChain."
-_SERVER = "bftkit.member.gossip.server:GossipServer."
+_EPOCHS = "bftkit.replication.observer.evidence:KnownEpochs."
+_CHAIN = "bftkit.replication.observer.chain:ObservedChain."
+_SERVER = "bftkit.replication.member.gossip.server:GossipServer."
 _END_OF_TRUST = fails(test_chain.test_after_the_end_of_trust_only_the_certified_log_counts)
 _QUORUM = fails(test_chain.test_a_transition_and_a_checkpoint_need_a_quorum)
 _ISLAND = (GroupTest(test_gossip.test_faulty_observers_in_all_places_of_the_members_cut_off_no_other),)
@@ -96,21 +96,21 @@ MUTANTS = (
     Mutant(
         "observers: only free places are claimed",
         "An observer whose sources do not deliver waits in line at another one.",
-        "bftkit.observer.sources:Sources._judge",
+        "bftkit.replication.observer.sources:Sources._judge",
         rewriting("if not is_busy", "if False"),
         _ISLAND,
     ),
     Mutant(
         "observers: a request always takes one way",
         "A repeated request avoids the neighbour that may have dropped it.",
-        "bftkit.observer.relay:RelayedRequests.pass_on",
+        "bftkit.replication.observer.relay:RelayedRequests.pass_on",
         rewriting(" in tried", " in ()"),
         (GroupTest(test_relay.test_a_repeated_request_gets_around_observers_that_drop_it),),
     ),
     Mutant(
         "observers: a new key makes a new neighbour",
         "One certificate gets one place, and stays barred after a fault.",
-        "bftkit.observer.sources:Sources.identity",
+        "bftkit.replication.observer.sources:Sources.identity",
         rewriting("connection.holder", "connection.public_key"),
         (GroupTest(test_attacks.test_new_keys_give_one_certificate_neither_more_places_nor_a_pardon),),
     ),

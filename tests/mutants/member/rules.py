@@ -5,13 +5,13 @@ from typing import Any
 import msgspec
 
 from bftkit.core.outputs import ReadIndexReady
-from bftkit.member.effects import PausePeer
+from bftkit.replication.member.effects import PausePeer
 from bftkit.testing.faults.profile import Profile
-from tests.member import test_handover, test_ingress, test_reads, test_requests
 from tests.mutants.library.schedules import BUSY, POWER_CUTS, READING
 from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.plugins.hotstuff import test_members_away as test_rounds_skipped
 from tests.plugins.pbft import test_members_away
+from tests.replication.member import test_handover, test_ingress, test_reads, test_requests
 from tests.testing.sim import test_node
 
 FULL_DISKS = Profile(full_disks=3, duration_ms=1_000, think_ms=50)
@@ -83,119 +83,119 @@ MUTANTS = (
     Mutant(
         "member: a paused peer is never read again",
         "A peer whose frames did not fit into one turn is read again when they are handled.",
-        "bftkit.member.ingress:Ingress.take",
+        "bftkit.replication.member.ingress:Ingress.take",
         _never_resuming,
         (GroupTest(test_node.test_a_peer_that_sends_more_than_a_turn_takes_is_paused_and_then_read_again),),
     ),
     Mutant(
         "member: no further sync after a full disk",
         "A sync that has found no space is tried again.",
-        "bftkit.member.disk:Disk.synced",
+        "bftkit.replication.member.disk:Disk.synced",
         _without_another_attempt,
         (Schedules("raft", 3, FULL_DISKS),),
     ),
     Mutant(
         "member: a sync covers what was appended after it",
         "Only the outputs whose records a sync has written are released.",
-        "bftkit.member.disk:Disk.synced",
+        "bftkit.replication.member.disk:Disk.synced",
         _durable_with_all_appended,
         (Schedules(profile=POWER_CUTS),),
     ),
     Mutant(
         "member: timers of the old engine survive an epoch",
         "The engine of a new epoch gets no timer that it has not set.",
-        "bftkit.member.member:MemberMachine._enter_epoch",
+        "bftkit.replication.member.member:MemberMachine._enter_epoch",
         _keeping_timers,
         (GroupTest(test_node.test_timers_of_an_engine_end_with_its_epoch),),
     ),
     Mutant(
         "member: early frames are not queued again",
         "A member that enters an epoch last handles the messages that the others have already sent in it.",
-        "bftkit.member.ingress:Ingress.enter_epoch",
+        "bftkit.replication.member.ingress:Ingress.enter_epoch",
         _dropping_early_frames,
         (GroupTest(test_node.test_a_message_of_the_next_epoch_is_handled_when_that_begins),),
     ),
     Mutant(
         "member: a read is released before its index is executed",
         "A reader waits until the state contains everything up to its read index (Raft §6.4).",
-        "bftkit.member.reads:Readers.on_ready",
+        "bftkit.replication.member.reads:Readers.on_ready",
         _whatever_is_executed,
         (Schedules("raft", 3, READING),),
     ),
     Mutant(
         "member: a late lane is waited for for ever",
         "A worker that is stuck costs time, but never a message (decision 0039).",
-        "bftkit.member.lanes:Lanes._give_up",
+        "bftkit.replication.member.lanes:Lanes._give_up",
         doing_nothing,
         (GroupTest(test_node.test_a_lane_that_never_answers_delays_a_member_once),),
     ),
     Mutant(
         "member: the origin does not reply",
         "A client that needs one reply gets it from the member that has taken its request.",
-        "bftkit.member.requests:Requests.answer",
+        "bftkit.replication.member.requests:Requests.answer",
         _with_origin(-1),
         (Schedules("raft", 3, BUSY),),
     ),
     Mutant(
         "member: every member replies",
         "A client that needs one reply costs the other members no write.",
-        "bftkit.member.requests:Requests.answer",
+        "bftkit.replication.member.requests:Requests.answer",
         _with_origin(None),
         (GroupTest(test_node.test_in_a_crash_tolerant_group_one_member_replies_to_each_request),),
     ),
     Mutant(
         "member: requests are not verified",
         "In a crash-tolerant epoch only the member that takes a request verifies its signature.",
-        "bftkit.member.requests:ClientRequests._problem",
+        "bftkit.replication.member.requests:ClientRequests._problem",
         _whatever_the_signature,
         (GroupTest(test_node.test_a_request_with_an_invalid_signature_is_refused_and_never_ordered),),
     ),
     Mutant(
         "member: requests are taken while the disk is full",
         "A member that cannot write sends its clients elsewhere.",
-        "bftkit.member.requests:Requests._overload_ms",
+        "bftkit.replication.member.requests:Requests._overload_ms",
         lambda original: lambda self, *request: 0 if self._disk.is_full else original(self, *request),
         (GroupTest(test_node.test_a_member_with_a_full_disk_refuses_requests_and_continues_when_there_is_room),),
     ),
     Mutant(
         "member: readers pile up behind slow queries",
         "Readers stay in the bounded queue while many wait for the state machine.",
-        "bftkit.member.reads:Readers.end_turn",
+        "bftkit.replication.member.reads:Readers.end_turn",
         rewriting("len(self._running) < MAX_READERS", "True"),
         fails(test_reads.test_readers_do_not_pile_up_behind_slow_queries),
     ),
     Mutant(
         "member: finished queries are not counted",
         "Waiting readers are released when earlier ones have left the state machine.",
-        "bftkit.member.reads:Readers.on_queried",
+        "bftkit.replication.member.reads:Readers.on_queried",
         doing_nothing,
         fails(test_reads.test_readers_do_not_pile_up_behind_slow_queries),
     ),
     Mutant(
         "member: the last frames of a connection are dropped",
         "The last frames of a correct peer may hold the end of an epoch.",
-        "bftkit.member.ingress:Ingress.drop",
+        "bftkit.replication.member.ingress:Ingress.drop",
         rewriting(" and (self.waiting[peer].is_in_debt or not only_in_debt)", ""),
         fails(test_ingress.test_the_last_frames_of_a_connection_are_handled_until_the_next_one_begins),
     ),
     Mutant(
         "member: old frames delay the next connection",
         "The frames of a connection that has ended do not keep the next one from being read.",
-        "bftkit.member.ingress:Ingress.drop",
+        "bftkit.replication.member.ingress:Ingress.drop",
         rewriting(" or not only_in_debt", ""),
         fails(test_ingress.test_the_last_frames_of_a_connection_are_handled_until_the_next_one_begins),
     ),
     Mutant(
         "member: the origin of a batch is trusted in another epoch",
         "Every member answers a batch of another epoch, because the index of its origin may have changed.",
-        "bftkit.member.requests:Requests.answer",
+        "bftkit.replication.member.requests:Requests.answer",
         rewriting(" if batch.epoch == replica.settings.epoch else None", ""),
         fails(test_requests.test_every_member_answers_a_batch_of_another_epoch_because_indices_may_have_shifted),
     ),
     Mutant(
         "member: one claim shows that the leader lags",
         "A Byzantine member cannot make correct leaders give way.",
-        "bftkit.member.handover:_lags",
+        "bftkit.replication.member.handover:_lags",
         rewriting("replica.settings.membership.quorum.weak", "1"),
         (GroupTest(test_handover.test_one_byzantine_member_cannot_make_a_primary_give_way),),
     ),

@@ -1,8 +1,8 @@
 """The bounds on what trace notes can cost a member, broken on purpose."""
 
-from tests.member import test_ingress
 from tests.mutants.runner import Mutant, answering, fails, rewriting
 from tests.node.monitoring import test_traces
+from tests.replication.member import test_ingress
 
 MUTANTS = (
     Mutant(
@@ -29,7 +29,7 @@ MUTANTS = (
     Mutant(
         "traces: a member's notes are free",
         "A member may keep another one busy with TRACE frames, and pays for none.",
-        "bftkit.member.ingress:Ingress._take_frame",
+        "bftkit.replication.member.ingress:Ingress._take_frame",
         rewriting("self._accounts.charge(peer, processing_us(len(frame.payload)))", "pass"),
         fails(test_ingress.test_a_trace_note_goes_to_the_driver_unread_and_is_charged),
     ),

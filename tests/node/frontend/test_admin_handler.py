@@ -6,7 +6,6 @@ import msgspec
 import pytest
 
 from bftkit.admin import swap_engine
-from bftkit.admin.cluster import Cluster
 from bftkit.client.admin_messages import (
     ADMIN_REQUESTS,
     EPOCH_HISTORIES,
@@ -19,13 +18,14 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.client.reconfigure import cancel, prepare, with_engine
 from bftkit.errors import MalformedMessage
+from bftkit.node.cluster import Cluster
 from bftkit.node.reconfig import epoch_history
 from bftkit.plugins import load_engine
-from bftkit.reconfig.change import Change
-from bftkit.reconfig.epoch_chain import verify_epoch_chain
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.protocol.reconfig.change import Change
+from bftkit.protocol.reconfig.epoch_chain import verify_epoch_chain
+from bftkit.protocol.wire.auth import SigningKey, verify
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.sim.workload import Sum
-from bftkit.wire.auth import SigningKey, verify
 from tests.node.parts import admin_answer
 
 pytestmark = pytest.mark.anyio

@@ -4,18 +4,18 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from bftkit.admin.cluster import Cluster
 from bftkit.client.admin_messages import AdminRequest, AdminResponse, GetExplanation, Listen
 from bftkit.core.ids import canonical
 from bftkit.errors import WireError
-from bftkit.member.requests import PER_TURN
+from bftkit.node.cluster import Cluster
+from bftkit.protocol.wire.codec import Codec
+from bftkit.protocol.wire.framing import Frame, FrameType
+from bftkit.replication.member.requests import PER_TURN
 from bftkit.testing.sim.workload import Sum
-from bftkit.wire.codec import Codec
-from bftkit.wire.framing import Frame, FrameType
-from tests.member.parts import opening
 from tests.node.parts import Channel, frames_of
 from tests.node.test_driver import wait_for
-from tests.replica.parts import CLIENT, read_request
+from tests.replication.member.parts import opening
+from tests.replication.replica.parts import CLIENT, read_request
 
 pytestmark = pytest.mark.anyio
 

@@ -8,7 +8,7 @@ import pytest
 
 from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminResponse
 from bftkit.errors import HandshakeRefused, MalformedMessage, WireError
-from bftkit.network.connection import NetworkTuning
+from bftkit.host.network.connection import NetworkTuning
 from bftkit.node.frontend import client_listener
 from bftkit.node.frontend.client_listener import (
     CLIENT_OUTBOX_BYTES,
@@ -16,9 +16,9 @@ from bftkit.node.frontend.client_listener import (
     ClientListener,
     reply_frame,
 )
-from bftkit.wire.framing import FrameType, encode_frame
-from bftkit.wire.pieces import PieceJoiner
-from tests.network.tcp_members import GENESIS, QUICK, Cluster, connect_client
+from bftkit.protocol.wire.framing import FrameType, encode_frame
+from bftkit.protocol.wire.pieces import PieceJoiner
+from tests.host.network.tcp_members import GENESIS, QUICK, Cluster, connect_client
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 

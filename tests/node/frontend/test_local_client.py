@@ -4,7 +4,7 @@ import anyio
 import pytest
 
 from bftkit.node.frontend.local_client import LocalConnector
-from bftkit.wire.framing import FrameType, encode_frame
+from bftkit.protocol.wire.framing import FrameType, encode_frame
 
 pytestmark = pytest.mark.anyio
 

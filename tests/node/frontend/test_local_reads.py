@@ -9,7 +9,15 @@ import anyio
 import msgspec
 import pytest
 
-from bftkit.admin.cluster import Cluster
+from bftkit.app.execution.requests import (
+    OVERLOADED,
+    READS_ARE_ORDERED,
+    CommandFailure,
+    Reason,
+    Result,
+    decode_result,
+    encode_result,
+)
 from bftkit.client.admin_messages import (
     AdminRequest,
     AdminResponse,
@@ -19,26 +27,18 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.core.epoch import Limits
 from bftkit.errors import NotReady, Rejected
-from bftkit.execution.requests import (
-    OVERLOADED,
-    READS_ARE_ORDERED,
-    CommandFailure,
-    Reason,
-    Result,
-    decode_result,
-    encode_result,
-)
-from bftkit.member.effects import RefuseRead, RunQueries, StillReading
-from bftkit.member.reads import NO_READ_INDEX
+from bftkit.node.cluster import Cluster
 from bftkit.node.frontend import local_reads
 from bftkit.node.frontend import local_reads as reads
 from bftkit.node.frontend.local_reads import AT_ONCE, LocalReads, ReadOutcome, RemoteReader
-from bftkit.replica.sync import read_index as read_queue
+from bftkit.protocol.wire.codec import Codec
+from bftkit.protocol.wire.framing import HEADER_BYTES, Frame, FrameType
+from bftkit.replication.member.effects import RefuseRead, RunQueries, StillReading
+from bftkit.replication.member.reads import NO_READ_INDEX
+from bftkit.replication.replica.sync import read_index as read_queue
 from bftkit.testing.sim.workload import Sum
-from bftkit.wire.codec import Codec
-from bftkit.wire.framing import HEADER_BYTES, Frame, FrameType
 from tests.node.parts import Channel, admin_answer
-from tests.replica.parts import CLIENT, KEYS
+from tests.replication.replica.parts import CLIENT, KEYS
 
 pytestmark = pytest.mark.anyio
 

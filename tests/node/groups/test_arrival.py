@@ -16,17 +16,17 @@ from bftkit.admin.operator import Operator
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.client.admin_messages import OfferEpochs
 from bftkit.client.config import client_parts
-from bftkit.config.addresses import own_addresses
-from bftkit.config.loader import NodeConfig, group_config, load_node_config
 from bftkit.core.membership import Member
-from bftkit.network.authenticator import Authenticator
-from bftkit.network.credentials import write_signing_key
+from bftkit.host.config.addresses import own_addresses
+from bftkit.host.config.loader import NodeConfig, group_config, load_node_config
+from bftkit.host.network.authenticator import Authenticator
+from bftkit.host.network.credentials import write_signing_key
 from bftkit.node.from_files import is_placed, node_parts
 from bftkit.node.groups.arrival import GroupPlace
 from bftkit.plugins import load_engines
-from bftkit.reconfig.epoch_chain import MAX_LINKS, EpochTransition
-from tests.replica.epochs.changes import OPERATOR, change_of, link_from
-from tests.replica.parts import KEYS
+from bftkit.protocol.reconfig.epoch_chain import MAX_LINKS, EpochTransition
+from tests.replication.replica.epochs.changes import OPERATOR, change_of, link_from
+from tests.replication.replica.parts import KEYS
 
 N3 = Member("n3", KEYS[3].public_key)
 LEARNS, VOTES, LEFT, LEARNS_AGAIN = 1, 2, 3, 4

@@ -13,8 +13,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from bftkit import Client, ClientError, ConfigurationError, GroupState, NotReady, ShardedNode
 from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
-from bftkit.config.groups import group_address
-from bftkit.config.loader import LimitsSection, group_config, load_node_config, split_address
+from bftkit.host.config.groups import group_address
+from bftkit.host.config.loader import LimitsSection, group_config, load_node_config, split_address
 from bftkit.node.groups.supervisor import groups_of_workers
 from bftkit.node.health.exit_codes import exit_code
 from bftkit.plugins import load_engines

@@ -13,7 +13,7 @@ import pytest
 
 from bftkit import BftkitError, Node
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.config.loader import load_node_config, split_address
+from bftkit.host.config.loader import load_node_config, split_address
 from bftkit.node.from_files import checked_credentials
 from bftkit.node.health.exit_codes import exit_code, start_error
 from bftkit.node.load_application import load_application

@@ -6,10 +6,10 @@ import anyio
 import msgspec
 import pytest
 
-from bftkit.admin.cluster import Cluster
-from bftkit.member import health
+from bftkit.node.cluster import Cluster
 from bftkit.node.events import PeerSilent, QuorumLost, Stalled, StallEnded
 from bftkit.node.health import stalls
+from bftkit.replication.member import health
 from bftkit.testing.sim.workload import Sum
 
 pytestmark = pytest.mark.anyio

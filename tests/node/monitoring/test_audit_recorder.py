@@ -11,29 +11,29 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from bftkit.admin.cluster import Cluster
 from bftkit.admin.cluster_folder import ClusterFolder
 from bftkit.admin.member_changes import join
 from bftkit.admin.operator import Operator
-from bftkit.audit.entry import AuditAction
-from bftkit.audit.verify import History, verify_log
 from bftkit.cli.main import FINE, run
 from bftkit.client.reconfigure import ChangeConditions, SwapRequest, cancel
 from bftkit.core.ids import ZERO_DIGEST
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.core.votes import Evidence
 from bftkit.errors import HandshakeRefused, Rejected, StorageError
+from bftkit.node.audit.entry import AuditAction
+from bftkit.node.audit.verify import History, verify_log
+from bftkit.node.cluster import Cluster
 from bftkit.node.components import AuditParts, NodeComponents
-from bftkit.reconfig.policy import EngineProposal
-from bftkit.replica.reports import (
+from bftkit.protocol.reconfig.policy import EngineProposal
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.protocol.wire.handshake import LocalIdentity
+from bftkit.replication.replica.reports import (
     AccusedReport,
 )
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.sim.workload import Sum
-from bftkit.wire.auth import SigningKey
-from bftkit.wire.handshake import LocalIdentity
-from tests.network.loopback_net import LoopbackNet, loopback_net
-from tests.network.tcp_members import connect_client
+from tests.host.network.loopback_net import LoopbackNet, loopback_net
+from tests.host.network.tcp_members import connect_client
 from tests.node.parts import proposer_of
 
 pytestmark = pytest.mark.anyio

@@ -2,7 +2,7 @@
 
 import logging
 
-from bftkit.execution.user_code import FailedCall
+from bftkit.app.execution.user_code import FailedCall
 from bftkit.node.monitoring.failure_log import PAUSE_MS, FailureLog
 
 

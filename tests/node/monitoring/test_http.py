@@ -14,7 +14,7 @@ from bftkit import Cluster
 from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
 from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError, StateDiverged
-from bftkit.network.credentials import CERTIFICATE_DAYS
+from bftkit.host.network.credentials import CERTIFICATE_DAYS
 from bftkit.node.from_files import node_parts
 from bftkit.node.monitoring.http import MonitoringServer
 from bftkit.node.node import Node

@@ -18,7 +18,7 @@ from bftkit.admin import swap_engine
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.batteries.counter import Counter
 from bftkit.blocking import Node as BlockingNode
-from bftkit.clock import SystemClock
+from bftkit.host.clock import SystemClock
 from bftkit.node.monitoring import collector
 from tests.machines import KeyValue
 from tests.node.monitoring.scraping import metric

@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 from bftkit.node.events import PeerMisbehaved, ReachedOthers
 from bftkit.node.monitoring.report_events import QUIET_MS, REASONS_PER_ADDRESS, ReportEvents
-from bftkit.replica.reports import CaughtUpReport, RejectedReport, Report
+from bftkit.replication.replica.reports import CaughtUpReport, RejectedReport, Report
 from tests.node.parts import Hands
-from tests.replica.parts import Host, body_of, settings_of
+from tests.replication.replica.parts import Host, body_of, settings_of
 
 
 def test_each_reason_is_logged_once_a_minute_and_an_address_cannot_flood_the_log():

@@ -17,17 +17,17 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, StatusCode, Trace
 from bftkit import Client, Cluster, Node, OutcomeUnknown, Rejected
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.batteries.store import Store
+from bftkit.client.spans import Spans
+from bftkit.client.tracing import find_spans
 from bftkit.core.batch import make_batch
 from bftkit.core.ids import canonical
-from bftkit.member.effects import TraceReceived
 from bftkit.node.monitoring.traces import ALL_CLIENTS_RATE, CLIENT_RATE, LIFETIME_MS, MEMBER_RATE, MemberTraces
-from bftkit.observability.spans import Spans
-from bftkit.observability.tracing import find_spans
-from bftkit.replica.outputs import Append
-from bftkit.replica.recovery import recover
-from bftkit.wire.trace_note import TraceContext, TraceNote, encode_note
+from bftkit.protocol.wire.trace_note import TraceContext, TraceNote, encode_note
+from bftkit.replication.member.effects import TraceReceived
+from bftkit.replication.replica.outputs import Append
+from bftkit.replication.replica.recovery import recover
 from tests.machines import KeyValue, put
-from tests.member.test_ingress import PBFT
+from tests.replication.member.test_ingress import PBFT
 from tests.virtual_time import run_in_virtual_time
 
 STEPS = {"bftkit.sync", "bftkit.order", "bftkit.execute"}

@@ -17,16 +17,16 @@ from bftkit.admin.operator import Operator
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.client.config import cluster_of
 from bftkit.client.reconfigure import ChangeConditions
-from bftkit.config.loader import LimitsSection
 from bftkit.core.limits import ENVELOPE_BYTES, HIGHEST
 from bftkit.errors import ConfigurationError, NotReady, StateDiverged
-from bftkit.network.dialer import dial
+from bftkit.host.config.loader import LimitsSection
+from bftkit.host.network.dialer import dial
 from bftkit.node.events import CertificateRenewed, EngineChanged, PeerRefused
 from bftkit.node.observing.parts import ObserverParts
 from bftkit.plugins import load_engines
-from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
-from bftkit.wire.auth import SigningKey
-from bftkit.wire.framing import FrameType, frame_header
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.protocol.wire.framing import FrameType, frame_header
+from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning
 from tests.node.patience import refusal_says
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]

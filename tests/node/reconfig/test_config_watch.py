@@ -11,11 +11,11 @@ import pytest
 from bftkit.admin import operator as operator_module
 from bftkit.admin.operator import Operator
 from bftkit.client.reconfigure import SwapRequest
-from bftkit.network.credentials import read_signing_key
+from bftkit.host.network.credentials import read_signing_key
 from bftkit.node.reconfig import config_watch
 from bftkit.node.reconfig.config_watch import read_requested, watch_genesis_file
-from bftkit.reconfig.policy import EngineProposal
-from tests.network.loopback_net import loopback_net
+from bftkit.protocol.reconfig.policy import EngineProposal
+from tests.host.network.loopback_net import loopback_net
 from tests.node.parts import proposer_of
 
 FILE = '[cluster]\nid = "x"\nengine = "{}"\n\n[engine_options]\n{}\n'

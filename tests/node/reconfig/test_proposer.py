@@ -7,13 +7,13 @@ import msgspec
 import pytest
 
 from bftkit import Client
-from bftkit.network.credentials import read_signing_key
+from bftkit.host.network.credentials import read_signing_key
 from bftkit.node.reconfig import proposer as proposer_module
 from bftkit.node.reconfig.proposer import figures_of, keep_policy
 from bftkit.plugins import load_policy
-from bftkit.reconfig.policy import PolicySpec
+from bftkit.protocol.reconfig.policy import PolicySpec
+from tests.host.network.loopback_net import loopback_net
 from tests.machines import put
-from tests.network.loopback_net import loopback_net
 from tests.node.parts import proposer_of
 
 pytestmark = pytest.mark.anyio

@@ -12,20 +12,20 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.admin import SwapRequest, swap_engine
-from bftkit.admin.cluster import Cluster
 from bftkit.client.admin_messages import ChangePhase, ChangeStep
 from bftkit.client.reconfigure import cancel, prepare, with_engine
 from bftkit.core.epoch import Limits
 from bftkit.errors import NotReady, Rejected
+from bftkit.node.cluster import Cluster
 from bftkit.node.node import Node
 from bftkit.node.reconfig import reconfigure as changes
 from bftkit.node.reconfig.reconfigure import EpochRecord
 from bftkit.plugins import load_engine
-from bftkit.reconfig.change import Change
-from bftkit.reconfig.commands import ChangeStateMachine, ProposeChange
-from bftkit.replica.settings import ReplicaTuning
+from bftkit.protocol.reconfig.change import Change
+from bftkit.protocol.reconfig.commands import ChangeStateMachine, ProposeChange
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.replication.replica.settings import ReplicaTuning
 from bftkit.testing.sim.workload import Sum
-from bftkit.wire.auth import SigningKey
 from tests.testing.faults.mute_engine import mute
 
 pytestmark = pytest.mark.anyio

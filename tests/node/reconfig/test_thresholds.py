@@ -11,9 +11,9 @@ import pytest
 
 from bftkit.cli.main import CHECK_FAILED, FINE, run
 from bftkit.client.admin_messages import ChangePhase, ChangeStep
-from bftkit.config.chain_file import CHAIN_FILE, read_chain
-from bftkit.network.credentials import read_signing_key
-from tests.network.loopback_net import LoopbackNet, loopback_net
+from bftkit.host.config.chain_file import CHAIN_FILE, read_chain
+from bftkit.host.network.credentials import read_signing_key
+from tests.host.network.loopback_net import LoopbackNet, loopback_net
 from tests.node.state.clusters import until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]

@@ -3,8 +3,8 @@
 from functools import partial
 from random import Random
 
-from bftkit.storage.wal.record import HEADER_BYTES
-from bftkit.storage.wal.segment import segment_name
+from bftkit.host.storage.wal.record import HEADER_BYTES
+from bftkit.host.storage.wal.segment import segment_name
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import SECTOR_BYTES
 from bftkit.testing.sim.node import SimulatedNode

@@ -4,18 +4,18 @@ from collections.abc import Callable
 from random import Random
 from typing import NamedTuple
 
-from bftkit.execution.executor import Executor
+from bftkit.app.execution.executor import Executor
+from bftkit.host.storage.wal.log import Log
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.recovery import open_state, recover_replica
 from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.first_start import identity_of
 from bftkit.node.state.keeper import StateKeeper
-from bftkit.replica.outputs import Append, Execute
-from bftkit.replica.records import RecordKind, SignedSlot
-from bftkit.replica.recovery import LoggedRecord, recover
-from bftkit.replica.replica import Replica
-from bftkit.storage.wal.log import Log
+from bftkit.replication.replica.outputs import Append, Execute
+from bftkit.replication.replica.records import RecordKind, SignedSlot
+from bftkit.replication.replica.recovery import LoggedRecord, recover
+from bftkit.replication.replica.replica import Replica
 from bftkit.testing.checks.tagged_machine import TaggedMachine
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode

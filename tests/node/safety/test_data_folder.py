@@ -15,9 +15,9 @@ import anyio
 import msgspec
 import pytest
 
-from bftkit.admin.cluster import Cluster
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.errors import ConfigurationError
+from bftkit.node.cluster import Cluster
 from bftkit.node.components import NodeComponents
 from bftkit.node.process import main
 from bftkit.node.safety.data_folder import open_data_folder, raise_open_files, room_for_clients

@@ -9,9 +9,9 @@ import pytest
 
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.errors import ConfigurationError, StorageError, UnsupportedFormat
+from bftkit.host.storage.files import FileStorage
+from bftkit.host.storage.memory import MemoryStorage
 from bftkit.node.safety.divergence_bundle import BUNDLES_KEPT, REPORT, Bundle, DivergenceReport, Roots, keep_bundle
-from bftkit.storage.files import FileStorage
-from bftkit.storage.memory import MemoryStorage
 from bftkit.testing.faults.disk import SimulatedDisk
 
 

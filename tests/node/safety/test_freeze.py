@@ -11,20 +11,20 @@ import anyio
 import pytest
 
 from bftkit.admin import SwapRequest, swap_engine
-from bftkit.admin.cluster import Cluster
 from bftkit.cli.main import CHECK_FAILED, FINE, run
 from bftkit.client.client import Client
-from bftkit.config.loader import LimitsSection
+from bftkit.client.status.node_status import Freeze
 from bftkit.core.epoch import Limits
 from bftkit.errors import NotReady, StateDiverged
+from bftkit.host.config.loader import LimitsSection
+from bftkit.node.cluster import Cluster
 from bftkit.node.node import Node
 from bftkit.node.safety.divergence_bundle import Bundle
 from bftkit.node.safety.reexecution import KeyDifference, compare, find_first_difference
-from bftkit.observability.node_status import Freeze
-from bftkit.replica.settings import ReplicaTuning
+from bftkit.replication.replica.settings import ReplicaTuning
 from tests import machines as kv
+from tests.host.network.loopback_net import loopback_net
 from tests.machines import KeyValue
-from tests.network.loopback_net import loopback_net
 from tests.node.monitoring.scraping import metric
 
 pytestmark = pytest.mark.anyio

@@ -8,17 +8,17 @@ from collections import Counter
 import anyio
 import pytest
 
-from bftkit.admin.cluster import Cluster
-from bftkit.audit.entry import AuditAction
-from bftkit.audit.verify import History, verify_log
+from bftkit.app.execution.requests import OpenSession, decode_batch
 from bftkit.core.batch import decode_header
 from bftkit.core.ids import canonical
-from bftkit.execution.requests import OpenSession, decode_batch
+from bftkit.node.audit.entry import AuditAction
+from bftkit.node.audit.verify import History, verify_log
+from bftkit.node.cluster import Cluster
 from bftkit.node.events import PeerMisbehaved
-from bftkit.replica.inputs import Submission, Submitted
+from bftkit.protocol.wire import auth
+from bftkit.replication.replica.inputs import Submission, Submitted
 from bftkit.testing.sim.workload import Sum
-from bftkit.wire import auth
-from tests.replica.parts import CLIENT
+from tests.replication.replica.parts import CLIENT
 
 pytestmark = pytest.mark.anyio
 

@@ -7,17 +7,17 @@ from collections.abc import Sequence
 import msgspec
 import pytest
 
+from bftkit.app.execution.executor import Executor
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import ZERO_DIGEST, canonical
 from bftkit.errors import ConfigurationError
-from bftkit.execution.executor import Executor
+from bftkit.host.storage.memory import MemoryStorage
 from bftkit.node.safety.divergence_bundle import Bundle, DivergenceReport, LoggedBatch, Roots, keep_bundle
 from bftkit.node.safety.reexecution import KeyDifference, StateComparison, compare
-from bftkit.storage.memory import MemoryStorage
-from bftkit.wire.auth import verify
+from bftkit.protocol.wire.auth import verify
 from tests import machines as kv
 from tests.machines import KeyValue
-from tests.replica.parts import batch_of, envelope, genesis_of, open_session
+from tests.replication.replica.parts import batch_of, envelope, genesis_of, open_session
 
 GENESIS = genesis_of()
 LOG = [

@@ -12,18 +12,18 @@ import msgspec
 import pytest
 
 from bftkit.admin import swap_engine
-from bftkit.admin.cluster import Cluster
+from bftkit.app.typed.procedures import command, query
+from bftkit.app.typed.replicated import Replicated
 from bftkit.client.client import Client
-from bftkit.config.loader import LimitsSection
+from bftkit.client.status.causes import diagnose
 from bftkit.core.epoch import Limits
 from bftkit.errors import NotReady, OutcomeUnknown, Rejected, StateDiverged
+from bftkit.host.config.loader import LimitsSection
+from bftkit.node.cluster import Cluster
 from bftkit.node.events import NodeEvent, StateCertified, StatesDiffer
 from bftkit.node.node import Node
-from bftkit.observability.causes import diagnose
-from bftkit.replica.settings import ReplicaTuning
-from bftkit.typed.procedures import command, query
-from bftkit.typed.replicated import Replicated
-from tests.network.loopback_net import loopback_net
+from bftkit.replication.replica.settings import ReplicaTuning
+from tests.host.network.loopback_net import loopback_net
 
 pytestmark = pytest.mark.anyio
 

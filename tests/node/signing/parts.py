@@ -10,18 +10,18 @@ import msgspec
 
 from bftkit.admin.member_changes import with_weight
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.config.loader import LimitsSection, NodeConfig, first_genesis, load_node_config
 from bftkit.core.statement import Statement, statement_bytes
-from bftkit.embedding.background import BackgroundTask
-from bftkit.network.credentials import write_signing_key
+from bftkit.host.config.loader import LimitsSection, NodeConfig, first_genesis, load_node_config
+from bftkit.host.embedding.background import BackgroundTask
+from bftkit.host.network.credentials import write_signing_key
 from bftkit.node.signing.channel import SignerChannel, SignerHello, dial_signer
 from bftkit.node.signing.service import SignerService
 from bftkit.plugins import load_engine, load_engines
-from bftkit.signer.messages import SignAnswer, SignRequest
-from bftkit.wire.auth import verify
+from bftkit.protocol.wire.auth import verify
+from bftkit.replication.signer.messages import SignAnswer, SignRequest
 from tests.integration.signer_cluster import write_signer
-from tests.replica.epochs.changes import OPERATOR, change_of, link_from
-from tests.replica.parts import KEYS
+from tests.replication.replica.epochs.changes import OPERATOR, change_of, link_from
+from tests.replication.replica.parts import KEYS
 
 PATIENCE_S = 120
 ANSWERS = msgspec.msgpack.Decoder(SignAnswer)

@@ -17,13 +17,13 @@ from bftkit.admin.operator import Operator
 from bftkit.admin.signers import new_signer
 from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
 from bftkit.client.reconfigure import ChangeConditions
+from bftkit.client.status.causes import diagnose
 from bftkit.core.statement import Statement
-from bftkit.member.signing import SigningQueue
 from bftkit.node.reconfig.rotated_keys import write_rotated_key
 from bftkit.node.signing.channel import SignerHello, dial_signer
-from bftkit.observability.causes import diagnose
-from bftkit.signer.messages import SignRefusal, SignRequest
-from bftkit.wire.auth import SigningKey
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.replication.member.signing import SigningQueue
+from bftkit.replication.signer.messages import SignRefusal, SignRequest
 from tests.integration.signer_cluster import write_signer
 from tests.machines import KeyValue, add
 from tests.node.signing.parts import ANSWERS, PATIENCE_S, config_of, running, short_folder, until

@@ -18,15 +18,15 @@ from msgspec.structs import replace
 
 from bftkit.admin.signers import write_certificates
 from bftkit.errors import ConfigurationError, KeyUnavailable, StorageError, StorageLocked
-from bftkit.failpoints.failpoints import VARIABLE, Failpoints, parse_failpoints
-from bftkit.failpoints.storage import FailpointStorage
+from bftkit.host import systemd
+from bftkit.host.storage.files import FileStorage
+from bftkit.node.failpoints.failpoints import VARIABLE, Failpoints, parse_failpoints
+from bftkit.node.failpoints.storage import FailpointStorage
 from bftkit.node.reconfig.rotated_keys import write_rotated_key
 from bftkit.node.signing import guard_log, service
 from bftkit.node.signing.channel import ChannelLost, SignerHello, dial_signer
 from bftkit.node.signing.service import MOST_CONNECTIONS, SignerService, run_signer
-from bftkit.observability import systemd
-from bftkit.storage.files import FileStorage
-from bftkit.wire.auth import SigningKey
+from bftkit.protocol.wire.auth import SigningKey
 from tests.admin.doctor.patients import expect
 from tests.node.signing.parts import KEYS, PATIENCE_S, HostileNode, running, short_folder, until, votes
 

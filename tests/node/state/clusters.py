@@ -12,10 +12,10 @@ import msgspec
 from bftkit import Cluster, Node, Replicated, Table, command, query
 from bftkit.core.epoch import Limits
 from bftkit.errors import StorageFull
-from bftkit.failpoints.storage import FailpointStorage
+from bftkit.host.storage.files import FileStorage
 from bftkit.node.components import NodeComponents
-from bftkit.replica.settings import ReplicaTuning
-from bftkit.storage.files import FileStorage
+from bftkit.node.failpoints.storage import FailpointStorage
+from bftkit.replication.replica.settings import ReplicaTuning
 
 INTERVAL = 4
 PATIENCE_S = 60.0

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from bftkit.admin import swap_engine
 from bftkit.client.reconfigure import SwapRequest
 from bftkit.errors import ClientError, StateDamaged, StorageError
+from bftkit.host.storage.wal.segment import SUFFIX as SEGMENT_SUFFIX
 from bftkit.node.state import in_database
-from bftkit.storage.wal.segment import SUFFIX as SEGMENT_SUFFIX
 from tests.node.state.clusters import ENGINES, INTERVAL, PATIENCE_S, TUNING, Bank, OnDisk, snapshot_position, until
 from tests.portions import one_in
 

@@ -7,17 +7,17 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from bftkit.app.typed.machine import TypedMachine
 from bftkit.batteries.counter import Counter
+from bftkit.host.storage.memory import MemoryStorage
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.recovery import open_state, recover_replica
-from bftkit.replica.outputs import SaveSnapshot
-from bftkit.replica.settings import ReplicaTuning
-from bftkit.storage.memory import MemoryStorage
-from bftkit.typed.machine import TypedMachine
+from bftkit.replication.replica.outputs import SaveSnapshot
+from bftkit.replication.replica.settings import ReplicaTuning
 from tests.node.parts import Hands
 from tests.node.test_apply_loop import Lasting
-from tests.replica.parts import Host, Journal, Net, execute_up_to, settings_of
-from tests.replica.sync.test_catch_up import decide
+from tests.replication.replica.parts import Host, Journal, Net, execute_up_to, settings_of
+from tests.replication.replica.sync.test_catch_up import decide
 
 
 class Database(Lasting):

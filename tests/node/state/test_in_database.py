@@ -12,12 +12,12 @@ import pytest
 from bftkit import Node
 from bftkit.admin import swap_engine
 from bftkit.errors import BftkitError, Rejected, StorageError, StorageFull
+from bftkit.host.storage.sqlite import SqliteDatabase
 from bftkit.node import apply_loop
 from bftkit.node.state import in_database
-from bftkit.replica.messages import FetchState
-from bftkit.state.proof import proved_value
-from bftkit.state.stream import verify_stream
-from bftkit.storage.sqlite import SqliteDatabase
+from bftkit.protocol.state.proof import proved_value
+from bftkit.protocol.state.stream import verify_stream
+from bftkit.replication.replica.messages import FetchState
 from tests.node.state.clusters import INTERVAL, NO_SNAPSHOTS, PATIENCE_S, Bank, OnDisk, snapshot_position, until
 
 pytestmark = pytest.mark.anyio

@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
-from bftkit.replica.messages import FetchState
-from bftkit.replica.outputs import SaveSnapshot
-from bftkit.replica.sync.commit_log import POSITION_BYTES
+from bftkit.replication.replica.messages import FetchState
+from bftkit.replication.replica.outputs import SaveSnapshot
+from bftkit.replication.replica.sync.commit_log import POSITION_BYTES
 from tests.node.state.clusters import INTERVAL, NO_SNAPSHOTS, TUNING, OnDisk, snapshot_position, until
 from tests.portions import one_in
 

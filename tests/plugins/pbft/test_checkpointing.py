@@ -8,7 +8,7 @@ from bftkit.core.outputs import FetchBatches, Persist
 from bftkit_pbft.messages import CompactedState, FetchNewView, Prepare, PrePrepare, proposal_digest
 from tests.plugins.pbft.lone import Lone, batch, commits, sent, view_change
 from tests.plugins.pbft.parts import checkpoint_at
-from tests.replica.parts import Host, body_of, settings_of
+from tests.replication.replica.parts import Host, body_of, settings_of
 
 A, B = batch("a"), batch("b")
 

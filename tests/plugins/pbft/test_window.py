@@ -11,9 +11,9 @@ from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.core.outputs import Broadcast
 from bftkit.core.statement import Statement
-from bftkit.member.codec import PeerCodec
-from bftkit.replica.batching.used_numbers import UsedNumbers
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.replication.member.codec import PeerCodec
+from bftkit.replication.replica.batching.used_numbers import UsedNumbers
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit_pbft.engine import SPEC
 from bftkit_pbft.messages import (
     PREPARE_KIND,

@@ -5,7 +5,7 @@ import pytest
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.ids import canonical
-from bftkit.wire.framing import CAPS, FrameType
+from bftkit.protocol.wire.framing import CAPS, FrameType
 from bftkit_raft.config import RaftOptions
 from bftkit_raft.messages import AppendEntries, LogEntry
 

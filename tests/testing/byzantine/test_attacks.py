@@ -10,8 +10,8 @@ from benchmarks.fair_share import PROFILE, Run, alone, combination, fair_share, 
 from bftkit.core.batch import FULL_US
 from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError
-from bftkit.member.accounts import SAVED_US
-from bftkit.replica.batching.leader_watch import PROMPT_MS
+from bftkit.replication.member.accounts import SAVED_US
+from bftkit.replication.replica.batching.leader_watch import PROMPT_MS
 from bftkit.testing import World, finish
 from bftkit.testing.byzantine.attacks import ATTACKS, idle_commands, keep_backlog
 from bftkit.testing.faults.profile import Profile

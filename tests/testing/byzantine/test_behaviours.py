@@ -9,6 +9,7 @@ from random import Random
 import msgspec
 import pytest
 
+from bftkit.app.execution.requests import OpenSession, SignedCommands, decode_batch
 from bftkit.core.batch import BatchBody, BatchRef, make_batch, parse_body
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
@@ -16,10 +17,9 @@ from bftkit.core.ids import canonical
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import Statement
-from bftkit.execution.requests import OpenSession, SignedCommands, decode_batch
 from bftkit.plugins import load_engine
-from bftkit.replica.message_validation import validate_message
-from bftkit.replica.messages import (
+from bftkit.replication.replica.message_validation import validate_message
+from bftkit.replication.replica.messages import (
     CheckpointVote,
     Commits,
     FetchCommits,

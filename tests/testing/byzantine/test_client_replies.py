@@ -5,9 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from bftkit.client.replies import decode_reply
-from bftkit.core.ids import canonical
-from bftkit.execution.requests import (
+from bftkit.app.execution.requests import (
     Busy,
     Deferred,
     OpenSession,
@@ -19,8 +17,10 @@ from bftkit.execution.requests import (
     SessionOpened,
     SignedCommands,
 )
-from bftkit.member.requests import request_id
+from bftkit.client.replies import decode_reply
+from bftkit.core.ids import canonical
 from bftkit.plugins import load_engine
+from bftkit.replication.member.requests import request_id
 from bftkit.testing.byzantine.client_replies import false_replies
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import finish, make_world

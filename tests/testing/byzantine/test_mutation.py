@@ -8,7 +8,7 @@ import pytest
 from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
-from bftkit.replica.messages import Commits, OfferBodies, PeerStatus, StableCheckpoint
+from bftkit.replication.replica.messages import Commits, OfferBodies, PeerStatus, StableCheckpoint
 from bftkit.testing.byzantine.mutation import alterations, leaves, mutations, with_value
 
 REF = BatchRef(b"d" * 32, 1, 2, 30)

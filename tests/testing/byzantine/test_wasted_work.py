@@ -8,16 +8,16 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.requests import OpenSession, SignedCommands, decode_batch
 from bftkit.core.batch import make_batch
 from bftkit.core.ids import canonical
-from bftkit.execution.executor import Executor
-from bftkit.execution.requests import OpenSession, SignedCommands, decode_batch
 from bftkit.plugins import load_engine
-from bftkit.replica.batching import dissemination
+from bftkit.replication.replica.batching import dissemination
 from bftkit.testing.byzantine import unsolicited
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import make_world
-from tests.replica.parts import CLIENT
+from tests.replication.replica.parts import CLIENT
 
 BUSY = Profile(clients=3, envelopes=10, think_ms=1)
 

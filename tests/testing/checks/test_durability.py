@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bftkit.core.outputs import Broadcast, CancelTimer, Send, SetTimer
-from bftkit.replica.durability_gate import DurabilityGate
-from bftkit.replica.outputs import Append, DeleteBodies, Execute, Trim
-from bftkit.replica.records import RecordKind
-from bftkit.replica.reports import (
+from bftkit.replication.replica.durability_gate import DurabilityGate
+from bftkit.replication.replica.outputs import Append, DeleteBodies, Execute, Trim
+from bftkit.replication.replica.records import RecordKind
+from bftkit.replication.replica.reports import (
     ViewReport,
 )
 from bftkit.testing.checks.durability import DurabilityAudit

@@ -5,10 +5,10 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from bftkit.core.statement import Statement
-from bftkit.reconfig.commands import ready_statement
-from bftkit.reconfig.epoch_chain import transition_statement
+from bftkit.protocol.reconfig.commands import ready_statement
+from bftkit.protocol.reconfig.epoch_chain import transition_statement
 from bftkit.testing.checks.epochs import EpochWatch
-from tests.replica.epochs.changes import SPECS, chain_from, governed, place
+from tests.replication.replica.epochs.changes import SPECS, chain_from, governed, place
 
 FIRST = place(0)
 CHAIN = chain_from(governed(), 2)

@@ -10,11 +10,11 @@ from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.outputs import FetchBatches
 from bftkit.plugins import load_engine
-from bftkit.replica.batching.dissemination import FETCH_TIMER
-from bftkit.replica.inputs import Submission
-from bftkit.replica.messages import PeerStatus
-from bftkit.replica.sync.state_transfer import Download
-from bftkit.replica.sync.timers import PROGRESS_TIMER, SYNC_TIMER
+from bftkit.replication.replica.batching.dissemination import FETCH_TIMER
+from bftkit.replication.replica.inputs import Submission
+from bftkit.replication.replica.messages import PeerStatus
+from bftkit.replication.replica.sync.state_transfer import Download
+from bftkit.replication.replica.sync.timers import PROGRESS_TIMER, SYNC_TIMER
 from bftkit.testing.checks.liveness import PendingWorkCheck
 from bftkit.testing.checks.safety import WAKE_AGAIN, Violation
 from bftkit.testing.faults.profile import Profile

@@ -11,11 +11,11 @@ from bftkit.core.batch import BatchRef
 from bftkit.core.ids import canonical
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.merkle import MerkleRoot
+from bftkit.host.storage.snapshots.store import SUFFIX
 from bftkit.node.runtime import SNAPSHOT_DIRECTORY
 from bftkit.plugins import load_engine
-from bftkit.replica.inputs import Submission
-from bftkit.replica.sync.state_transfer import Download
-from bftkit.storage.snapshots.store import SUFFIX
+from bftkit.replication.replica.inputs import Submission
+from bftkit.replication.replica.sync.state_transfer import Download
 from bftkit.testing.checks.liveness import PendingWorkCheck
 from bftkit.testing.checks.memory_bounds import Bounds
 from bftkit.testing.checks.safety import MEASURE_AGAIN, Violation

@@ -8,8 +8,8 @@ import pytest
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import statement_bytes
-from bftkit.reconfig.change import Change, ChangeRequest
-from bftkit.reconfig.commands import CancelChange, ChangeState, ChangeStateMachine, OpenChange, ProposeChange
+from bftkit.protocol.reconfig.change import Change, ChangeRequest
+from bftkit.protocol.reconfig.commands import CancelChange, ChangeState, ChangeStateMachine, OpenChange, ProposeChange
 from bftkit.testing.checks.reconfiguration import ChangeWatch, stray_batch, transition_problem
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import finish, seeded_world

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from bftkit.app.execution.executor import state_root_of
 from bftkit.core.batch import CommittedBatch
-from bftkit.execution.executor import state_root_of
 from bftkit.testing.checks.reference_machine import ReferenceMachine
 from bftkit.testing.checks.tagged_machine import tagged
 from bftkit.testing.faults.profile import Profile

@@ -5,14 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from bftkit.core.batch import BatchRef, CommittedBatch
-from bftkit.core.certificate import QuorumCertificate
-from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
-from bftkit.core.log import extend_log_root
-from bftkit.core.statement import Statement, statement_bytes
-from bftkit.core.votes import Evidence
-from bftkit.execution.executor import state_root_of
-from bftkit.execution.requests import (
+from bftkit.app.execution.executor import state_root_of
+from bftkit.app.execution.requests import (
     ReadReply,
     Reason,
     Refusal,
@@ -20,9 +14,15 @@ from bftkit.execution.requests import (
     Reply,
     SessionOpened,
 )
+from bftkit.core.batch import BatchRef, CommittedBatch
+from bftkit.core.certificate import QuorumCertificate
+from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
+from bftkit.core.log import extend_log_root
+from bftkit.core.statement import Statement, statement_bytes
+from bftkit.core.votes import Evidence
 from bftkit.plugins import load_engine
-from bftkit.replica.outputs import Execute
-from bftkit.replica.reports import (
+from bftkit.replication.replica.outputs import Execute
+from bftkit.replication.replica.reports import (
     AccusedReport,
     CaughtUpReport,
     DivergedReport,
@@ -34,7 +34,7 @@ from bftkit.replica.reports import (
     UnsignedReport,
     ViewReport,
 )
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.reference_machine import answer_to
 from bftkit.testing.checks.safety import Checkers, Violation
 from bftkit.testing.checks.tagged_machine import tagged

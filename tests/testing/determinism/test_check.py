@@ -9,8 +9,8 @@ from bftkit.batteries.counter import Counter
 from bftkit.batteries.dictionary import Dict
 from bftkit.errors import ApplicationError, ConfigurationError
 from bftkit.testing.determinism.check import check_application
+from tests.app.typed.council import Council
 from tests.testing.determinism import wrong_applications as wrong
-from tests.typed.council import Council
 
 
 @pytest.mark.parametrize("machine", [Counter, Dict, pytest.param(wrong.Words, marks=pytest.mark.slow)])

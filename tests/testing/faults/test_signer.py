@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from bftkit.member.signing import PROBE_MS, SILENT_MS
-from bftkit.reconfig.change import Change
+from bftkit.protocol.reconfig.change import Change
+from bftkit.replication.member.signing import PROBE_MS, SILENT_MS
 from bftkit.testing import Profile, World, run_schedule
 from bftkit.testing.faults.profile import profile_of
 from bftkit.testing.simulation import _advance, finish, settle

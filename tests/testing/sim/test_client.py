@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from bftkit.execution.requests import (
+from bftkit.app.execution.requests import (
     OVERLOADED,
     UNKNOWN_SESSION,
     Busy,
@@ -21,8 +21,8 @@ from bftkit.execution.requests import (
     decode_request,
     request_statement,
 )
-from bftkit.member.requests import LAGGING_RETRY_MS
 from bftkit.plugins import load_engine
+from bftkit.replication.member.requests import LAGGING_RETRY_MS
 from bftkit.testing import World
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.client import MOST_COMMANDS, MOST_OPEN, POLICY

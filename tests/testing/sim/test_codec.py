@@ -8,14 +8,14 @@ import pytest
 
 from bftkit.core.batch import make_batch
 from bftkit.core.ids import SIGNATURE_BYTES
-from bftkit.member.codec import Opened
-from bftkit.replica.message_validation import REDUNDANT
-from bftkit.replica.messages import PeerStatus
-from bftkit.replica.rollback.incarnation import NO_MARK, RUN_BYTES, ProgressMark
+from bftkit.replication.member.codec import Opened
+from bftkit.replication.replica.message_validation import REDUNDANT
+from bftkit.replication.replica.messages import PeerStatus
+from bftkit.replication.replica.rollback.incarnation import NO_MARK, RUN_BYTES, ProgressMark
 from bftkit.testing.sim.codec import SharedVerdicts, SimulatedCodec
 from bftkit.testing.sim.network import EpochMessage
-from tests.replica.epochs.changes import SPECS, governed, link_from, place
-from tests.replica.parts import Note
+from tests.replication.replica.epochs.changes import SPECS, governed, link_from, place
+from tests.replication.replica.parts import Note
 
 FIRST = place(0)
 SECOND = FIRST.after(link_from(governed()).genesis(), SPECS["other"])

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from bftkit.core.batch import make_batch
+from bftkit.protocol.wire.framing import FrameType, encode_frame
 from bftkit.testing.campaign.journal import Journal
 from bftkit.testing.checks.safety import Checkers
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.faults.random_choices import Choices
 from bftkit.testing.sim.network import CorruptedFrame, Network
 from bftkit.testing.sim.run_context import RunContext
-from bftkit.wire.framing import FrameType, encode_frame
 
 SECOND = 1_000_000
 

@@ -1,13 +1,13 @@
 """Simulated machines drive the real member: its rules show in whole groups."""
 
+from bftkit.app.execution.requests import Busy, OpenSession, Reply
 from bftkit.core.batch import make_batch
 from bftkit.core.ids import canonical
 from bftkit.core.outputs import SetTimer
-from bftkit.execution.requests import Busy, OpenSession, Reply
-from bftkit.member.disk import FULL_DISK_RETRY_MS
-from bftkit.member.ingress import PORTIONS_PER_TURN, TRUSTED_PORTION
-from bftkit.replica.engine_io import ENGINE_TIMER
-from bftkit.replica.messages import PeerStatus
+from bftkit.replication.member.disk import FULL_DISK_RETRY_MS
+from bftkit.replication.member.ingress import PORTIONS_PER_TURN, TRUSTED_PORTION
+from bftkit.replication.replica.engine_io import ENGINE_TIMER
+from bftkit.replication.replica.messages import PeerStatus
 from bftkit.testing import Profile, World
 from bftkit.testing.sim.network import EpochMessage
 

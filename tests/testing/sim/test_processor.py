@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from bftkit.core.batch import make_batch
 from bftkit.plugins import load_engine
-from bftkit.replica.message_cost import MESSAGE_US, SIGNATURE_US, processing_us
-from bftkit.replica.messages import PeerStatus
+from bftkit.replication.replica.message_cost import MESSAGE_US, SIGNATURE_US, processing_us
+from bftkit.replication.replica.messages import PeerStatus
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.network import EpochMessage
 from bftkit.testing.sim.processor import TURN_US, SimulatedProcessor

@@ -7,11 +7,7 @@ from random import Random
 import msgspec
 import pytest
 
-from bftkit.client import ordered_reads
-from bftkit.client.admin_messages import AdminResponse
-from bftkit.core.outputs import ReadIndexReady
-from bftkit.core.quorum import FaultModel
-from bftkit.execution.requests import (
+from bftkit.app.execution.requests import (
     OVERLOADED,
     ReadReply,
     ReadRequest,
@@ -22,9 +18,13 @@ from bftkit.execution.requests import (
     encode_result,
     request_statement,
 )
-from bftkit.member.reads import Read
+from bftkit.client import ordered_reads
+from bftkit.client.admin_messages import AdminResponse
+from bftkit.core.outputs import ReadIndexReady
+from bftkit.core.quorum import FaultModel
 from bftkit.plugins import installed_engines, load_engine
-from bftkit.replica.sync import read_index as read_queue
+from bftkit.replication.member.reads import Read
+from bftkit.replication.replica.sync import read_index as read_queue
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim import reader

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from bftkit.core.ids import SIGNATURE_BYTES
+from bftkit.protocol.wire.auth import verify
 from bftkit.testing.sim.signing import RealSignatures, SignatureRegistry
-from bftkit.wire.auth import verify
 
 KEY, OTHER = b"k" * 32, b"o" * 32
 

@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 
+from bftkit.app.execution.requests import Busy, OpenSession, Reply, SessionOpened
 from bftkit.core.ids import canonical
-from bftkit.execution.requests import Busy, OpenSession, Reply, SessionOpened
 from bftkit.testing import Profile, Watchers, World, finish
 from bftkit_pbft.messages import Prepare, PrePrepare
 

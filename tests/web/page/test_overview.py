@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
+from bftkit.client.status.node_status import Freeze, Silence, SilentNode
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import Activity, ActivityCode
-from bftkit.observability.node_status import Freeze, Silence, SilentNode
 from bftkit.web.page.overview import LONGEST_TEXT, MARKS_KEPT, POINTS_KEPT, Chronicle
 from tests.cli.node_statuses import replica, silent
 

@@ -4,7 +4,7 @@ import pytest
 
 from bftkit import Client
 from bftkit.web import Right, Tokens
-from tests.routing.clusters import running, write_two_groups
+from tests.client.routing.clusters import running, write_two_groups
 from tests.web.market import bearer
 from tests.web.page.test_routes import Owner, cluster_once, visiting
 

@@ -12,14 +12,14 @@ from msgspec import Meta
 
 from bftkit.admin.backup.writing import SavedBackup
 from bftkit.admin.each_group import named_groups
-from bftkit.config.file_format import read_json_file
 from bftkit.core.bounds import Number
 from bftkit.core.epoch import Genesis, GroupDigests
 from bftkit.core.ids import DECODE_ERRORS, MAX_GROUPS
 from bftkit.errors import ConfigurationError
+from bftkit.host.config.file_format import read_json_file
+from bftkit.host.storage.files import sync_directory
+from bftkit.host.storage.plain_file import reading_files, write_json
 from bftkit.node.backup.file import BackupFile
-from bftkit.storage.files import sync_directory
-from bftkit.storage.plain_file import reading_files, write_json
 
 LIST_FILE = "groups.json"
 LIST_FORMAT: Final = "bftkit backups 1"

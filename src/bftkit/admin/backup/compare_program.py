@@ -6,14 +6,14 @@ import anyio
 import msgspec
 
 from bftkit.admin.backup.backup_set import BackupSet
+from bftkit.app.execution.state_machine import SCHEMA_QUERY, StateMachine
+from bftkit.app.typed.machine import TypedMachine
+from bftkit.app.typed.schema import Schema, decode_schema, differences
 from bftkit.client.client import Client
 from bftkit.client.config import cluster_of
 from bftkit.errors import ConfigurationError
-from bftkit.execution.state_machine import SCHEMA_QUERY, StateMachine
 from bftkit.node.backup.file import BackupFile
-from bftkit.reconfig.change import short_schema_digest
-from bftkit.typed.machine import TypedMachine
-from bftkit.typed.schema import Schema, decode_schema, differences
+from bftkit.protocol.reconfig.change import short_schema_digest
 
 
 class ProgramComparison(msgspec.Struct, frozen=True):

@@ -8,16 +8,25 @@ from typing import NamedTuple
 import msgspec
 
 from bftkit.admin.backup.writing import SavedBackup, UnusableSnapshot, scratch_folder, trusts_one_member, writing_backup
-from bftkit.clock import SystemClock
-from bftkit.config.groups import group_folder, group_folders, group_genesis
-from bftkit.config.loader import NODE_FILE, NodeConfig, first_genesis, group_config, load_genesis, load_node_config
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.state_machine import application_name
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import DECODE_ERRORS, ZERO_DIGEST
 from bftkit.core.merkle import MerkleRoot, MerkleTree
 from bftkit.errors import ConfigurationError, Rejected, StorageError
-from bftkit.execution.executor import Executor
-from bftkit.execution.state_machine import application_name
+from bftkit.host.clock import SystemClock
+from bftkit.host.config.groups import group_folder, group_folders, group_genesis
+from bftkit.host.config.loader import NODE_FILE, NodeConfig, first_genesis, group_config, load_genesis, load_node_config
+from bftkit.host.storage.atomic_write import join, make_durable_directory, replace_file
+from bftkit.host.storage.existing import open_existing
+from bftkit.host.storage.file_header import PREAMBLE_BYTES
+from bftkit.host.storage.files import FileStorage
+from bftkit.host.storage.interface import Storage
+from bftkit.host.storage.snapshots.file import CHUNK_BYTES, read_snapshot
+from bftkit.host.storage.snapshots.store import SUFFIX
+from bftkit.host.storage.sqlite import SqliteDatabase
+from bftkit.host.storage.wal.log import Log
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.backup.file import BackupManifest
 from bftkit.node.backup.start_state import START_FILE
@@ -30,26 +39,17 @@ from bftkit.node.safety.first_start import identity_of
 from bftkit.node.state.in_database import DATABASES, STATE_DIRECTORY
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
 from bftkit.plugins import load_engine, load_engines
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.inputs import Executed
-from bftkit.replica.outputs import Execute
-from bftkit.replica.records import RecordKind, SnapshotManifest
-from bftkit.replica.recovery import LoggedRecord
-from bftkit.replica.replica import Replica
-from bftkit.replica.settings import ReplicaSettings
-from bftkit.state.nodes import NodeStore
-from bftkit.state.stream import whole_stream
-from bftkit.state.versions import stored_versions
-from bftkit.storage.atomic_write import join, make_durable_directory, replace_file
-from bftkit.storage.existing import open_existing
-from bftkit.storage.file_header import PREAMBLE_BYTES
-from bftkit.storage.files import FileStorage
-from bftkit.storage.interface import Storage
-from bftkit.storage.snapshots.file import CHUNK_BYTES, read_snapshot
-from bftkit.storage.snapshots.store import SUFFIX
-from bftkit.storage.sqlite import SqliteDatabase
-from bftkit.storage.wal.log import Log
-from bftkit.wire.auth import verify
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.protocol.state.nodes import NodeStore
+from bftkit.protocol.state.stream import whole_stream
+from bftkit.protocol.state.versions import stored_versions
+from bftkit.protocol.wire.auth import verify
+from bftkit.replication.replica.inputs import Executed
+from bftkit.replication.replica.outputs import Execute
+from bftkit.replication.replica.records import RecordKind, SnapshotManifest
+from bftkit.replication.replica.recovery import LoggedRecord
+from bftkit.replication.replica.replica import Replica
+from bftkit.replication.replica.settings import ReplicaSettings
 
 
 class _Survivor(NamedTuple):

@@ -32,15 +32,15 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.client.client import Client
 from bftkit.client.config import client_parts, cluster_of
-from bftkit.clock import SystemClock
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import BftkitError, ConfigurationError, MalformedMessage, NotReady, Rejected
+from bftkit.host.clock import SystemClock
 from bftkit.node.backup.file import BackupManifest
 from bftkit.node.backup.server import BACKUP_CHUNKS, SNAPSHOT_LISTS, SnapshotList, signed_snapshot_request
-from bftkit.reconfig.trust import includes_correct_member
-from bftkit.state.stream import certifies_bytes, verify_chunk
-from bftkit.wire.sanitize import printable
+from bftkit.protocol.reconfig.trust import includes_correct_member
+from bftkit.protocol.state.stream import certifies_bytes, verify_chunk
+from bftkit.protocol.wire.sanitize import printable
 
 POLL_S = 0.05
 """Pause between two requests for the snapshots, while the members write them."""

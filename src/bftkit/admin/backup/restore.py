@@ -9,26 +9,26 @@ import msgspec
 from bftkit.admin.backup.backup_set import BackupSet
 from bftkit.admin.backup.writing import scratch_folder
 from bftkit.admin.testnet import CLIENTS_FOLDER
-from bftkit.clock import SystemClock
-from bftkit.config.chain_file import GENESIS_FILE
-from bftkit.config.genesis_schema import GenesisConfig, StartSection
-from bftkit.config.groups import group_folder, group_folders, group_genesis
-from bftkit.config.loader import NODE_FILE, load_genesis, load_node_config
-from bftkit.config.render import render_genesis, render_start
+from bftkit.app.execution.blocks import LastBlock, milliseconds_of
+from bftkit.app.execution.state_machine import supported_version
+from bftkit.app.typed.machine import TypedMachine
+from bftkit.client.status.node_status import TIME_AHEAD_MS
 from bftkit.core.checkpoint import GENERATION_SPAN, LAST_GENERATION, block_count, generation_of
 from bftkit.errors import ConfigurationError
-from bftkit.execution.blocks import LastBlock, milliseconds_of
-from bftkit.execution.state_machine import supported_version
+from bftkit.host.clock import SystemClock
+from bftkit.host.config.chain_file import GENESIS_FILE
+from bftkit.host.config.genesis_schema import GenesisConfig, StartSection
+from bftkit.host.config.groups import group_folder, group_folders, group_genesis
+from bftkit.host.config.loader import NODE_FILE, load_genesis, load_node_config
+from bftkit.host.config.render import render_genesis, render_start
+from bftkit.host.storage.existing import open_existing
+from bftkit.host.storage.plain_file import replace_file, writing_private_file
 from bftkit.node.backup.file import BackupFile
 from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.load_application import DEFAULT_APPLICATION, load_application, name_at
-from bftkit.observability.node_status import TIME_AHEAD_MS
 from bftkit.plugins import load_engines
-from bftkit.reconfig.commands import ChangeState
-from bftkit.replica.settings import declare_name
-from bftkit.storage.existing import open_existing
-from bftkit.storage.plain_file import replace_file, writing_private_file
-from bftkit.typed.machine import TypedMachine
+from bftkit.protocol.reconfig.commands import ChangeState
+from bftkit.replication.replica.settings import declare_name
 
 
 class RestoredBackup(msgspec.Struct, frozen=True, kw_only=True):

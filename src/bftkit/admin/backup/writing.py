@@ -10,15 +10,15 @@ from typing import BinaryIO, Literal
 
 import msgspec
 
+from bftkit.app.execution.executor import Executor
 from bftkit.core.bounds import LongText, Number
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
-from bftkit.execution.executor import Executor
+from bftkit.host.storage.plain_file import write_json, writing_private_file
 from bftkit.node.backup.file import BackupManifest
 from bftkit.node.load_application import load_application
-from bftkit.state.stream import certifies_bytes, verify_stream
-from bftkit.storage.plain_file import write_json, writing_private_file
-from bftkit.wire.auth import verify
+from bftkit.protocol.state.stream import certifies_bytes, verify_stream
+from bftkit.protocol.wire.auth import verify
 
 LAST_BACKUP_FILE = "last-backup.json"
 """Name of the record of the last backup, in the folder of a cluster."""

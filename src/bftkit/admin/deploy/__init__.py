@@ -4,9 +4,9 @@ from importlib.resources import files
 from pathlib import Path
 from string import Template
 
-from bftkit.config.groups import PORTS_OF_A_GROUP
-from bftkit.config.loader import GenesisConfig, split_address
-from bftkit.storage.plain_file import replace_file
+from bftkit.host.config.groups import PORTS_OF_A_GROUP
+from bftkit.host.config.loader import GenesisConfig, split_address
+from bftkit.host.storage.plain_file import replace_file
 
 UNIT_FILE = "bftkit@.service"
 SIGNER_UNIT_FILE = "bftkit-signer@.service"

@@ -17,9 +17,9 @@ from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 
 from bftkit.errors import BftkitError, TemporaryProblem
+from bftkit.host.storage.files import sync_directory
+from bftkit.host.storage.plain_file import replace_file
 from bftkit.node.safety.data_folder import prepare_data_folder
-from bftkit.storage.files import sync_directory
-from bftkit.storage.plain_file import replace_file
 
 BOUND_FILE = "volume"
 """Without this file in its data folder, the chart does not let a member begin a log."""

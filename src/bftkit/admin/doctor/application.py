@@ -7,7 +7,7 @@ from pathlib import Path
 
 from bftkit.admin.doctor.findings import CannotCheck, Observation
 from bftkit.admin.doctor.site import LocalNode
-from bftkit.replica.settings import declare_name
+from bftkit.replication.replica.settings import declare_name
 
 IMPORT_S = 60.0
 """After this long, a process that still imports the application is killed."""

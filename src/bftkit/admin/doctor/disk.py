@@ -10,21 +10,21 @@ from contextlib import suppress
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judge_space, size
 from bftkit.admin.doctor.site import LocalNode
 from bftkit.admin.wal_inspect import inspect_folder
+from bftkit.client.status.machine_report import DiskUse
 from bftkit.errors import ConfigurationError, StorageError, UnsupportedFormat
+from bftkit.host.storage.existing import open_existing
+from bftkit.host.storage.file_system import IN_MEMORY, UNKNOWN, file_system
+from bftkit.host.storage.files import sync_file
+from bftkit.host.storage.interface import Storage
+from bftkit.host.storage.snapshots.file import read_snapshot
+from bftkit.host.storage.snapshots.store import SUFFIX
 from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.data_folder import folder_problem
 from bftkit.node.safety.disk_space import free_bytes_in
 from bftkit.node.state.in_database import STATE_DIRECTORY
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY
-from bftkit.observability.machine_report import DiskUse
-from bftkit.replica.settings import ReplicaTuning
-from bftkit.replica.sync.log_budget import STATES_ON_DISK
-from bftkit.storage.existing import open_existing
-from bftkit.storage.file_system import IN_MEMORY, UNKNOWN, file_system
-from bftkit.storage.files import sync_file
-from bftkit.storage.interface import Storage
-from bftkit.storage.snapshots.file import read_snapshot
-from bftkit.storage.snapshots.store import SUFFIX
+from bftkit.replication.replica.settings import ReplicaTuning
+from bftkit.replication.replica.sync.log_budget import STATES_ON_DISK
 
 SLOW_SYNC_MS = 10
 UNUSABLE_SYNC_MS = 200

@@ -13,13 +13,13 @@ from bftkit.admin.backup.writing import LAST_BACKUP_FILE
 from bftkit.admin.config_check import checked_machine
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judge_expiry
 from bftkit.admin.doctor.site import LocalNode, Site
-from bftkit.config.errors import Problem
-from bftkit.config.loader import NODE_FILE, load_genesis
-from bftkit.config.node_schema import UNIX
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
-from bftkit.network.certificate_watch import has_issued
-from bftkit.network.credentials import (
+from bftkit.host.config.errors import Problem
+from bftkit.host.config.loader import NODE_FILE, load_genesis
+from bftkit.host.config.node_schema import UNIX
+from bftkit.host.network.certificate_watch import has_issued
+from bftkit.host.network.credentials import (
     AUTHORITY_FILE,
     CERTIFICATE_FILE,
     certificate_expiry,
@@ -27,10 +27,10 @@ from bftkit.network.credentials import (
     credential_files,
     read_signing_key,
 )
+from bftkit.host.storage.plain_file import private_file_problem
 from bftkit.node.from_files import EditedGenesis
 from bftkit.node.signing.channel import ChannelLost, SignerHello, dial_signer
 from bftkit.plugins import load_engines
-from bftkit.storage.plain_file import private_file_problem
 
 OLD_BACKUP = timedelta(hours=26)
 """A daily backup may be two hours late."""

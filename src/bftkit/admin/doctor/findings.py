@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
+from bftkit.client.status.machine_report import DiskUse
 from bftkit.core.log import LEAST_LOG_BYTES
-from bftkit.network.certificate_watch import WARNED_DAYS
-from bftkit.observability.machine_report import DiskUse
-from bftkit.replica.sync.log_budget import needed_bytes, wanted_log_bytes
+from bftkit.host.network.certificate_watch import WARNED_DAYS
+from bftkit.replication.replica.sync.log_budget import needed_bytes, wanted_log_bytes
 
 Verdict = Literal["SKIP", "PASS", "WARN", "FAIL"]
 """In ascending order: the highest of a check's findings is its result."""

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from bftkit.admin.doctor.findings import CannotCheck, Observation
 from bftkit.admin.doctor.site import LocalNode, Site
-from bftkit.config.addresses import address_hints
-from bftkit.config.hosts import address_key, is_loopback
-from bftkit.config.loader import split_address
+from bftkit.host.config.addresses import address_hints
+from bftkit.host.config.hosts import address_key, is_loopback
+from bftkit.host.config.loader import split_address
 from bftkit.node.from_files import own_chain
 from bftkit.node.safety.data_folder import WANTED
 

@@ -10,13 +10,13 @@ from bftkit.admin.config_check import check_cluster_files
 from bftkit.admin.doctor.files import RENEW, START_SIGNER
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judge_expiry, judge_space, size
 from bftkit.admin.doctor.site import Site
-from bftkit.config.comparison import KEPT_SETTINGS
+from bftkit.client.status.causes import Survey, agreed_time_ahead, diagnose, grouped, listed, refused_connections
+from bftkit.client.status.machine_report import MachineReport
+from bftkit.client.status.node_status import SilentNode
+from bftkit.host.config.comparison import KEPT_SETTINGS
 from bftkit.node.monitoring.versions import own_versions
-from bftkit.observability.causes import Survey, agreed_time_ahead, diagnose, grouped, listed, refused_connections
-from bftkit.observability.machine_report import MachineReport
-from bftkit.observability.node_status import SilentNode
 from bftkit.plugins import load_engines
-from bftkit.wire.shared_settings import PROGRAM_SETTING, SKIP_SETTING
+from bftkit.protocol.wire.shared_settings import PROGRAM_SETTING, SKIP_SETTING
 
 SKEW_S = 1
 WRONG_CLOCK_S = 60

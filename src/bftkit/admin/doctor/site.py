@@ -17,17 +17,17 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.client.client import Client
 from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, ClientFile, cluster_of, find_client_file, read_client_file
-from bftkit.config.addresses import OwnAddresses, own_addresses
-from bftkit.config.groups import group_genesis
-from bftkit.config.hosts import is_loopback
-from bftkit.config.loader import NODE_FILE, NodeConfig, load_node_config, split_address
-from bftkit.config.observer_file import refuse_observer
+from bftkit.client.status.machine_report import MachineReport
+from bftkit.client.status.node_status import NodeStatus, SilentNode
 from bftkit.errors import BftkitError, ConfigurationError, NotReady
+from bftkit.host.config.addresses import OwnAddresses, own_addresses
+from bftkit.host.config.groups import group_genesis
+from bftkit.host.config.hosts import is_loopback
+from bftkit.host.config.loader import NODE_FILE, NodeConfig, load_node_config, split_address
+from bftkit.host.config.observer_file import refuse_observer
+from bftkit.host.storage.plain_file import reading_files
 from bftkit.node.safety.first_start import FirstStart
-from bftkit.observability.machine_report import MachineReport
-from bftkit.observability.node_status import NodeStatus, SilentNode
 from bftkit.plugins import load_engines
-from bftkit.storage.plain_file import reading_files
 
 SECOND_LOOK_S = 1.0
 """Pause before the second request for statuses, which shows whether members that wait or lag make progress."""

@@ -24,14 +24,14 @@ from bftkit.admin.request_file import RequestFile
 from bftkit.admin.retirement import retire
 from bftkit.client.config import client_parts
 from bftkit.client.reconfigure import ChangeConditions, NextConfig
-from bftkit.config.addresses import address_hints
-from bftkit.config.groups import group_address
+from bftkit.client.status.node_status import NodeStatus
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.membership import Member
 from bftkit.errors import NotReady, Rejected
-from bftkit.network.authenticator import Authenticator
-from bftkit.observability.node_status import NodeStatus
-from bftkit.reconfig.change import keys_of
+from bftkit.host.config.addresses import address_hints
+from bftkit.host.config.groups import group_address
+from bftkit.host.network.authenticator import Authenticator
+from bftkit.protocol.reconfig.change import keys_of
 
 
 class NewMachine(msgspec.Struct, frozen=True):

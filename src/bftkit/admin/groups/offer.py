@@ -3,15 +3,15 @@
 import anyio
 
 from bftkit.admin.operator import Operator
+from bftkit.app.execution.requests import Reason
 from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse, OfferEpochs
 from bftkit.errors import BftkitError, NotReady, Rejected
-from bftkit.execution.requests import Reason
-from bftkit.network.authenticator import Authenticator
-from bftkit.network.connection import FramedConnection
-from bftkit.network.dialer import dial
+from bftkit.host.network.authenticator import Authenticator
+from bftkit.host.network.connection import FramedConnection
+from bftkit.host.network.dialer import dial
 from bftkit.node.reconfig.epoch_history import links_after
-from bftkit.wire.codec import Codec
-from bftkit.wire.framing import FrameType, frame_header
+from bftkit.protocol.wire.codec import Codec
+from bftkit.protocol.wire.framing import FrameType, frame_header
 
 RETRY_S = 0.1
 _ID = 1

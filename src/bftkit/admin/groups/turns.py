@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from bftkit.admin.operator import Operator
 from bftkit.client.config import cluster_of
 from bftkit.client.reconfigure import AlreadyDone, NextConfig
-from bftkit.config.groups import group_genesis
 from bftkit.core.epoch import EpochConfig
 from bftkit.errors import BftkitError, ConfigurationError, NotReady, Rejected
+from bftkit.host.config.groups import group_genesis
 
 T = TypeVar("T")
 

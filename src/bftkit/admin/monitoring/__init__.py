@@ -6,7 +6,7 @@ from pathlib import Path
 from bftkit.admin.monitoring.alert_rules import RULES_FILE, as_yaml, rule_tests, rules
 from bftkit.admin.monitoring.dashboard import dashboard
 from bftkit.errors import ConfigurationError
-from bftkit.storage.plain_file import replace_file
+from bftkit.host.storage.plain_file import replace_file
 
 TESTS_FILE = "bftkit-alerts-test.yml"
 DASHBOARD_FILE = "bftkit-dashboard.json"

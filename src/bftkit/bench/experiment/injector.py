@@ -9,11 +9,11 @@ from itertools import pairwise
 from math import inf
 from typing import Any, NamedTuple
 
+from bftkit.admin.processes.cluster import STOP_TIMEOUT_S, NodeProcess
 from bftkit.bench.engine_swaps import Swap, Swapper
 from bftkit.bench.experiment.faults import OUTAGES, ROLES, TimedFault
 from bftkit.bench.experiment.network import Topology
 from bftkit.bench.experiment.relay import Relay
-from bftkit.bench.load.cluster import STOP_TIMEOUT_S, NodeProcess
 from bftkit.bench.results import FAILED_SWAP, RunEvent
 from bftkit.errors import ClientError, NotReady
 

@@ -9,12 +9,12 @@ from typing import Any
 
 import msgspec
 
+from bftkit.admin.processes.cluster import LocalCluster
 from bftkit.bench.engine_swaps import Swapper
 from bftkit.bench.experiment.faults import TimedFault, check_faults
 from bftkit.bench.experiment.injector import ProcessFaults, look_times
 from bftkit.bench.experiment.network import Topology, even_network, fitting_options
 from bftkit.bench.experiment.relay import Relay
-from bftkit.bench.load.cluster import LocalCluster
 from bftkit.bench.load.generator import LoadConfig
 from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.results import Run

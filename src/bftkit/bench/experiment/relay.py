@@ -19,10 +19,10 @@ from pathlib import Path
 
 from bftkit.admin.testnet import HOST, choose_ports
 from bftkit.bench.experiment.network import Link, Topology
-from bftkit.config.addresses import own_addresses
-from bftkit.config.loader import NODE_FILE, load_node_config
-from bftkit.network.listener import host_and_port
-from bftkit.observability.histograms import LogLinearHistogram
+from bftkit.host.config.addresses import own_addresses
+from bftkit.host.config.loader import NODE_FILE, load_node_config
+from bftkit.host.network.listener import host_and_port
+from bftkit.node.monitoring.histograms import LogLinearHistogram
 from bftkit.plugins import load_engines
 
 WINDOW_BYTES = 8 << 20

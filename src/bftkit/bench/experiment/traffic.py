@@ -14,9 +14,9 @@ import msgspec
 
 from bftkit.bench.load import multi_node
 from bftkit.bench.results import Traffic
-from bftkit.network.transport import Transport
+from bftkit.host.network.transport import Transport
 from bftkit.node.components import NodeComponents
-from bftkit.wire.framing import TYPE_PLACE, FrameType
+from bftkit.protocol.wire.framing import TYPE_PLACE, FrameType
 
 ORDERING, SPREADING, OTHER = range(3)
 PURPOSES: dict[int, int] = {FrameType.VOTE: ORDERING, FrameType.PROPOSAL: ORDERING, FrameType.BODY: SPREADING}

@@ -8,7 +8,7 @@ from pathlib import Path
 import anyio
 
 from bftkit.admin.operator import Operator
-from bftkit.bench.load.cluster import NodeProcess
+from bftkit.admin.processes.cluster import NodeProcess
 from bftkit.client.client import Client
 from bftkit.client.reconfigure import SwapRequest
 from bftkit.errors import Rejected

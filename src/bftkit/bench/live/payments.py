@@ -5,14 +5,14 @@ from random import Random
 import anyio
 import msgspec
 
+from bftkit.app.execution.context import caller
+from bftkit.app.typed.calls import value_in
+from bftkit.app.typed.events import emit
+from bftkit.app.typed.procedures import command, encode_call, procedure_of, query
+from bftkit.app.typed.replicated import Replicated
+from bftkit.app.typed.table import Table
 from bftkit.client.client import Client
 from bftkit.errors import OutcomeUnknown, Overloaded
-from bftkit.execution.context import caller
-from bftkit.typed.calls import value_in
-from bftkit.typed.events import emit
-from bftkit.typed.procedures import command, encode_call, procedure_of, query
-from bftkit.typed.replicated import Replicated
-from bftkit.typed.table import Table
 
 APPLICATION = "bftkit.bench.live.payments:Payments"
 PAYERS = ("ada", "bo", "cy", "dee")

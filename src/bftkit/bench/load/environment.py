@@ -11,9 +11,9 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
-from bftkit.bench.load.cluster import PROC
+from bftkit.admin.processes.cluster import PROC
+from bftkit.host.storage.file_system import IN_MEMORY, file_system
 from bftkit.node.cores import allowed_cores, cpu_limit
-from bftkit.storage.file_system import IN_MEMORY, file_system
 
 LIBRARIES = ("bftkit", "anyio", "msgspec", "cryptography", "uvloop")
 PLACE = ("cpu", "cores", "cores_usable", "cpu_limit", "system", "python", "libraries", "openssl", "file_system")

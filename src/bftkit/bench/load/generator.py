@@ -25,9 +25,9 @@ import anyio
 import msgspec
 from anyio.abc import TaskStatus
 
+from bftkit.admin.processes.cluster import cpu_seconds
 from bftkit.bench.experiment.traffic import read_counts
 from bftkit.bench.load.arrivals import DueTimes, sleep_until
-from bftkit.bench.load.cluster import cpu_seconds
 from bftkit.bench.load.in_process import InMemory, in_process_client
 from bftkit.bench.load.own_commands import OUTAGE_PAUSE_S, TIMEOUT_S, OwnCommands
 from bftkit.bench.load.timeline import Timeline
@@ -36,9 +36,9 @@ from bftkit.bench.load.workload import SHORTEST_PAYLOAD, Lane, make_lanes
 from bftkit.client.client import Client
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.errors import BftkitError, ClientError, NotReady, OutcomeUnknown, Overloaded
+from bftkit.node.monitoring.histograms import LogLinearHistogram
 from bftkit.node.process import die_with_parent
 from bftkit.node.safety.data_folder import raise_open_files
-from bftkit.observability.histograms import LogLinearHistogram
 
 ENVELOPE_COMMANDS = 100
 """Commands in an envelope with `submit = "batch"`; fewer if they are long."""

@@ -11,12 +11,12 @@ from typing import Any, Self
 
 import msgspec
 
-from bftkit.admin.cluster import Cluster
 from bftkit.bench.load.tally import APPLICATION
+from bftkit.client.status.node_status import NodeStatus
 from bftkit.errors import NotReady
+from bftkit.node.cluster import Cluster
 from bftkit.node.components import NodeComponents
 from bftkit.node.load_application import load_application
-from bftkit.observability.node_status import NodeStatus
 
 TIMEOUT_S = 3600.0
 """For every request. No message is lost in one process, so a request never needs to be repeated."""

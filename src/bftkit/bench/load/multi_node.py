@@ -16,9 +16,10 @@ import anyio
 import msgspec
 from anyio.abc import TaskStatus
 
-from bftkit.bench.load.cluster import LocalCluster, NodeProcess, node_folders
-from bftkit.config.loader import NodeConfig, load_node_config
+from bftkit.admin.processes.cluster import LocalCluster, NodeProcess, node_folders
 from bftkit.core.engine import EngineSpec
+from bftkit.host.config.loader import NodeConfig, load_node_config
+from bftkit.host.log_lines import JsonLines, log_to_stderr
 from bftkit.node.components import CustomizeComponents
 from bftkit.node.cores import allowed_cores
 from bftkit.node.from_files import node_parts
@@ -32,7 +33,6 @@ from bftkit.node.process import (
     run_node,
 )
 from bftkit.node.safety.data_folder import raise_open_files
-from bftkit.observability.log_lines import JsonLines, log_to_stderr
 from bftkit.plugins import load_engines
 
 _LOGGER = logging.getLogger("bftkit.process")

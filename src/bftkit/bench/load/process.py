@@ -11,8 +11,8 @@ from typing import IO, Any
 
 import msgspec
 
+from bftkit.admin.processes.forked_process import ForkedProcess, can_fork
 from bftkit.bench.load import generator as load
-from bftkit.bench.load.forked_process import ForkedProcess, can_fork
 from bftkit.bench.load.generator import LoadConfig
 from bftkit.errors import NotReady
 

@@ -1,7 +1,7 @@
 """Throughput and latency over time."""
 
 from bftkit.bench.results import Sample
-from bftkit.observability.histograms import LogLinearHistogram
+from bftkit.node.monitoring.histograms import LogLinearHistogram
 
 STEP_S = 0.5
 

@@ -11,7 +11,7 @@ import anyio
 import msgspec
 
 from bftkit.bench.load.workload import Lane, expected_root
-from bftkit.observability.node_status import NodeStatus, SilentNode
+from bftkit.client.status.node_status import NodeStatus, SilentNode
 
 POLL_S = 0.1
 """Pause between two status requests while the replicas' states differ."""

@@ -10,7 +10,7 @@ from bftkit.bench.results import FAILED_SWAP
 from bftkit.bench.simulated.world import PricedNode, PricedWorld
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engine
-from bftkit.reconfig.change import Change, config_after
+from bftkit.protocol.reconfig.change import Change, config_after
 from bftkit.testing.byzantine.members import make_byzantine, tolerated_byzantine
 
 EXPIRES_AFTER = 1_000_000

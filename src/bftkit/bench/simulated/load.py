@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Any, cast
 
+from bftkit.app.execution.requests import AnyReply, client_domain
 from bftkit.bench.load.arrivals import DueTimes
 from bftkit.bench.load.generator import commands_in_call
 from bftkit.bench.load.timeline import Timeline
@@ -18,13 +19,12 @@ from bftkit.client.session import CommandRun, NotAccepted, RunExecuted, Transmit
 from bftkit.client.session_pool import SessionPool
 from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.errors import NotReady, Overloaded
-from bftkit.execution.requests import AnyReply, client_domain
-from bftkit.observability.histograms import LogLinearHistogram
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.node.monitoring.histograms import LogLinearHistogram
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.tagged_machine import tagged
 from bftkit.testing.sim.client import TICK_US, SimulatedClient
 from bftkit.testing.sim.signing import SimulatedKey
-from bftkit.wire.auth import SigningKey
 
 
 class _SeededPool(SessionPool):

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import anyio
 import msgspec
 
-from bftkit.bench.load.cluster import cpu_seconds, temporary_testnet
+from bftkit.admin.processes.cluster import cpu_seconds, temporary_testnet
 from bftkit.bench.load.generator import OPEN_S
 from bftkit.bench.load.multi_node import hosted_cluster, long_timeouts
 from bftkit.bench.load.tally import APPLICATION
@@ -18,7 +18,7 @@ from bftkit.client.client import Client
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.plugins import load_engine
-from bftkit.wire.auth import SigningKey, verify
+from bftkit.protocol.wire.auth import SigningKey, verify
 
 HIGHEST_US = 10_000.0
 SYNC_OPERATIONS = 8

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from math import ceil
 from typing import Any, cast
 
+from bftkit.app.execution.requests import AnyReply, Result
 from bftkit.bench.experiment.network import Link, Topology, fitting_options
 from bftkit.bench.experiment.traffic import purpose_of
 from bftkit.bench.load.tally import Tally
@@ -16,11 +17,10 @@ from bftkit.core.batch import CommittedBatch
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import ReplicaIndex, canonical
-from bftkit.execution.requests import AnyReply, Result
-from bftkit.member import effects
 from bftkit.node.apply_loop import ANSWERED_AT_ONCE
 from bftkit.node.body_cache import MEMORY_BYTES
-from bftkit.replica.settings import ReplicaTuning
+from bftkit.replication.member import effects
+from bftkit.replication.replica.settings import ReplicaTuning
 from bftkit.testing.checks.engine_invariants import load_invariants
 from bftkit.testing.checks.reconfiguration import ChangeWatch
 from bftkit.testing.checks.safety import Checkers

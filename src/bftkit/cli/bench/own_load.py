@@ -99,11 +99,11 @@ class LoadChoice:
 
     def for_running_cluster(self, folder: Path, running: str) -> "list[UserLoad]":
         """Return the loads for a cluster that runs an application of this name. No command is invented for it."""
+        from bftkit.app.execution.state_machine import application_name
         from bftkit.bench.own_load import puts, takes_puts
         from bftkit.client.config import cluster_of
-        from bftkit.execution.state_machine import application_name
         from bftkit.node.load_application import DEFAULT_APPLICATION, load_application
-        from bftkit.wire.sanitize import printable
+        from bftkit.protocol.wire.sanitize import printable
 
         genesis = cluster_of(folder)
         name = self.application or genesis.cluster.application or DEFAULT_APPLICATION

@@ -26,7 +26,7 @@ from bftkit.cli.options import Integer, Number, print_progress, refuse_options, 
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option
 from bftkit.errors import ClientError
-from bftkit.wire.sanitize import printable
+from bftkit.protocol.wire.sanitize import printable
 
 if TYPE_CHECKING:
     from bftkit.bench.own_load import UserLoad

@@ -50,7 +50,7 @@ def add(
     `Client.open` and --cluster take that folder. The cluster need not run.
     """
     from bftkit.admin.clients import add_client
-    from bftkit.network.credentials import CERTIFICATE_DAYS, read_signing_key
+    from bftkit.host.network.credentials import CERTIFICATE_DAYS, read_signing_key
 
     if cluster.group is not None:
         raise click.UsageError("a certificate is valid in all groups: leave out --group")
@@ -76,8 +76,8 @@ def new_key(file: Path, as_json: bool) -> int:
 
     It needs no cluster, so an argument of the genesis can name the client.
     """
-    from bftkit.network.credentials import write_signing_key
-    from bftkit.wire.auth import SigningKey
+    from bftkit.host.network.credentials import write_signing_key
+    from bftkit.protocol.wire.auth import SigningKey
 
     key = SigningKey.generate()
     try:

@@ -18,10 +18,10 @@ from bftkit.errors import ConfigurationError, HandshakeRefused, NotReady, Outcom
 
 if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
+    from bftkit.app.execution.state_machine import StateMachine
+    from bftkit.app.typed.procedures import Procedure
     from bftkit.client.client import Client
-    from bftkit.config.chain_file import ChainFile
-    from bftkit.execution.state_machine import StateMachine
-    from bftkit.typed.procedures import Procedure
+    from bftkit.host.config.chain_file import ChainFile
 
 CLUSTER_VARIABLE = "BFTKIT_CLUSTER"
 _CLIENT, _GROUP = "bftkit.client", "bftkit.group"
@@ -69,7 +69,7 @@ class ClusterLocation:
 
     def for_call(self, application: "StateMachine", call: bytes) -> "ClusterLocation":
         """Return the location of the group of an encoded call; this one if it has no key, or a group is named."""
-        from bftkit.typed.machine import group_of_call, typed_machine_in
+        from bftkit.app.typed.machine import group_of_call, typed_machine_in
 
         groups = self.each_group()
         number = group_of_call(application, call, len(groups))
@@ -106,7 +106,7 @@ class ClusterLocation:
     async def chains(self) -> "list[ChainFile]":
         """Fetch the verified epochs of each group that is meant; raise NotReady if one of them does not answer."""
         from bftkit.admin.each_group import all_results, groups_in, through_machine
-        from bftkit.config.chain_file import ChainFile
+        from bftkit.host.config.chain_file import ChainFile
 
         async def fetch(group: int | None, address: str) -> ChainFile:
             async with replace(self, group=group, address=address).operator() as operator:
@@ -227,7 +227,7 @@ def _is_address(value: str) -> bool:
     """Return whether a text is an address, and not a folder; raise BadParameter if it is neither."""
     if ":" not in value or os.path.exists(value) or ("/" in value and "://" not in value):  # noqa: PTH110 - never raises
         return False
-    from bftkit.config.schema import address_rule
+    from bftkit.host.config.schema import address_rule
 
     if (problem := address_rule(value)) is not None:
         raise click.BadParameter(f"{value} is no folder, and {problem}")

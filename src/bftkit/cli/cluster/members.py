@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from bftkit.client.reconfigure import ChangeConditions
     from bftkit.core.epoch import EpochConfig
     from bftkit.core.membership import Member
-    from bftkit.reconfig.change import Change
+    from bftkit.protocol.reconfig.change import Change
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -171,8 +171,8 @@ def operators(keys: tuple[bytes, ...], threshold: int) -> EpochChange:
 
 def _remote_host(address: str | None) -> str:
     """Return the host of an address; empty for loopback, or without an address."""
-    from bftkit.config.hosts import is_loopback
-    from bftkit.config.schema import split_address
+    from bftkit.host.config.hosts import is_loopback
+    from bftkit.host.config.schema import split_address
 
     host = split_address(address)[0] if address else ""
     return "" if is_loopback(host) else host

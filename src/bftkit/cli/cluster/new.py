@@ -20,7 +20,7 @@ from bftkit.cli.options import (
 from bftkit.errors import HandshakeRefused, NotReady
 
 if TYPE_CHECKING:
-    from bftkit.config.loader import GenesisConfig
+    from bftkit.host.config.loader import GenesisConfig
 
 F = TypeVar("F", bound=Callable[..., Any])
 

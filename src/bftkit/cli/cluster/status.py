@@ -14,11 +14,11 @@ from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, UNREACHABLE
 from bftkit.cli.options import emit, json_option, table, timeout_option, wrapped
 from bftkit.client.config import client_parts
+from bftkit.client.status.causes import Diagnosis, diagnose, grouped, refused_connections, tolerance_in
+from bftkit.client.status.group_overview import GroupRow, group_row, machine_rows, overall
+from bftkit.client.status.node_status import NodeStatus, SilentNode
 from bftkit.errors import BftkitError, NotReady
-from bftkit.observability.causes import Diagnosis, diagnose, grouped, refused_connections, tolerance_in
-from bftkit.observability.group_overview import GroupRow, group_row, machine_rows, overall
-from bftkit.observability.node_status import NodeStatus, SilentNode
-from bftkit.wire.sanitize import printable
+from bftkit.protocol.wire.sanitize import printable
 
 SHOWN = ("id", "engine", "epoch", "view", "leader", "height", "applied", "state_root")
 """The columns of the status table."""

@@ -40,7 +40,7 @@ def _line(epoch: dict[str, Any]) -> str:
 async def _history(cluster: ClusterLocation, file: Path | None, operator: "Operator") -> Printed:
     import msgspec
 
-    from bftkit.config.chain_file import write_chain
+    from bftkit.host.config.chain_file import write_chain
 
     await operator.refresh()
     if file is not None:

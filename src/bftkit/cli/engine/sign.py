@@ -80,7 +80,7 @@ def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Gen
     from bftkit.admin.request_file import keys_of_operators, read_operator_keys
     from bftkit.admin.testnet import OPERATOR_FOLDER
     from bftkit.errors import ConfigurationError
-    from bftkit.network.credentials import read_private_key
+    from bftkit.host.network.credentials import read_private_key
 
     if files:
         return [read_private_key(path) for path in files]

@@ -74,9 +74,9 @@ def gateway(
         if ParameterSource.COMMANDLINE in sources:
             raise click.UsageError("write the options behind the last verb, such as: gateway token list --cluster DIR")
         return FINE
-    from bftkit.config.hosts import is_loopback
-    from bftkit.observability.log_lines import READABLE, log_to_stderr
-    from bftkit.observability.systemd import ignoring_sighup
+    from bftkit.host.config.hosts import is_loopback
+    from bftkit.host.log_lines import READABLE, log_to_stderr
+    from bftkit.host.systemd import ignoring_sighup
     from bftkit.web import GatewaySettings
     from bftkit.web.server import MAX_CONNECTIONS, split_address
 

@@ -49,8 +49,8 @@ def init(folder: Path, node: Path, address: str, as_json: bool) -> None:
 )
 def run(folder: Path, log_format: str, forget_checkpoints: bool) -> None:
     """Run the signer in DIR until SIGTERM or Ctrl-C."""
+    from bftkit.host.log_lines import READABLE, JsonLines, log_to_stderr
     from bftkit.node.signing.service import run_signer
-    from bftkit.observability.log_lines import READABLE, JsonLines, log_to_stderr
 
     readable = log_format == "console" or (log_format == "auto" and sys.stderr.isatty())
     with log_to_stderr(READABLE if readable else JsonLines()):
@@ -67,7 +67,7 @@ def run(folder: Path, log_format: str, forget_checkpoints: bool) -> None:
 def certs(folder: Path, out: Path, as_json: bool) -> None:
     """Make new certificates for the signer in DIR and its node; from its next start it refuses the old ones."""
     from bftkit.admin.signers import write_certificates
-    from bftkit.config.signer_file import load_signer_file
+    from bftkit.host.config.signer_file import load_signer_file
 
     load_signer_file(folder)
     write_certificates(folder, out)

@@ -68,7 +68,7 @@ def settings_option(function: F) -> F:
 
 def _scheduler(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
     """Check the address of a scheduler on a network; a callback for click."""
-    from bftkit.config.schema import address_rule
+    from bftkit.host.config.schema import address_rule
 
     if value is not None and not value.startswith("inproc://") and (problem := address_rule(value.split("://")[-1])):
         raise click.BadParameter(problem)

@@ -23,7 +23,7 @@ from bftkit.cli.options import (
     wrapped,
 )
 from bftkit.errors import ConfigurationError
-from bftkit.wire.sanitize import printable
+from bftkit.protocol.wire.sanitize import printable
 
 if TYPE_CHECKING:
     from bftkit.admin.backup.backup_set import BackupSet

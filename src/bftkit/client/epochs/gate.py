@@ -7,10 +7,10 @@ the confirmations travel in parallel with them.
 
 from collections import Counter
 
+from bftkit.app.execution.requests import Reason
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.core.ids import canonical
-from bftkit.execution.requests import Reason
-from bftkit.reconfig.lease import EpochLease
+from bftkit.protocol.reconfig.lease import EpochLease
 
 MAX_HELD_BYTES = 4 << 20
 """Held bytes of one member from which on its further messages are dropped, and requested again later."""

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import anyio
 
-from bftkit.config.chain_file import ChainFile, advance_chain
 from bftkit.core.epoch import Genesis
 from bftkit.errors import ConfigurationError
-from bftkit.network.addresses.book import AddressBook
-from bftkit.reconfig.change import keys_of
-from bftkit.reconfig.epoch_chain import EpochTransition
+from bftkit.host.config.chain_file import ChainFile, advance_chain
+from bftkit.host.network.addresses.book import AddressBook
+from bftkit.protocol.reconfig.change import keys_of
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 
 SAVE_DELAY_S = 0.25
 """Pause before a new epoch is stored. Calls resume meanwhile, and the addresses of new members arrive."""

@@ -27,14 +27,14 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.client.admin_queries import LAST_REPLIES_S
 from bftkit.client.epochs.gate import EpochGate
-from bftkit.clock import SystemClock
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import MalformedMessage
-from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
-from bftkit.reconfig.lease import EpochLease
-from bftkit.wire.auth import verify
+from bftkit.host.clock import SystemClock
+from bftkit.protocol.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
+from bftkit.protocol.reconfig.lease import EpochLease
+from bftkit.protocol.wire.auth import verify
 
 POLL_S = 0.1
 """Pause before members that have not sent their epoch history are polled again; some may still be starting."""

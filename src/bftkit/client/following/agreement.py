@@ -9,10 +9,10 @@ from collections.abc import Mapping
 
 import msgspec
 
+from bftkit.app.execution.blocks import BlockSummary
 from bftkit.client.admin_messages import BLOCK_LISTS, AdminResponse, BlockList
 from bftkit.core.quorum import Quorum
 from bftkit.errors import MalformedMessage
-from bftkit.execution.blocks import BlockSummary
 
 MORE_BLOCKS_S = 0.25
 """How long the other members are waited for if they may confirm more blocks than those so far."""

@@ -12,13 +12,13 @@ from itertools import accumulate
 
 import anyio
 
+from bftkit.app.execution.blocks import BlockSummary
 from bftkit.client.admin_messages import BODIES_BYTES, MAX_SUMMARIES, AwaitChange, GetBlocks, GetBodies
 from bftkit.client.admin_queries import LONGEST_AGAIN_S, AdminQueries, SendQuery
 from bftkit.client.following.agreement import judge
 from bftkit.core.checkpoint import block_count, generation_of
 from bftkit.core.epoch import Genesis
 from bftkit.errors import HistoryLost, HistoryTrimmed, Rejected
-from bftkit.execution.blocks import BlockSummary
 
 BODIES_S = 1.0
 """How long a member may take for a part of the bodies at first. It doubles whenever no member is quick enough."""

@@ -10,18 +10,18 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 import anyio
 import msgspec
 
+from bftkit.app.execution.blocks import BlockBody, BlockSummary
+from bftkit.app.execution.command_proof import NotProved
+from bftkit.app.execution.events import BlockEvent, with_shapes
+from bftkit.app.execution.requests import CommandFailure
+from bftkit.app.typed.calls import value_in
+from bftkit.app.typed.events import events_of, require_event_class
+from bftkit.app.typed.procedures import procedure_of
+from bftkit.app.typed.routing import Routed
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.errors import NotReady
-from bftkit.execution.blocks import BlockBody, BlockSummary
-from bftkit.execution.command_proof import NotProved
-from bftkit.execution.events import BlockEvent, with_shapes
-from bftkit.execution.requests import CommandFailure
-from bftkit.typed.calls import value_in
-from bftkit.typed.events import events_of, require_event_class
-from bftkit.typed.procedures import procedure_of
-from bftkit.typed.routing import Routed
 
 P = ParamSpec("P")
 R = TypeVar("R")

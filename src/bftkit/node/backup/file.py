@@ -5,7 +5,8 @@
     preamble 16 | length 8 | manifest | SHA-256 of the manifest 32 | state
 
 The manifest holds the chain of epochs, the certified checkpoint, and the Merkle root of the state. The state is a
-stream of `bftkit.state.stream` or, for bytes, of `bftkit.execution.snapshot_codec`. It is never in memory as a whole.
+stream of `bftkit.protocol.state.stream` or, for bytes, of `bftkit.app.execution.snapshot_codec`. It is never in memory
+as a whole.
 """
 
 import os
@@ -18,23 +19,23 @@ from typing import Annotated
 
 import msgspec
 
+from bftkit.app.execution.blocks import LastBlock, milliseconds_of
+from bftkit.app.execution.executor import sessions_root_of
+from bftkit.app.execution.library_rows import LibraryRows
+from bftkit.app.execution.sessions import SessionTable
+from bftkit.app.execution.snapshot_codec import open_image
+from bftkit.app.typed.schema import SCHEMA_ROW, Schema, decode_schema
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES, canonical
 from bftkit.core.merkle import MerkleRoot, MerkleTree
 from bftkit.errors import ConfigurationError, StorageError
-from bftkit.execution.blocks import LastBlock, milliseconds_of
-from bftkit.execution.executor import sessions_root_of
-from bftkit.execution.library_rows import LibraryRows
-from bftkit.execution.sessions import SessionTable
-from bftkit.execution.snapshot_codec import open_image
-from bftkit.reconfig.commands import ChangeState
-from bftkit.reconfig.epoch_chain import BrokenChain, WholeChain, verify_epoch_chain
-from bftkit.reconfig.inclusion_proof import certification_problem, genesis_for_checkpoint
-from bftkit.state.stream import is_stream_of, row_in_stream, verify_stream
-from bftkit.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_preamble
-from bftkit.typed.schema import SCHEMA_ROW, Schema, decode_schema
-from bftkit.wire.auth import verify
+from bftkit.host.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_preamble
+from bftkit.protocol.reconfig.commands import ChangeState
+from bftkit.protocol.reconfig.epoch_chain import BrokenChain, WholeChain, verify_epoch_chain
+from bftkit.protocol.reconfig.inclusion_proof import certification_problem, genesis_for_checkpoint
+from bftkit.protocol.state.stream import is_stream_of, row_in_stream, verify_stream
+from bftkit.protocol.wire.auth import verify
 
 MAGIC = b"bftback\0"
 VERSION = 3

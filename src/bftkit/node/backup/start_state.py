@@ -2,11 +2,11 @@
 
 from pathlib import Path
 
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.state_machine import application_name
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.errors import ConfigurationError
-from bftkit.execution.executor import Executor
-from bftkit.execution.state_machine import application_name
 from bftkit.node.backup.file import BackupFile
 from bftkit.node.state.keeper import Restored, StateKeeper
 

@@ -6,14 +6,13 @@ from functools import partial
 import anyio
 import msgspec
 
+from bftkit.app.execution.requests import STILL_READING, Reason
+from bftkit.app.execution.state_machine import application_name
 from bftkit.client import admin_messages
+from bftkit.client.status.node_status import MissingLink, NodeStatus
 from bftkit.core.checkpoint import generation_of
 from bftkit.core.engine import EngineStatus
 from bftkit.errors import MalformedMessage, NotReady, Rejected
-from bftkit.execution.requests import STILL_READING, Reason
-from bftkit.execution.state_machine import application_name
-from bftkit.member.disk import DISK_IS_FULL
-from bftkit.member.reads import Read
 from bftkit.node.frontend.client_frames import Reply
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.frontend.local_reads import REPLAYING, RemoteReader
@@ -25,9 +24,10 @@ from bftkit.node.monitoring.versions import own_versions
 from bftkit.node.reconfig.dry_run import dry_run
 from bftkit.node.reconfig.epoch_history import epoch_history
 from bftkit.node.view import NodeView
-from bftkit.observability.node_status import MissingLink, NodeStatus
-from bftkit.replica.inputs import ConfirmationsWanted
-from bftkit.replica.sync.commit_log import NO_STATE
+from bftkit.replication.member.disk import DISK_IS_FULL
+from bftkit.replication.member.reads import Read
+from bftkit.replication.replica.inputs import ConfirmationsWanted
+from bftkit.replication.replica.sync.commit_log import NO_STATE
 
 _ALWAYS_SERVED = (
     admin_messages.GetStatus,

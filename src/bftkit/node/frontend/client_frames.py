@@ -5,15 +5,15 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
+from bftkit.app.execution.requests import OVERLOADED
 from bftkit.client.admin_messages import CONFIRMATION, AdminRequest, AdminResponse, AnyQuery, Listen
 from bftkit.core.ids import canonical
-from bftkit.execution.requests import OVERLOADED
-from bftkit.member.effects import Connection, Disconnect, PauseClient, Respond
-from bftkit.member.requests import ClientRequests
 from bftkit.node.frontend.client_listener import ClientConnection, reply_frame
 from bftkit.node.monitoring.traces import MemberTraces
-from bftkit.replica.outputs import SendConfirmation
-from bftkit.wire.framing import Frame, FrameType
+from bftkit.protocol.wire.framing import Frame, FrameType
+from bftkit.replication.member.effects import Connection, Disconnect, PauseClient, Respond
+from bftkit.replication.member.requests import ClientRequests
+from bftkit.replication.replica.outputs import SendConfirmation
 
 Reply = Callable[[AdminResponse], None]
 """Called with the response to one request, now or later."""

@@ -8,21 +8,21 @@ import msgspec
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
+from bftkit.app.execution.requests import Reason
 from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse
-from bftkit.clock import Clock
-from bftkit.config.node_schema import MAX_CLIENTS
-from bftkit.execution.requests import Reason
-from bftkit.network.addresses.exchange import AddressExchange
-from bftkit.network.authenticator import Authenticator, HelloFactory
-from bftkit.network.connection import FramedConnection, NetworkTuning
-from bftkit.network.credentials import CredentialFiles
-from bftkit.network.listener import Listener, OnRefused, Refusals, host_and_port
+from bftkit.core.channel import CLIENTS
+from bftkit.host.clock import Clock
+from bftkit.host.config.node_schema import MAX_CLIENTS
+from bftkit.host.network.addresses.exchange import AddressExchange
+from bftkit.host.network.authenticator import Authenticator, HelloFactory
+from bftkit.host.network.connection import FramedConnection, NetworkTuning
+from bftkit.host.network.credentials import CredentialFiles
+from bftkit.host.network.listener import Listener, OnRefused, Refusals, host_and_port
 from bftkit.node.safety.data_folder import room_for_clients
-from bftkit.wire.framing import Frame, FrameType, message_header
-from bftkit.wire.handshake import REVOKED, revocation_problem
-from bftkit.wire.permissions import ALLOWED, SenderRole, denial
-from bftkit.wire.pieces import PIECE_PAYLOAD_BYTES, pieces_of
-from bftkit.wire.priority_channel import CLIENTS
+from bftkit.protocol.wire.framing import Frame, FrameType, message_header
+from bftkit.protocol.wire.handshake import REVOKED, revocation_problem
+from bftkit.protocol.wire.permissions import ALLOWED, SenderRole, denial
+from bftkit.protocol.wire.pieces import PIECE_PAYLOAD_BYTES, pieces_of
 
 CLIENT_ROLES: Final = frozenset({"client", "admin", "observer"})
 """Roles in a certificate that may connect to this port."""

@@ -3,13 +3,13 @@
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from bftkit.member.effects import Connection
-from bftkit.member.gossip.effects import CloseGossip, SendGossip
-from bftkit.member.gossip.messages import MAX_GOSSIP_BYTES
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.frontend.client_listener import ClientConnection
-from bftkit.wire.framing import Frame, FrameType, message_header
-from bftkit.wire.pieces import PieceJoiner
+from bftkit.protocol.wire.framing import Frame, FrameType, message_header
+from bftkit.protocol.wire.pieces import PieceJoiner
+from bftkit.replication.member.effects import Connection
+from bftkit.replication.member.gossip.effects import CloseGossip, SendGossip
+from bftkit.replication.member.gossip.messages import MAX_GOSSIP_BYTES
 
 
 class GossipEnd(Protocol):

@@ -9,6 +9,7 @@ import anyio
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
+from bftkit.app.execution.executor import READY_QUERY
 from bftkit.client.client import Client
 from bftkit.client.config import ClientSettings
 from bftkit.client.connector import ClientSink
@@ -18,20 +19,19 @@ from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import Activity, NotReady, OutcomeUnknown
-from bftkit.execution.executor import READY_QUERY
-from bftkit.member.reads import ORDER_AFTER_MS, TICK_MS
 from bftkit.node.frontend.client_frames import ClientFrames
 from bftkit.node.frontend.local_reads import LocalReads
-from bftkit.replica.batching.dissemination import NO_VOTE
-from bftkit.replica.explain import lack_of_members, lack_of_witnesses
-from bftkit.replica.outputs import Execute
-from bftkit.replica.replica import Replica
-from bftkit.replica.sync.commit_log import NO_STATE
-from bftkit.wire.auth import SigningKey
-from bftkit.wire.framing import HEADER_BYTES
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.protocol.wire.framing import HEADER_BYTES
+from bftkit.replication.member.reads import ORDER_AFTER_MS, TICK_MS
+from bftkit.replication.replica.batching.dissemination import NO_VOTE
+from bftkit.replication.replica.explain import lack_of_members, lack_of_witnesses
+from bftkit.replication.replica.outputs import Execute
+from bftkit.replication.replica.replica import Replica
+from bftkit.replication.replica.sync.commit_log import NO_STATE
 
 if TYPE_CHECKING:
-    from bftkit.observability.spans import Spans
+    from bftkit.client.spans import Spans
 
 PROBE_S = 2 * ORDER_AFTER_MS / 1000
 """How long `ready` waits for its first read, before it looks at the node again."""

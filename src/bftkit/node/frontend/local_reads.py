@@ -5,15 +5,15 @@ from collections.abc import Callable
 import anyio
 import msgspec
 
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.ordered_queries import MAX_ANSWERS_BYTES, answer_problem
+from bftkit.app.execution.requests import OVERLOADED, Reason, RefusalCode, encode_result
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.client.replies import answer_in
 from bftkit.errors import NotReady, Rejected
-from bftkit.execution.executor import Executor
-from bftkit.execution.ordered_queries import MAX_ANSWERS_BYTES, answer_problem
-from bftkit.execution.requests import OVERLOADED, Reason, RefusalCode, encode_result
-from bftkit.member.effects import Queried, RefuseRead, RunQueries, StillReading
-from bftkit.member.reads import NO_READ_INDEX, Read
 from bftkit.node.apply_loop import ApplyLoop
+from bftkit.replication.member.effects import Queried, RefuseRead, RunQueries, StillReading
+from bftkit.replication.member.reads import NO_READ_INDEX, Read
 
 REPLAYING = "the node executes its log again after a restart: try again later"
 """Why reads are refused meanwhile: the state is older than it was before the restart."""

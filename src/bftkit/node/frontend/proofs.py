@@ -5,6 +5,8 @@ from contextlib import suppress
 
 import anyio
 
+from bftkit.app.typed.row_proof import RowEvidence
+from bftkit.app.typed.schema import schema_row_of
 from bftkit.client.admin_messages import (
     ProveRow,
     RowAnswer,
@@ -16,11 +18,9 @@ from bftkit.errors import ClientError, NotReady, Rejected, StorageError
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.state.in_database import StateInDatabase
-from bftkit.observer.chain import ObservedChain
-from bftkit.reconfig.inclusion_proof import InclusionProof
-from bftkit.replica.replica import Replica
-from bftkit.typed.row_proof import RowEvidence
-from bftkit.typed.schema import schema_row_of
+from bftkit.protocol.reconfig.inclusion_proof import InclusionProof
+from bftkit.replication.observer.chain import ObservedChain
+from bftkit.replication.replica.replica import Replica
 
 CERTIFICATE_BYTES = 64 * 1024
 """Room in a reply for the certificate of a proof."""

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import anyio
 
+from bftkit.app.execution.requests import Reason
 from bftkit.client.admin_messages import (
     AVAILABILITY,
     EPOCH_HISTORIES,
@@ -21,16 +22,18 @@ from bftkit.client.admin_messages import (
     Listen,
     OfferEpochs,
 )
-from bftkit.clock import SystemClock
-from bftkit.config.addresses import own_addresses
-from bftkit.config.chain_file import CHAIN_FILE, ChainFile, first_genesis_problem, read_proved_chain
-from bftkit.config.loader import NodeConfig, first_genesis
 from bftkit.core.epoch import Genesis
 from bftkit.errors import ConfigurationError, NotReady, Rejected
-from bftkit.execution.requests import Reason
-from bftkit.network.addresses.book import AddressBook
-from bftkit.network.addresses.exchange import ADDRESSES_FILE, AddressExchange
-from bftkit.network.certificate_watch import CertificateWatch
+from bftkit.host.clock import SystemClock
+from bftkit.host.config.addresses import own_addresses
+from bftkit.host.config.chain_file import CHAIN_FILE, ChainFile, first_genesis_problem, read_proved_chain
+from bftkit.host.config.loader import NodeConfig, first_genesis
+from bftkit.host.log_lines import log_event
+from bftkit.host.network.addresses.book import AddressBook
+from bftkit.host.network.addresses.exchange import ADDRESSES_FILE, AddressExchange
+from bftkit.host.network.certificate_watch import CertificateWatch
+from bftkit.host.storage.files import DIRECTORY_MODE, sync_directory
+from bftkit.host.storage.plain_file import write_json
 from bftkit.node.from_files import (
     ABSENT_FILE,
     checked_credentials,
@@ -46,15 +49,12 @@ from bftkit.node.reconfig.epoch_history import links_after
 from bftkit.node.reconfig.rotated_keys import KeyFiles
 from bftkit.node.safety.data_folder import open_data_folder
 from bftkit.node.signing.link import SignerLink
-from bftkit.observability.log_lines import log_event
 from bftkit.plugins import load_engine
-from bftkit.reconfig.change import keys_of
-from bftkit.reconfig.epoch_chain import BrokenChain, verify_epoch_chain
-from bftkit.replica.replica import Replica
-from bftkit.storage.files import DIRECTORY_MODE, sync_directory
-from bftkit.storage.plain_file import write_json
-from bftkit.wire.auth import verify
-from bftkit.wire.framing import Frame, FrameType
+from bftkit.protocol.reconfig.change import keys_of
+from bftkit.protocol.reconfig.epoch_chain import BrokenChain, verify_epoch_chain
+from bftkit.protocol.wire.auth import verify
+from bftkit.protocol.wire.framing import Frame, FrameType
+from bftkit.replication.replica.replica import Replica
 
 LEFT_FOLDER = "left"
 """In a machine's data folder: the data of groups that have moved away. Operators may delete it."""

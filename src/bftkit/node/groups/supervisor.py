@@ -14,17 +14,17 @@ import anyio
 import msgspec
 from anyio.abc import TaskStatus
 
-from bftkit.config.loader import NodeConfig, group_config, load_node_config
-from bftkit.embedding.lifetime import BackgroundNode
 from bftkit.errors import ConfigurationError, NotReady, TemporaryProblem
+from bftkit.host.config.loader import NodeConfig, group_config, load_node_config
+from bftkit.host.embedding.lifetime import BackgroundNode
+from bftkit.host.log_lines import log_event
+from bftkit.host.systemd import watchdog_s
 from bftkit.node.cores import cores
 from bftkit.node.from_files import is_placed
 from bftkit.node.groups.messages import GroupState, WorkerLog, WorkerReport, WorkerRequest
 from bftkit.node.lane_process import LENGTH_BYTES
 from bftkit.node.monitoring.http import MonitoringServer
 from bftkit.node.monitoring.metrics import LIVE
-from bftkit.observability.log_lines import log_event
-from bftkit.observability.systemd import watchdog_s
 from bftkit.plugins import load_engines
 
 ANSWER_S = 2.0

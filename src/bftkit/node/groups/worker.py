@@ -19,9 +19,10 @@ import anyio
 import msgspec
 
 from bftkit.client.admin_messages import OfferEpochs
-from bftkit.clock import SystemClock
-from bftkit.config.loader import NodeConfig, group_config, load_node_config
 from bftkit.errors import NotReady
+from bftkit.host.clock import SystemClock
+from bftkit.host.config.loader import NodeConfig, group_config, load_node_config
+from bftkit.host.log_lines import defect_in, log_event
 from bftkit.node.from_files import is_placed, parts_of
 from bftkit.node.groups.arrival import GroupPlace
 from bftkit.node.groups.messages import GroupState, WorkerLog, WorkerReport, WorkerRequest
@@ -41,7 +42,6 @@ from bftkit.node.process import (
     tune_process,
 )
 from bftkit.node.safety.data_folder import room_for_clients
-from bftkit.observability.log_lines import defect_in, log_event
 from bftkit.plugins import load_engines
 
 MOST_RECORDS = 10_000

@@ -15,7 +15,7 @@ from bftkit.errors import (
     TemporaryProblem,
     UnsupportedFormat,
 )
-from bftkit.storage.plain_file import is_wrong_path
+from bftkit.host.storage.plain_file import is_wrong_path
 
 FAILED = 1
 """Another start may succeed. After the other codes, it would not."""

@@ -5,10 +5,9 @@ from contextlib import nullcontext
 
 import anyio
 
-from bftkit.embedding.ticks import to_next_tick_s
-from bftkit.execution.blocks import milliseconds_of
-from bftkit.member.effects import Sampled
-from bftkit.member.health import CHECK_MS
+from bftkit.app.execution.blocks import milliseconds_of
+from bftkit.client.status.node_status import TIME_AHEAD_MS
+from bftkit.host.embedding.ticks import to_next_tick_s
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.components import NodeComponents
 from bftkit.node.driver import MemberDriver
@@ -16,8 +15,9 @@ from bftkit.node.events import AgreedTimeAhead, Stalled, StallEnded
 from bftkit.node.health.stalls import StallSampler
 from bftkit.node.health.stand_in import StandIn
 from bftkit.node.monitoring.event_stream import NodeEvents
-from bftkit.observability.histograms import Histogram
-from bftkit.observability.node_status import TIME_AHEAD_MS
+from bftkit.node.monitoring.histograms import Histogram
+from bftkit.replication.member.effects import Sampled
+from bftkit.replication.member.health import CHECK_MS
 
 CHECK_S = CHECK_MS / 1_000
 

@@ -3,8 +3,8 @@
 import threading
 from collections.abc import Callable
 
-from bftkit.member.health import STALL_MS, Duration
-from bftkit.observability.stall_reasons import command_stall, disk_stall, loop_stall
+from bftkit.node.monitoring.stall_reasons import command_stall, disk_stall, loop_stall
+from bftkit.replication.member.health import STALL_MS, Duration
 
 
 class StallSampler:

@@ -16,16 +16,16 @@ import anyio
 import anyio.to_thread
 import msgspec
 
+from bftkit.app.execution.requests import Reason, RefusalCode, decode_request
 from bftkit.client.admin_messages import AVAILABILITY, AdminRequest, AdminResponse
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import WireError
-from bftkit.execution.requests import Reason, RefusalCode, decode_request
-from bftkit.member.requests import CLOSED_RETRY_MS, request_id
-from bftkit.network.connection import FramedConnection
-from bftkit.network.listener import Listener
+from bftkit.host.network.connection import FramedConnection
+from bftkit.host.network.listener import Listener
 from bftkit.node.frontend.client_listener import reply_frame
 from bftkit.node.health.stalls import StallSampler
-from bftkit.wire.framing import Frame, FrameType
+from bftkit.protocol.wire.framing import Frame, FrameType
+from bftkit.replication.member.requests import CLOSED_RETRY_MS, request_id
 
 CHECK_S = 0.25
 """Pause between two checks whether the event loop has turned."""

@@ -3,13 +3,13 @@
 import anyio
 import anyio.to_thread
 
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.requests import Reason
 from bftkit.client.admin_messages import BLOCK_LISTS, BODIES_BYTES, MAX_SUMMARIES, AdminResponse, BlockList, GetBodies
 from bftkit.errors import NotReady
-from bftkit.execution.executor import Executor
-from bftkit.execution.requests import Reason
 from bftkit.node.history.store import BlockStore, StoredBlock
 from bftkit.node.history.waiting import Waiter, Waiting
-from bftkit.replica.sync.commit_log import NO_STATE, CommitLog
+from bftkit.replication.replica.sync.commit_log import NO_STATE, CommitLog
 
 
 class BlockServer:

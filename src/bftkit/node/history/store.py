@@ -19,11 +19,11 @@ from typing import NamedTuple
 
 import msgspec
 
+from bftkit.app.execution.blocks import BlockSummary
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import StorageError
-from bftkit.execution.blocks import BlockSummary
-from bftkit.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_preamble
-from bftkit.storage.interface import AppendFile, Storage
+from bftkit.host.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_preamble
+from bftkit.host.storage.interface import AppendFile, Storage
 
 DIRECTORY = "history"
 MAGIC, VERSION = b"bfthist\0", 1

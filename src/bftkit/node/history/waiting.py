@@ -6,8 +6,8 @@ from collections.abc import Callable
 import anyio
 import msgspec
 
+from bftkit.app.execution.requests import OVERLOADED, Reason
 from bftkit.client.admin_messages import AdminResponse
-from bftkit.execution.requests import OVERLOADED, Reason
 
 WAIT_S = 30.0
 """How long a request waits. A client that still wants the answer repeats it, so none has to be cancelled."""

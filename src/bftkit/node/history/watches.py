@@ -10,9 +10,9 @@ from time import perf_counter
 
 import anyio
 
+from bftkit.app.execution.blocks import BlockUse, after_block
+from bftkit.app.execution.executor import Executor
 from bftkit.client.admin_messages import AwaitChange
-from bftkit.execution.blocks import BlockUse, after_block
-from bftkit.execution.executor import Executor
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.history.waiting import Waiter, Waiting
 

@@ -11,28 +11,35 @@ from typing import Any
 
 import msgspec
 
-from bftkit.audit.entry import Actor, Anchor, AuditAction, AuditEntry, Event, Result, control_of
-from bftkit.audit.events import batch_invalid, epoch_begun, log_followed, member_accused, request_event, start_anchor
-from bftkit.audit.file import AuditFile
-from bftkit.audit.reader import account, digests_of, owner_of
-from bftkit.audit.throttle import Throttle
-from bftkit.audit.writer import AuditWriter
-from bftkit.config.chain_file import GENESIS_FILE
+from bftkit.app.execution.executor import Executor
+from bftkit.client.status.node_status import AuditHead
 from bftkit.core.batch import decode_header
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.ids import ZERO_DIGEST
 from bftkit.core.votes import Evidence
 from bftkit.errors import StorageError
-from bftkit.execution.executor import Executor
+from bftkit.host.config.chain_file import GENESIS_FILE
 from bftkit.node.apply_result import ApplyResult
+from bftkit.node.audit.entry import Actor, Anchor, AuditAction, AuditEntry, Event, Result, control_of
+from bftkit.node.audit.events import (
+    batch_invalid,
+    epoch_begun,
+    log_followed,
+    member_accused,
+    request_event,
+    start_anchor,
+)
+from bftkit.node.audit.file import AuditFile
+from bftkit.node.audit.reader import account, digests_of, owner_of
+from bftkit.node.audit.throttle import Throttle
+from bftkit.node.audit.writer import AuditWriter
 from bftkit.node.components import NodeComponents
 from bftkit.node.frontend.client_listener import ClientConnection
-from bftkit.observability.node_status import AuditHead
-from bftkit.reconfig.commands import CancelChange, ProposeChange
-from bftkit.reconfig.policy import EngineProposal
-from bftkit.replica.replica import Replica
-from bftkit.replica.rollback.incarnation import ProgressMark
+from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
+from bftkit.protocol.reconfig.policy import EngineProposal
+from bftkit.replication.replica.replica import Replica
+from bftkit.replication.replica.rollback.incarnation import ProgressMark
 
 REASON_CHARACTERS = 1_000
 """Longest recorded reason: an unauthenticated peer may have chosen the text."""

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import anyio
 
-from bftkit.network.certificate_watch import CertificateWatch
+from bftkit.host.network.certificate_watch import CertificateWatch
 from bftkit.node.events import CertificateExpires, CertificateRefused, CertificateRenewed, NodeEvent
 
 

@@ -8,8 +8,8 @@ from weakref import WeakSet
 import anyio
 import msgspec
 
+from bftkit.host.log_lines import defect_in, log_event
 from bftkit.node.events import Committed, Missed, NodeEvent, Started, Stopped
-from bftkit.observability.log_lines import defect_in, log_event
 
 MOST_WAITING = 1024
 """Events that wait for a slow listener. Each further one replaces the oldest."""

@@ -3,10 +3,10 @@
 import logging
 import traceback
 
-from bftkit.clock import Clock
-from bftkit.execution.user_code import FailedCall
-from bftkit.observability.log_lines import log_event
-from bftkit.typed.transaction import large_field_warning
+from bftkit.app.execution.user_code import FailedCall
+from bftkit.app.typed.transaction import large_field_warning
+from bftkit.host.clock import Clock
+from bftkit.host.log_lines import log_event
 
 PAUSE_MS = 60_000
 """Shortest time between two tracebacks of the same kind of exception: clients may cause any number of them."""

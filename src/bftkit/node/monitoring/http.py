@@ -9,11 +9,11 @@ import anyio
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import SocketStream, TaskStatus
 
-from bftkit.network.authenticator import NoHandshake
-from bftkit.network.connection import close_stream
-from bftkit.network.listener import ADDRESS_POLL_S, AddressMissing, Refusals, accept_all, listening, stream_of
-from bftkit.network.socket_stream import DirectStream
-from bftkit.observability.log_lines import log_event
+from bftkit.host.log_lines import log_event
+from bftkit.host.network.authenticator import NoHandshake
+from bftkit.host.network.connection import close_stream
+from bftkit.host.network.listener import ADDRESS_POLL_S, AddressMissing, Refusals, accept_all, listening, stream_of
+from bftkit.host.network.socket_stream import DirectStream
 
 T = TypeVar("T")
 

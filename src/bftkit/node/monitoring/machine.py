@@ -5,9 +5,9 @@ from functools import cache
 from hashlib import sha256
 from pathlib import Path
 
+from bftkit.client.status.machine_report import DiskUse, MachineReport
 from bftkit.node.components import NodeComponents
-from bftkit.observability.machine_report import DiskUse, MachineReport
-from bftkit.replica.replica import Replica
+from bftkit.replication.replica.replica import Replica
 
 
 @cache

@@ -10,14 +10,14 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from bftkit.execution.requests import RefusalCode
-from bftkit.member.leadership import PingResult
-from bftkit.network.transport import LinkStatistics
+from bftkit.app.execution.requests import RefusalCode
+from bftkit.host.network.transport import LinkStatistics
+from bftkit.node.monitoring.histograms import Histogram
 from bftkit.node.monitoring.stages import stages_of
 from bftkit.node.monitoring.versions import own_versions
 from bftkit.node.view import NodeView
-from bftkit.observability.histograms import Histogram
-from bftkit.signer.messages import SignerStatus
+from bftkit.replication.member.leadership import PingResult
+from bftkit.replication.signer.messages import SignerStatus
 
 NODE_LABELS = ("cluster_id", "group", "member")
 """The labels of every metric."""

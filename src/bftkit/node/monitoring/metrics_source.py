@@ -7,10 +7,10 @@ from typing import Any
 
 import anyio.lowlevel
 
-from bftkit.embedding.forks import fork_count
+from bftkit.host.embedding.forks import fork_count
 from bftkit.node.monitoring.metrics import METRICS, Series
 from bftkit.node.view import NodeView
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.replication.replica.settings import ReplicaSettings
 
 MetricValues = dict[str, Series]
 """All values of a node at one moment, by the name of the metric; empty if the node does not run."""

@@ -1,14 +1,14 @@
 """Turn what the replica reports into events of its node."""
 
-from bftkit.clock import Clock
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.membership import Membership
-from bftkit.member.health import PeerSilentReport, QuorumLostReport
-from bftkit.member.leadership import LeaderReport
-from bftkit.member.signing import SignerRefusedReport, SignerReport
+from bftkit.host.clock import Clock
 from bftkit.node import events
-from bftkit.replica import reports
-from bftkit.signer.messages import SignerState
+from bftkit.replication.member.health import PeerSilentReport, QuorumLostReport
+from bftkit.replication.member.leadership import LeaderReport
+from bftkit.replication.member.signing import SignerRefusedReport, SignerReport
+from bftkit.replication.replica import reports
+from bftkit.replication.signer.messages import SignerState
 
 QUIET_MS = 60_000
 """For how long a repeated report becomes no event: a member could send any number of bad messages."""

@@ -1,7 +1,7 @@
 """Queue depth, waiting time and working time of each stage of a node."""
 
+from bftkit.client.status.node_status import Stage
 from bftkit.node.view import NodeView
-from bftkit.observability.node_status import Stage
 
 
 def stages_of(node: NodeView) -> list[Stage]:

@@ -20,18 +20,18 @@ import anyio.lowlevel
 import msgspec
 
 from bftkit.core.batch import BatchRef
-from bftkit.member.effects import Connection, Respond, TraceReceived
+from bftkit.core.channel import PROPOSALS
+from bftkit.host.log_lines import log_event
+from bftkit.host.storage.wal.log import Log
 from bftkit.node.components import NodeComponents
 from bftkit.node.driver import MemberDriver
-from bftkit.observability.log_lines import log_event
-from bftkit.replica.outputs import Append, Execute
-from bftkit.replica.replica import Replica
-from bftkit.storage.wal.log import Log
-from bftkit.wire.priority_channel import PROPOSALS
-from bftkit.wire.trace_note import TraceContext, TraceNote, decode_note, encode_note, note_frame
+from bftkit.protocol.wire.trace_note import TraceContext, TraceNote, decode_note, encode_note, note_frame
+from bftkit.replication.member.effects import Connection, Respond, TraceReceived
+from bftkit.replication.replica.outputs import Append, Execute
+from bftkit.replication.replica.replica import Replica
 
 if TYPE_CHECKING:
-    from bftkit.observability.spans import Spans
+    from bftkit.client.spans import Spans
 
 CLIENT_RATE = 100
 """Notes a second that are taken from the clients with one name."""

@@ -3,11 +3,11 @@
 from functools import cache
 from importlib import metadata
 
-from bftkit.config.schema import CONFIGURATION_FORMAT
+from bftkit.client.status.node_status import Versions
 from bftkit.core.ids import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
-from bftkit.observability.node_status import Versions
-from bftkit.storage.snapshots import file as snapshot_file
-from bftkit.storage.wal import segment
+from bftkit.host.config.schema import CONFIGURATION_FORMAT
+from bftkit.host.storage.snapshots import file as snapshot_file
+from bftkit.host.storage.wal import segment
 
 
 @cache

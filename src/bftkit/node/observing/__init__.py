@@ -1,1 +1,1 @@
-"""An observer as a running node: the sockets, files and clients around `bftkit.observer`."""
+"""An observer as a running node: the sockets, files and clients around `bftkit.replication.observer`."""

@@ -6,6 +6,11 @@ from typing import Self
 
 import anyio
 
+from bftkit.app.execution.machine_check import require_machine
+from bftkit.app.execution.requests import OBSERVERS_HOLDER
+from bftkit.app.typed.calls import RowProofs, TypedCalls
+from bftkit.app.typed.machine import Application, state_machine_of, typed_machine_in
+from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.client import Client
 from bftkit.client.config import ClientSettings, check_query
 from bftkit.client.following.feed import Feed
@@ -15,11 +20,9 @@ from bftkit.client.receipt import CommandId, Receipt
 from bftkit.client.replies import answer_in
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.embedding.background import BackgroundTask
-from bftkit.embedding.lifetime import BackgroundNode
 from bftkit.errors import NotReady, Rejected
-from bftkit.execution.machine_check import require_machine
-from bftkit.execution.requests import OBSERVERS_HOLDER
+from bftkit.host.embedding.background import BackgroundTask
+from bftkit.host.embedding.lifetime import BackgroundNode
 from bftkit.node.frontend.local_client import LocalConnector
 from bftkit.node.frontend.local_reads import query_state
 from bftkit.node.history.own_feed import own_feed
@@ -27,10 +30,7 @@ from bftkit.node.monitoring.event_stream import EventStream
 from bftkit.node.observing.parts import ObserverParts
 from bftkit.node.observing.runtime import ObserverRuntime
 from bftkit.node.observing.status import ObserverStatus
-from bftkit.typed.calls import RowProofs, TypedCalls
-from bftkit.typed.machine import Application, state_machine_of, typed_machine_in
-from bftkit.typed.row_proof import RowEvidence
-from bftkit.wire.auth import SigningKey
+from bftkit.protocol.wire.auth import SigningKey
 
 POLL_S = 0.02
 """Pause between two looks at an observer that is not ready."""

@@ -4,24 +4,24 @@ from pathlib import Path
 
 import msgspec
 
-from bftkit.clock import Clock, SystemClock
-from bftkit.config.addresses import address_hints
-from bftkit.config.chain_file import CHAIN_FILE, read_proved_links
-from bftkit.config.groups import group_address, group_genesis
-from bftkit.config.hosts import address_key
-from bftkit.config.loader import first_genesis, load_genesis
-from bftkit.config.observer_file import ObserverFile, load_observer_file
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.errors import ConfigurationError
-from bftkit.network.authenticator import Authenticator
-from bftkit.network.certificate_watch import CertificateWatch
-from bftkit.network.credentials import CredentialFiles, read_credentials, read_signing_key
+from bftkit.host.clock import Clock, SystemClock
+from bftkit.host.config.addresses import address_hints
+from bftkit.host.config.chain_file import CHAIN_FILE, read_proved_links
+from bftkit.host.config.groups import group_address, group_genesis
+from bftkit.host.config.hosts import address_key
+from bftkit.host.config.loader import first_genesis, load_genesis
+from bftkit.host.config.observer_file import ObserverFile, load_observer_file
+from bftkit.host.network.authenticator import Authenticator
+from bftkit.host.network.certificate_watch import CertificateWatch
+from bftkit.host.network.credentials import CredentialFiles, read_credentials, read_signing_key
+from bftkit.host.storage.interface import Storage
 from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.safety.data_folder import open_data_folder
 from bftkit.plugins import load_engines
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.storage.interface import Storage
-from bftkit.wire.handshake import LocalIdentity
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.protocol.wire.handshake import LocalIdentity
 
 
 class ObserverParts:

@@ -11,16 +11,15 @@ from functools import partial
 import anyio
 from anyio.abc import TaskGroup, TaskStatus
 
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.requests import Reason
+from bftkit.app.execution.state_machine import StateMachine
 from bftkit.client.admin_messages import AVAILABILITY, NOTIFICATION, AdminRequest, AdminResponse
-from bftkit.config.chain_file import CHAIN_FILE
-from bftkit.config.node_schema import NodeSection
 from bftkit.errors import ApplicationError, ConfigurationError, StateDiverged
-from bftkit.execution.executor import Executor
-from bftkit.execution.requests import Reason
-from bftkit.execution.state_machine import StateMachine
-from bftkit.member import effects
-from bftkit.member.gossip.effects import DialSource
-from bftkit.member.handover import STOPPING
+from bftkit.host.config.chain_file import CHAIN_FILE
+from bftkit.host.config.node_schema import NodeSection
+from bftkit.host.log_lines import log_event
+from bftkit.host.storage.atomic_write import replace_file
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.apply_result import ApplyResult
 from bftkit.node.body_cache import BodyCache
@@ -41,14 +40,15 @@ from bftkit.node.recovery import open_state, recover_observer
 from bftkit.node.runtime import LOG_DIRECTORY, NodeTasks
 from bftkit.node.safety.data_folder import damage_found
 from bftkit.node.safety.first_start import identity_of, open_log
-from bftkit.observability.log_lines import log_event
-from bftkit.observer.machine import ObserverMachine
 from bftkit.plugins import load_engine
-from bftkit.reconfig.trust import first_fork
-from bftkit.replica import reports
-from bftkit.replica.settings import ReplicaTuning
-from bftkit.storage.atomic_write import replace_file
-from bftkit.wire.auth import SignatureVerifier
+from bftkit.protocol.reconfig.trust import first_fork
+from bftkit.protocol.wire.auth import SignatureVerifier
+from bftkit.replication.member import effects
+from bftkit.replication.member.gossip.effects import DialSource
+from bftkit.replication.member.handover import STOPPING
+from bftkit.replication.observer.machine import ObserverMachine
+from bftkit.replication.replica import reports
+from bftkit.replication.replica.settings import ReplicaTuning
 
 LOOK_S = 0.5
 """Pause between two looks at the sources and the readiness, for the log and for clients."""

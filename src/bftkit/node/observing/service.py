@@ -6,13 +6,12 @@ from collections.abc import Callable, Sequence
 
 import anyio
 
+from bftkit.app.execution.requests import NONCE_BYTES, OBSERVERS_HOLDER, OVERLOADED, ReadRequest, Reason, read_statement
+from bftkit.app.typed.machine import typed_machine_in
 from bftkit.client import admin_messages
 from bftkit.client.admin_messages import AdminRequest, AdminResponse
 from bftkit.core.ids import canonical
 from bftkit.errors import NotReady, Rejected
-from bftkit.execution.requests import NONCE_BYTES, OBSERVERS_HOLDER, OVERLOADED, ReadRequest, Reason, read_statement
-from bftkit.member.effects import RunQueries
-from bftkit.member.reads import Read
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.frontend.client_frames import Reply
@@ -24,9 +23,10 @@ from bftkit.node.history.store import BlockStore
 from bftkit.node.history.waiting import MAX_WAITING, Waiter
 from bftkit.node.history.watches import Watches
 from bftkit.node.reconfig.epoch_history import links_after
-from bftkit.observer.machine import ObserverMachine
-from bftkit.typed.machine import typed_machine_in
-from bftkit.wire.auth import SigningKey
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.replication.member.effects import RunQueries
+from bftkit.replication.member.reads import Read
+from bftkit.replication.observer.machine import ObserverMachine
 
 FIRST_BARRIER_PAUSE_S = 0.005
 """Pause between two barriers; it doubles while no position arrives."""

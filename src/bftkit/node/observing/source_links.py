@@ -14,18 +14,18 @@ from bftkit.client.introduction import connect_to_first
 from bftkit.client.reconfigure import milliseconds
 from bftkit.core.ids import canonical
 from bftkit.errors import HandshakeRefused, MalformedMessage, StorageError
-from bftkit.member.context import Verifier
-from bftkit.member.gossip.effects import DialSource
-from bftkit.network.addresses.record import AddressRecord
-from bftkit.network.authenticator import NoHandshake
+from bftkit.host.log_lines import log_event
+from bftkit.host.network.addresses.record import AddressRecord
+from bftkit.host.network.authenticator import NoHandshake
+from bftkit.host.storage.atomic_write import replace_file
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.frontend.gossip_frames import GossipFrames
 from bftkit.node.observing.parts import ObserverParts
-from bftkit.observability.log_lines import log_event
-from bftkit.observer.sources import ObserverEnvironment, Sources
-from bftkit.storage.atomic_write import replace_file
-from bftkit.wire.codec import Codec
-from bftkit.wire.handshake import REVOKED, revocation_problem
+from bftkit.protocol.wire.codec import Codec
+from bftkit.protocol.wire.handshake import REVOKED, revocation_problem
+from bftkit.replication.member.context import Verifier
+from bftkit.replication.member.gossip.effects import DialSource
+from bftkit.replication.observer.sources import ObserverEnvironment, Sources
 
 SOURCES_FILE = "sources.json"
 """In the data folder: the addresses that a restarted observer tries beside its seeds."""

@@ -12,8 +12,8 @@ import anyio
 import anyio.to_thread
 import msgspec
 
-from bftkit.embedding.ticks import to_next_tick_s
-from bftkit.reconfig.policy import EngineProposal
+from bftkit.host.embedding.ticks import to_next_tick_s
+from bftkit.protocol.reconfig.policy import EngineProposal
 
 POLL_S = 0.5
 """How often a genesis file is read."""

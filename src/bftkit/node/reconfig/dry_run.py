@@ -6,20 +6,20 @@ from collections.abc import Mapping
 
 import msgspec
 
+from bftkit.app.execution.executor import Executor
+from bftkit.app.typed.machine import typed_machine_in
 from bftkit.core.bounds import Integer, LongText, Payload
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import EngineError
-from bftkit.execution.executor import Executor
 from bftkit.node.apply_loop import ApplyLoop
+from bftkit.node.monitoring.histograms import Histogram
 from bftkit.node.reconfig.reconfigure import Changes
-from bftkit.observability.histograms import Histogram
 from bftkit.plugins import load_engine
-from bftkit.reconfig.change import Change, change_problem
-from bftkit.replica.epochs.readiness import check_engines_build, engines_of
-from bftkit.replica.replica import Replica
-from bftkit.typed.machine import typed_machine_in
+from bftkit.protocol.reconfig.change import Change, change_problem
+from bftkit.replication.replica.epochs.readiness import check_engines_build, engines_of
+from bftkit.replication.replica.replica import Replica
 
 ROUNDS = 3
 """Decisions in a pause, about: the last one of the epoch, the votes for the next epoch, and its first one."""

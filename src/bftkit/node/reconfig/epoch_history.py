@@ -1,6 +1,7 @@
 """What a node answers about the epochs of its group: the signed transitions, and how far it is with a change.
 
-Clients verify the transitions from the first genesis on, so one answer is enough; see `bftkit.reconfig.epoch_chain`.
+Clients verify the transitions from the first genesis on, so one answer is enough; see
+`bftkit.protocol.reconfig.epoch_chain`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -8,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from bftkit.client.admin_messages import EPOCH_HISTORIES, NOTIFICATION, AdminResponse, EpochHistory
 from bftkit.core.ids import canonical
 from bftkit.node.reconfig.reconfigure import Changes
-from bftkit.reconfig.epoch_chain import MAX_LINKS, EpochTransition
+from bftkit.protocol.reconfig.epoch_chain import MAX_LINKS, EpochTransition
 
 MOST_BYTES = 768 * 1024
 """Most bytes of transitions in one answer; a larger one is sent alone."""

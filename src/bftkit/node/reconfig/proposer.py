@@ -14,11 +14,11 @@ import msgspec
 
 from bftkit.client.reconfigure import SwapRequest, date_of, with_engine
 from bftkit.errors import ClientError, EngineError
+from bftkit.host.log_lines import log_event
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.reconfig.reconfigure import Changes
-from bftkit.observability.log_lines import log_event
-from bftkit.reconfig.policy import EngineProposal, LogFigures, PolicySpec, log_figures
-from bftkit.replica.replica import Replica
+from bftkit.protocol.reconfig.policy import EngineProposal, LogFigures, PolicySpec, log_figures
+from bftkit.replication.replica.replica import Replica
 
 _LOGGER = logging.getLogger("bftkit.node.reconfig")
 

@@ -1,6 +1,7 @@
 """A node's part in a reconfiguration: find engines, submit operators' commands, follow the epochs.
 
-The protocol itself is in `bftkit.replica.epochs.transition`; this module gives it what is outside the pure replica.
+The protocol itself is in `bftkit.replication.replica.epochs.transition`; this module gives it what is outside the pure
+replica.
 """
 
 from collections.abc import Callable, Sequence
@@ -26,21 +27,21 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, EngineError, NotReady, Rejected
-from bftkit.member.member import MemberMachine
 from bftkit.node.components import NodeComponents
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
-from bftkit.reconfig.change import Change, authority_problem, change_problem
-from bftkit.reconfig.commands import AnyControl, ProposeChange, control_claims, control_problem
-from bftkit.reconfig.tolerance import Tolerance, tolerance_of, with_signers
-from bftkit.reconfig.trust import first_fork
-from bftkit.replica.batching.dissemination import NO_VOTE
-from bftkit.replica.epochs.readiness import check_engines_build
-from bftkit.replica.epochs.skip_epochs import path_after_replacement
-from bftkit.replica.inputs import ChainProvided, EngineLoaded, OrderControlCommand
-from bftkit.replica.outputs import EnterEpoch
-from bftkit.replica.replica import Replica
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.protocol.reconfig.change import Change, authority_problem, change_problem
+from bftkit.protocol.reconfig.commands import AnyControl, ProposeChange, control_claims, control_problem
+from bftkit.protocol.reconfig.tolerance import Tolerance, tolerance_of, with_signers
+from bftkit.protocol.reconfig.trust import first_fork
+from bftkit.replication.member.member import MemberMachine
+from bftkit.replication.replica.batching.dissemination import NO_VOTE
+from bftkit.replication.replica.epochs.readiness import check_engines_build
+from bftkit.replication.replica.epochs.skip_epochs import path_after_replacement
+from bftkit.replication.replica.inputs import ChainProvided, EngineLoaded, OrderControlCommand
+from bftkit.replication.replica.outputs import EnterEpoch
+from bftkit.replication.replica.replica import Replica
+from bftkit.replication.replica.settings import ReplicaSettings
 
 POLL_S = 0.05
 """How often `Changes.swap` checks on its change while no epoch begins."""

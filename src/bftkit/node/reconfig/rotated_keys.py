@@ -8,9 +8,9 @@ import re
 from pathlib import Path
 
 from bftkit.errors import ConfigurationError
-from bftkit.network.credentials import read_signing_key, write_signing_key
-from bftkit.network.hsm import TokenKey
-from bftkit.wire.auth import SigningKey
+from bftkit.host.network.credentials import read_signing_key, write_signing_key
+from bftkit.host.network.hsm import TokenKey
+from bftkit.protocol.wire.auth import SigningKey
 
 _NAME = re.compile(r"consensus-([1-9][0-9]{0,8})\.key")
 

@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Final
 
 from bftkit.errors import ConfigurationError, TemporaryProblem
+from bftkit.host.storage.existing import check_folder
+from bftkit.host.storage.files import DIRECTORY_MODE, FileStorage
+from bftkit.host.storage.interface import Storage
+from bftkit.host.storage.wal.log import Log
 from bftkit.node.state.keeper import StateKeeper
-from bftkit.storage.existing import check_folder
-from bftkit.storage.files import DIRECTORY_MODE, FileStorage
-from bftkit.storage.interface import Storage
-from bftkit.storage.wal.log import Log
 
 
 def open_data_folder(path: Path) -> Storage:

@@ -1,4 +1,4 @@
-"""Measure the disk of a node for its replica, which limits the log by it (`bftkit.replica.sync.log_budget`)."""
+"""Measure the disk of a node for its replica, which limits the log by it (`replica.sync.log_budget`)."""
 
 import shutil
 from collections.abc import Callable
@@ -8,14 +8,14 @@ from pathlib import Path
 import anyio
 import anyio.to_thread
 
-from bftkit.clock import Clock
-from bftkit.embedding.ticks import to_next_tick_s
 from bftkit.errors import StorageError
+from bftkit.host.clock import Clock
+from bftkit.host.embedding.ticks import to_next_tick_s
+from bftkit.host.storage.wal.log import SEGMENT_BYTES
 from bftkit.node.disk import ReplicaDisk
 from bftkit.node.driver import MemberDriver
-from bftkit.replica.inputs import DiskMeasured
-from bftkit.replica.sync.log_budget import SEGMENTS
-from bftkit.storage.wal.log import SEGMENT_BYTES
+from bftkit.replication.replica.inputs import DiskMeasured
+from bftkit.replication.replica.sync.log_budget import SEGMENTS
 
 MEASURE_EVERY_S = 0.5
 

@@ -19,14 +19,14 @@ from typing import Self
 
 import msgspec
 
+from bftkit.app.execution.requests import open_batch
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError, StorageError, StorageFull, UnsupportedFormat
-from bftkit.execution.requests import open_batch
-from bftkit.storage.atomic_write import join, make_durable_directory, remove_leftovers, replace_file
-from bftkit.storage.files import FileStorage
-from bftkit.storage.interface import Storage
+from bftkit.host.storage.atomic_write import join, make_durable_directory, remove_leftovers, replace_file
+from bftkit.host.storage.files import FileStorage
+from bftkit.host.storage.interface import Storage
 
 DIRECTORY = "divergence"
 """Folder for all bundles in a node's data folder."""

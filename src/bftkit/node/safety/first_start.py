@@ -2,7 +2,7 @@
 
 The first start creates the log, makes it durable, and only then writes the file `started` beside it. A folder that is
 empty altogether is refused with the setting `node.has_run`. Without that, the other members judge it: see
-`bftkit.replica.rollback.tracker`.
+`bftkit.replication.replica.rollback.tracker`.
 """
 
 import os
@@ -11,13 +11,13 @@ from pathlib import Path
 
 from bftkit.core.epoch import Genesis
 from bftkit.errors import ConfigurationError
-from bftkit.failpoints.failpoints import Hit, pass_by
-from bftkit.replica.records import RecordKind
-from bftkit.storage.files import sync_directory
-from bftkit.storage.interface import Storage
-from bftkit.storage.plain_file import replace_file
-from bftkit.storage.wal.log import SEGMENT_BYTES, Log
-from bftkit.storage.wal.segment import list_segments
+from bftkit.host.storage.files import sync_directory
+from bftkit.host.storage.interface import Storage
+from bftkit.host.storage.plain_file import replace_file
+from bftkit.host.storage.wal.log import SEGMENT_BYTES, Log
+from bftkit.host.storage.wal.segment import list_segments
+from bftkit.node.failpoints.failpoints import Hit, pass_by
+from bftkit.replication.replica.records import RecordKind
 
 STARTED_FILE = "started"
 """Name of the file in a data folder that says that the folder has had a log."""

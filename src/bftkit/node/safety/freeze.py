@@ -11,26 +11,26 @@ from itertools import islice
 import anyio
 import msgspec
 
+from bftkit.app.execution.state_machine import application_class
+from bftkit.client.status.node_status import FirstDifference, Freeze, NodeStatus
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import canonical
 from bftkit.errors import ApplicationError, BftkitError, DiskRolledBack, StateDiverged, StorageError
-from bftkit.execution.state_machine import application_class
+from bftkit.host.storage.atomic_write import join
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.components import NodeComponents
 from bftkit.node.disk import ReplicaDisk
 from bftkit.node.events import EvidenceFound
 from bftkit.node.safety.divergence_bundle import DivergenceReport, LoggedBatch, Roots, keep_bundle
 from bftkit.node.safety.reexecution import find_first_difference
-from bftkit.observability.node_status import FirstDifference, Freeze, NodeStatus
-from bftkit.reconfig.epoch_chain import epoch_at
-from bftkit.replica.replica import Replica
-from bftkit.replica.reports import (
+from bftkit.protocol.reconfig.epoch_chain import epoch_at
+from bftkit.replication.replica.replica import Replica
+from bftkit.replication.replica.reports import (
     DivergedReport,
     DivergedState,
     ForgotReport,
 )
-from bftkit.replica.rollback.incarnation import ProgressMark
-from bftkit.storage.atomic_write import join
+from bftkit.replication.replica.rollback.incarnation import ProgressMark
 
 PAIRS_IN_BLOCK = 1024
 """Keys with their digests in one block of the bundle."""

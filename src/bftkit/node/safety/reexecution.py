@@ -15,16 +15,16 @@ from pathlib import Path
 import anyio
 import msgspec
 
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.first_state import begin
+from bftkit.app.execution.sessions import SessionTable
+from bftkit.app.typed.machine import Application, state_machine_of
+from bftkit.client.status.node_status import FirstDifference, Outcome
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import BftkitError, ConfigurationError
-from bftkit.execution.executor import Executor
-from bftkit.execution.first_state import begin
-from bftkit.execution.sessions import SessionTable
 from bftkit.node.safety.divergence_bundle import Bundle, LoggedBatch, Roots
-from bftkit.observability.node_status import FirstDifference, Outcome
-from bftkit.typed.machine import Application, state_machine_of
-from bftkit.wire.auth import SignatureVerifier
+from bftkit.protocol.wire.auth import SignatureVerifier
 
 KEYS_FOLLOWED = 1000
 """Most differing keys whose history is compared, in the order of the keys."""

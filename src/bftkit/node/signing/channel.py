@@ -18,15 +18,15 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 from anyio.streams.tls import TLSStream
 from msgspec import Meta
 
-from bftkit.config.node_schema import UNIX, SignerSection
 from bftkit.core.bounds import LongText, Name, Number
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import HandshakeRefused
-from bftkit.network.credentials import client_context, read_credentials, tls_refusal
-from bftkit.network.listener import host_and_port, stream_of
+from bftkit.host.config.node_schema import UNIX, SignerSection
+from bftkit.host.network.credentials import client_context, read_credentials, tls_refusal
+from bftkit.host.network.listener import host_and_port, stream_of
 from bftkit.node.lane_process import LENGTH_BYTES, with_length
-from bftkit.wire.run_key import RunCertificate
-from bftkit.wire.sanitize import printable
+from bftkit.protocol.wire.run_key import RunCertificate
+from bftkit.protocol.wire.sanitize import printable
 
 MESSAGE_BYTES = 4 * 1024 * 1024
 PATIENCE_S = 10.0

@@ -12,13 +12,13 @@ import msgspec
 
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import CorruptLog, StorageError
+from bftkit.host.storage.interface import Storage
+from bftkit.host.storage.wal.durable_mark import DurableMark
+from bftkit.host.storage.wal.log import Log
 from bftkit.plugins import load_engine
-from bftkit.signer.machine import SignerMachine, SignerRecord, SignerVerdict
-from bftkit.signer.messages import SignRequest
-from bftkit.storage.interface import Storage
-from bftkit.storage.wal.durable_mark import DurableMark
-from bftkit.storage.wal.log import Log
-from bftkit.wire.auth import verify
+from bftkit.protocol.wire.auth import verify
+from bftkit.replication.signer.machine import SignerMachine, SignerRecord, SignerVerdict
+from bftkit.replication.signer.messages import SignRequest
 
 SEGMENT_BYTES = 256 * 1024
 _RECORD = 1

@@ -6,10 +6,10 @@ from collections.abc import Callable
 import anyio
 import msgspec
 
-from bftkit.config.loader import NodeConfig
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, NotReady
-from bftkit.member.effects import SignerConnection
+from bftkit.host.config.loader import NodeConfig
+from bftkit.host.log_lines import log_event
 from bftkit.node.signing.channel import (
     PATIENCE_S,
     ChannelLost,
@@ -19,10 +19,10 @@ from bftkit.node.signing.channel import (
     dial_signer,
     signer_tls,
 )
-from bftkit.observability.log_lines import log_event
-from bftkit.signer.messages import SignAnswer, SignRequest
-from bftkit.wire.auth import SigningKey, verify
-from bftkit.wire.run_key import RunKey
+from bftkit.protocol.wire.auth import SigningKey, verify
+from bftkit.protocol.wire.run_key import RunKey
+from bftkit.replication.member.effects import SignerConnection
+from bftkit.replication.signer.messages import SignAnswer, SignRequest
 
 RECONNECT_S = 0.25
 

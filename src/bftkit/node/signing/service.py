@@ -16,8 +16,6 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import SocketListener, TaskGroup, TaskStatus
 from msgspec.structs import replace
 
-from bftkit.config.node_schema import DATA_FOLDER, UNIX
-from bftkit.config.signer_file import FIRST_KEY_FILE, TLS_FOLDER, load_signer_file
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import (
     BftkitError,
@@ -28,23 +26,25 @@ from bftkit.errors import (
     StorageLocked,
     UnsupportedFormat,
 )
-from bftkit.failpoints.failpoints import VARIABLE, parse_failpoints
-from bftkit.failpoints.storage import FailpointStorage
-from bftkit.network.connection import NetworkTuning
-from bftkit.network.credentials import read_credentials, read_private_key, server_context
-from bftkit.network.listener import Place, Refusals, UnauthenticatedConnections, accept_all, listening, stream_of
+from bftkit.host.config.node_schema import DATA_FOLDER, UNIX
+from bftkit.host.config.signer_file import FIRST_KEY_FILE, TLS_FOLDER, load_signer_file
+from bftkit.host.log_lines import log_event
+from bftkit.host.network.connection import NetworkTuning
+from bftkit.host.network.credentials import read_credentials, read_private_key, server_context
+from bftkit.host.network.listener import Place, Refusals, UnauthenticatedConnections, accept_all, listening, stream_of
+from bftkit.host.storage.files import FileStorage
+from bftkit.host.storage.interface import Storage
+from bftkit.host.systemd import feed_watchdog, ignoring_sighup, notify
+from bftkit.node.failpoints.failpoints import VARIABLE, parse_failpoints
+from bftkit.node.failpoints.storage import FailpointStorage
 from bftkit.node.health.exit_codes import is_temporary
 from bftkit.node.inline_work import BlockingWorker
 from bftkit.node.reconfig.rotated_keys import rotated_key_files
 from bftkit.node.signing.channel import PATIENCE_S, ChannelLost, SignerChannel, SignerGreeting, SignerHello, channel_on
 from bftkit.node.signing.guard_log import GuardLog, RunNumbers
-from bftkit.observability.log_lines import log_event
-from bftkit.observability.systemd import feed_watchdog, ignoring_sighup, notify
-from bftkit.signer.messages import MOST_STATEMENTS, SignAnswer, SignRequest
-from bftkit.storage.files import FileStorage
-from bftkit.storage.interface import Storage
-from bftkit.wire.run_key import RunCertificate
-from bftkit.wire.sanitize import printable
+from bftkit.protocol.wire.run_key import RunCertificate
+from bftkit.protocol.wire.sanitize import printable
+from bftkit.replication.signer.messages import MOST_STATEMENTS, SignAnswer, SignRequest
 
 MOST_CONNECTIONS = 4
 """Connections for one group. A further one ends the oldest, whose machine may be gone."""

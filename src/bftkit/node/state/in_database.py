@@ -10,31 +10,31 @@ A fetched snapshot goes into a second database, which its file then makes the pr
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
-from bftkit.clock import Clock
+from bftkit.app.execution.blocks import LastBlock
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.library_rows import LibraryRows, library_changes
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import ConfigurationError, StateDamaged, StorageError, StorageFull
-from bftkit.execution.blocks import LastBlock
-from bftkit.execution.executor import Executor
-from bftkit.execution.library_rows import LibraryRows, library_changes
-from bftkit.failpoints.failpoints import Hit, pass_by
+from bftkit.host.clock import Clock
+from bftkit.host.storage.atomic_write import join, make_durable_directory, remove_leftovers
+from bftkit.host.storage.interface import Storage
+from bftkit.host.storage.snapshots.incoming import IncomingSnapshot
+from bftkit.host.storage.snapshots.store import ServedChunk, SnapshotStore
+from bftkit.node.failpoints.failpoints import Hit, pass_by
 from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Roots, manifest_of
 from bftkit.node.state.program_file import ProgramCheck
-from bftkit.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
-from bftkit.replica.records import SnapshotManifest
-from bftkit.replica.sync.commit_log import CommitLog
-from bftkit.state import tree
-from bftkit.state.database import Database
-from bftkit.state.nodes import NodeStore
-from bftkit.state.proof import prove_value
-from bftkit.state.rows import Rows
-from bftkit.state.stream import Trees, chunk_of, load, whole_stream
-from bftkit.state.versions import StateVersions, Version
-from bftkit.storage.atomic_write import join, make_durable_directory, remove_leftovers
-from bftkit.storage.interface import Storage
-from bftkit.storage.snapshots.incoming import IncomingSnapshot
-from bftkit.storage.snapshots.store import ServedChunk, SnapshotStore
+from bftkit.protocol.state import tree
+from bftkit.protocol.state.database import Database
+from bftkit.protocol.state.nodes import NodeStore
+from bftkit.protocol.state.proof import prove_value
+from bftkit.protocol.state.rows import Rows
+from bftkit.protocol.state.stream import Trees, chunk_of, load, whole_stream
+from bftkit.protocol.state.versions import StateVersions, Version
+from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
+from bftkit.replication.replica.records import SnapshotManifest
+from bftkit.replication.replica.sync.commit_log import CommitLog
 
 STATE_DIRECTORY = "state"
 DATABASES = ("a.sqlite", "b.sqlite")

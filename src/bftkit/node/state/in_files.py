@@ -5,20 +5,20 @@ from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
+from bftkit.app.execution.blocks import LastBlock
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.snapshot_codec import SnapshotStream, open_image
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError, StorageFull
-from bftkit.execution.blocks import LastBlock
-from bftkit.execution.executor import Executor
-from bftkit.execution.snapshot_codec import SnapshotStream, open_image
-from bftkit.failpoints.failpoints import Hit, pass_by
+from bftkit.host.storage.snapshots.incoming import IncomingSnapshot
+from bftkit.host.storage.snapshots.store import ServedChunk, SnapshotStore
+from bftkit.node.failpoints.failpoints import Hit, pass_by
 from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Roots, manifest_of
-from bftkit.replica.outputs import STATES_KEPT, Execute, InstallSnapshot, SaveSnapshot
-from bftkit.replica.records import SnapshotManifest
-from bftkit.replica.sync.commit_log import CommitLog
-from bftkit.storage.snapshots.incoming import IncomingSnapshot
-from bftkit.storage.snapshots.store import ServedChunk, SnapshotStore
+from bftkit.replication.replica.outputs import STATES_KEPT, Execute, InstallSnapshot, SaveSnapshot
+from bftkit.replication.replica.records import SnapshotManifest
+from bftkit.replication.replica.sync.commit_log import CommitLog
 
 
 class StateInFiles:

@@ -5,18 +5,18 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from bftkit.app.execution.blocks import LastBlock
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import StorageError
-from bftkit.execution.blocks import LastBlock
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
-from bftkit.replica.records import SnapshotManifest
-from bftkit.replica.sync.commit_log import CommitLog
-from bftkit.storage.snapshots.file import SnapshotInfo
-from bftkit.storage.snapshots.incoming import IncomingSnapshot
-from bftkit.storage.snapshots.store import ServedChunk, SnapshotStore
+from bftkit.host.storage.snapshots.file import SnapshotInfo
+from bftkit.host.storage.snapshots.incoming import IncomingSnapshot
+from bftkit.host.storage.snapshots.store import ServedChunk, SnapshotStore
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
+from bftkit.replication.replica.records import SnapshotManifest
+from bftkit.replication.replica.sync.commit_log import CommitLog
 
 SNAPSHOT_DIRECTORY = "snapshots"
 

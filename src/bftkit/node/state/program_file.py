@@ -13,12 +13,12 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.typed.machine import TypedMachine
+from bftkit.app.typed.replicated import Replicated
 from bftkit.core.ids import DIGEST_BYTES, canonical
 from bftkit.errors import ConfigurationError
-from bftkit.storage.atomic_write import replace_file
-from bftkit.storage.interface import Storage
-from bftkit.typed.machine import TypedMachine
-from bftkit.typed.replicated import Replicated
+from bftkit.host.storage.atomic_write import replace_file
+from bftkit.host.storage.interface import Storage
 
 PROGRAM_FILE = "state/program"
 

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
+from bftkit.app.execution.requests import NONCE_BYTES, OpenSession, SignedCommands
 from bftkit.core.batch import MAX_ENVELOPE_COMMANDS, BatchBody, BatchRef, make_batch
 from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, ReplicaIndex, canonical
 from bftkit.core.merkle import MerkleRoot
-from bftkit.execution.requests import NONCE_BYTES, OpenSession, SignedCommands
-from bftkit.replica import messages
-from bftkit.replica.inputs import Submission, Submitted
+from bftkit.replication.replica import messages
+from bftkit.replication.replica.inputs import Submission, Submitted
 from bftkit.testing.byzantine.behaviours import ByzantineMember, Said, kind_of
 from bftkit.testing.byzantine.fabricated import fabricated_messages
 from bftkit.testing.byzantine.message_kinds import proposed_batches

@@ -16,7 +16,7 @@ from bftkit.core.batch import BatchBody, make_batch
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import SignedMessage
-from bftkit.replica.messages import (
+from bftkit.replication.replica.messages import (
     AnyReplicaMessage,
     CheckpointVote,
     FetchBodies,

@@ -3,8 +3,7 @@
 All Byzantine members of a group send the same ones, so that a client that accepts one reply too few accepts them.
 """
 
-from bftkit.core.ids import LARGEST_NUMBER
-from bftkit.execution.requests import (
+from bftkit.app.execution.requests import (
     EVICTED,
     UNKNOWN_SESSION,
     AnyReply,
@@ -24,6 +23,7 @@ from bftkit.execution.requests import (
     SessionOpened,
     SignedCommands,
 )
+from bftkit.core.ids import LARGEST_NUMBER
 
 FALSE_RESULT = b"invented"
 """A result that no state machine returned."""

@@ -7,13 +7,13 @@ from typing import Any, get_args, get_type_hints
 
 import msgspec
 
+from bftkit.app.execution.requests import AnyRequest, SignedCommands, decode_batch, decode_commands
 from bftkit.core.batch import BatchBody
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, ReplicaIndex, canonical
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.statement import SignedMessage, Statement
-from bftkit.execution.requests import AnyRequest, SignedCommands, decode_batch, decode_commands
-from bftkit.replica.messages import FetchBodies, FetchCommits, FetchSnapshot, PeerStatus
+from bftkit.replication.replica.messages import FetchBodies, FetchCommits, FetchSnapshot, PeerStatus
 
 FULL_BATCH_BYTES = 4_000
 """Length of batches with wrongly signed requests: as long as the limits of a usual run allow."""

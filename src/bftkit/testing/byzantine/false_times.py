@@ -9,7 +9,7 @@ import msgspec
 from bftkit.core.batch import BatchBody, SignedReading, decode_header, make_batch, reading_statement
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import statement_bytes
-from bftkit.replica.messages import ClockReading
+from bftkit.replication.replica.messages import ClockReading
 from bftkit.testing.byzantine.behaviours import Said
 
 FALSE_TIMES = "false times"

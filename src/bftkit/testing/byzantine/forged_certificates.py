@@ -16,7 +16,7 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import SIGNATURE_BYTES, ReplicaIndex
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement
-from bftkit.replica.messages import Commits
+from bftkit.replication.replica.messages import Commits
 from bftkit.testing.byzantine.mutation import leaves, with_value
 
 if TYPE_CHECKING:

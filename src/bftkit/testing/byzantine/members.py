@@ -9,7 +9,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.outputs import Broadcast, Send
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.byzantine.attacks import ATTACKS, Attacker, draw_attacks
 from bftkit.testing.byzantine.behaviours import BEHAVIOURS, Behaviour, Said, draw_behaviour, make_behaviour
 from bftkit.testing.byzantine.false_times import FALSE_TIMES, FalseTimes

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.merkle import MerkleRoot, data_root, parent_node
-from bftkit.replica.messages import Commits, SnapshotAvailable, SnapshotChunk
-from bftkit.replica.sync.snapshot_download import CHUNKS_AHEAD
+from bftkit.replication.replica.messages import Commits, SnapshotAvailable, SnapshotChunk
+from bftkit.replication.replica.sync.snapshot_download import CHUNKS_AHEAD
 
 if TYPE_CHECKING:
     from bftkit.testing.byzantine.behaviours import ByzantineMember, Said

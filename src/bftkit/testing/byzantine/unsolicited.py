@@ -11,7 +11,7 @@ import msgspec
 
 from bftkit.core.batch import BatchBody
 from bftkit.core.ids import ReplicaIndex
-from bftkit.replica.messages import PeerStatus
+from bftkit.replication.replica.messages import PeerStatus
 from bftkit.testing.byzantine.fabricated import (
     duplicate_batch,
     fabricated_batch,

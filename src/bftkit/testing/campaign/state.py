@@ -7,7 +7,7 @@ import msgspec
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
-from bftkit.storage.plain_file import replace_file
+from bftkit.host.storage.plain_file import replace_file
 from bftkit.testing.campaign.replay import as_python, replay_line
 from bftkit.testing.engine_specs import Settings
 from bftkit.testing.faults.profile import Profile

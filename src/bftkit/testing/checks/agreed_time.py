@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.ids import ReplicaIndex
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.replication.replica.settings import ReplicaSettings
 
 
 def early_batch(

@@ -7,8 +7,8 @@ from typing import Any
 
 from bftkit.core.outputs import Broadcast, CancelTimer, Send, SetTimer
 from bftkit.core.statement import SignedMessage
-from bftkit.replica.outputs import Append, DeleteBodies, SendBody
-from bftkit.replica.records import RecordKind
+from bftkit.replication.replica.outputs import Append, DeleteBodies, SendBody
+from bftkit.replication.replica.records import RecordKind
 from bftkit.testing.checks.safety import Violation
 
 # Timers are local, and batch bodies carry no signature of the sender: they may pass a record that is not durable yet.

@@ -4,12 +4,12 @@ The next message may never arrive, so a member must not depend on one. Each kind
 that repeats a request, a batch that is being executed, or a write that is under way. Other timers do not count.
 """
 
-from bftkit.replica.batching.dissemination import FETCH_TIMER
-from bftkit.replica.engine_io import ENGINE_TIMER
-from bftkit.replica.epochs.epoch_timer import EPOCH_TIMER
-from bftkit.replica.sync.timers import PROGRESS_TIMER, SYNC_TIMER
-from bftkit.replica.time.alarm import ALARM_TIMER
-from bftkit.replica.time.readings import READINGS_TIMER
+from bftkit.replication.replica.batching.dissemination import FETCH_TIMER
+from bftkit.replication.replica.engine_io import ENGINE_TIMER
+from bftkit.replication.replica.epochs.epoch_timer import EPOCH_TIMER
+from bftkit.replication.replica.sync.timers import PROGRESS_TIMER, SYNC_TIMER
+from bftkit.replication.replica.time.alarm import ALARM_TIMER
+from bftkit.replication.replica.time.readings import READINGS_TIMER
 from bftkit.testing.checks.engine_invariants import EngineInvariants, KnowsItsTimers
 from bftkit.testing.checks.watched_member import WatchedMember
 

@@ -10,10 +10,10 @@ from collections.abc import Iterator, Sequence
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.ids import ReplicaIndex
+from bftkit.host.storage.snapshots.store import SUFFIX
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY
-from bftkit.replica.outputs import STATES_KEPT
-from bftkit.replica.settings import ReplicaSettings
-from bftkit.storage.snapshots.store import SUFFIX
+from bftkit.replication.replica.outputs import STATES_KEPT
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.watched_member import WatchedMember
 
 VOTES_OF_A_POSITION = 3

@@ -5,11 +5,11 @@ from typing import Any
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
-from bftkit.reconfig.commands import READY_KIND, CancelChange, CommitChange, ProposeChange, ReportEvidence
-from bftkit.reconfig.epoch_chain import HANDOFF_KIND, EpochTransition
-from bftkit.replica.outputs import Execute
-from bftkit.replica.replica import Replica
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.protocol.reconfig.commands import READY_KIND, CancelChange, CommitChange, ProposeChange, ReportEvidence
+from bftkit.protocol.reconfig.epoch_chain import HANDOFF_KIND, EpochTransition
+from bftkit.replication.replica.outputs import Execute
+from bftkit.replication.replica.replica import Replica
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.reconfig_model import Command, Group, ModelStep, refusal
 from bftkit.testing.checks.safety import Checkers
 from bftkit.testing.checks.watched_member import WatchedMember

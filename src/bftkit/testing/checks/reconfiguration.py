@@ -9,10 +9,10 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement, VerifySignature, statement_bytes
-from bftkit.reconfig.commands import ChangeState
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.replica import Replica
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.protocol.reconfig.commands import ChangeState
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.replication.replica.replica import Replica
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.watched_member import WatchedMember
 
 

@@ -4,17 +4,17 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable
 
+from bftkit.app.execution.blocks import BlockHeader, after_block
+from bftkit.app.execution.executor import state_root_of
+from bftkit.app.execution.governing import Evidence, GroupView, in_group
+from bftkit.app.execution.requests import CommandFailure, Result
+from bftkit.app.execution.state_machine import StateMachine
+from bftkit.app.execution.user_code import CommandRunner
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.membership import sorted_by_name
 from bftkit.errors import ConfigurationError
-from bftkit.execution.blocks import BlockHeader, after_block
-from bftkit.execution.executor import state_root_of
-from bftkit.execution.governing import Evidence, GroupView, in_group
-from bftkit.execution.requests import CommandFailure, Result
-from bftkit.execution.state_machine import StateMachine
-from bftkit.execution.user_code import CommandRunner
-from bftkit.reconfig.governance import ChangeOutcome
+from bftkit.protocol.reconfig.governance import ChangeOutcome
 from bftkit.testing.checks.tagged_machine import TAG_BYTES, TaggedMachine, answer_to, own_answer
 
 

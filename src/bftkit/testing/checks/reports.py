@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from bftkit.core.ids import ReplicaIndex
-from bftkit.replica.reports import (
+from bftkit.replication.replica.reports import (
     AccusedReport,
     DivergedReport,
     ForgotReport,

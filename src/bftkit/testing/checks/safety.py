@@ -6,14 +6,7 @@ One object watches all members. The first broken rule raises `Violation`, which 
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from bftkit.core.batch import BatchRef, CommittedBatch
-from bftkit.core.certificate import QuorumCertificate
-from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.ids import ReplicaIndex
-from bftkit.core.log import extend_log_root
-from bftkit.core.statement import Statement, statement_bytes
-from bftkit.errors import BftkitError
-from bftkit.execution.requests import (
+from bftkit.app.execution.requests import (
     AnyReply,
     ReadReply,
     Reason,
@@ -24,17 +17,24 @@ from bftkit.execution.requests import (
     SessionId,
     SessionOpened,
 )
-from bftkit.execution.state_machine import StateMachine
-from bftkit.reconfig.change import REQUEST_KIND
-from bftkit.replica.outputs import Execute
-from bftkit.replica.replica import Replica
-from bftkit.replica.reports import (
+from bftkit.app.execution.state_machine import StateMachine
+from bftkit.core.batch import BatchRef, CommittedBatch
+from bftkit.core.certificate import QuorumCertificate
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.ids import ReplicaIndex
+from bftkit.core.log import extend_log_root
+from bftkit.core.statement import Statement, statement_bytes
+from bftkit.errors import BftkitError
+from bftkit.protocol.reconfig.change import REQUEST_KIND
+from bftkit.replication.replica.outputs import Execute
+from bftkit.replication.replica.replica import Replica
+from bftkit.replication.replica.reports import (
     CaughtUpReport,
     EpochReport,
     Report,
     StableReport,
 )
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.engine_invariants import EngineInvariants
 from bftkit.testing.checks.epochs import EpochWatch
 from bftkit.testing.checks.memory_bounds import Bounds

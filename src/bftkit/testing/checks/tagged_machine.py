@@ -7,12 +7,12 @@ which is removed before the machine receives it.
 from collections.abc import Callable, Iterable
 from hashlib import sha256
 
+from bftkit.app.execution.checks import state_check_of
+from bftkit.app.execution.executor import state_root_of
+from bftkit.app.execution.requests import CommandFailure
+from bftkit.app.execution.state_machine import LargeStateMachine, StateMachine
+from bftkit.app.execution.user_code import CommandRunner
 from bftkit.errors import ApplicationError
-from bftkit.execution.checks import state_check_of
-from bftkit.execution.executor import state_root_of
-from bftkit.execution.requests import CommandFailure
-from bftkit.execution.state_machine import LargeStateMachine, StateMachine
-from bftkit.execution.user_code import CommandRunner
 
 TAG_BYTES = 8
 """Length of the tag in front of each command and query, which makes them unique."""

@@ -3,11 +3,11 @@
 from collections.abc import Collection
 from typing import Protocol
 
+from bftkit.app.execution.executor import Executor
 from bftkit.core.ids import ReplicaIndex
-from bftkit.execution.executor import Executor
-from bftkit.member.member import MemberMachine
-from bftkit.replica.replica import Replica
-from bftkit.storage.wal.log import Log
+from bftkit.host.storage.wal.log import Log
+from bftkit.replication.member.member import MemberMachine
+from bftkit.replication.replica.replica import Replica
 from bftkit.testing.faults.disk import SimulatedDisk
 
 

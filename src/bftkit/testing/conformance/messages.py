@@ -10,14 +10,14 @@ from bftkit.core.inputs import EngineInput, Received
 from bftkit.core.outputs import Broadcast, Commit, EngineOutput, Persist, Send
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import SignedMessage
+from bftkit.protocol.wire.codec import Codec
+from bftkit.protocol.wire.envelope import LANE_KEY_BYTES
 from bftkit.testing.byzantine.mutation import alterations, leaves
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful
 from bftkit.testing.conformance.recordings import Recording, SentMessage
 from bftkit.testing.engines.group import EngineGroup, Instance
-from bftkit.wire.codec import Codec
-from bftkit.wire.envelope import LANE_KEY_BYTES
 
 _MOMENTS = 4
 """Random states in which each engine receives messages that it calls redundant."""

@@ -13,17 +13,17 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.requests import CommandFailure, Result
+from bftkit.app.typed.machine import Application
+from bftkit.app.typed.transaction import large_field_warning
 from bftkit.core.epoch import Limits
 from bftkit.core.genesis_arguments import decode_arguments, encode_arguments
 from bftkit.errors import ConfigurationError
-from bftkit.execution.requests import CommandFailure, Result
 from bftkit.extras import missing_extra
 from bftkit.node.load_application import load_application, try_genesis
 from bftkit.testing.determinism.conditions import CAUSES, Laboratory
 from bftkit.testing.determinism.group import first_config
 from bftkit.testing.determinism.runs import Trace
-from bftkit.typed.machine import Application
-from bftkit.typed.transaction import large_field_warning
 
 COMMANDS = 300
 """Default number of commands."""

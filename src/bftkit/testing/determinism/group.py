@@ -4,12 +4,12 @@ from collections.abc import Sequence
 
 import msgspec
 
+from bftkit.app.execution.governing import Evidence, GroupView
 from bftkit.core.epoch import EpochConfig, Governed, Limits
 from bftkit.core.membership import Member, sorted_by_name
 from bftkit.core.quorum import FaultModel
-from bftkit.execution.governing import Evidence, GroupView
-from bftkit.reconfig.governance import ChangeOutcome, RequestedChange, config_with
-from bftkit.wire.auth import SigningKey
+from bftkit.protocol.reconfig.governance import ChangeOutcome, RequestedChange, config_with
+from bftkit.protocol.wire.auth import SigningKey
 
 EVIDENCE_EVERY = 16
 """Heights between two pieces of evidence."""

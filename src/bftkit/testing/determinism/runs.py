@@ -18,20 +18,20 @@ from typing import IO, Any, Literal
 
 import msgspec
 
+from bftkit.app.execution.blocks import BlockHeader, after_block
+from bftkit.app.execution.events import BlockEvent
+from bftkit.app.execution.executor import state_root_of
+from bftkit.app.execution.first_state import run_genesis
+from bftkit.app.execution.governing import GroupView, in_group
+from bftkit.app.execution.requests import Result
+from bftkit.app.execution.state_machine import StateMachine, supported_version
+from bftkit.app.execution.user_code import CommandRunner
+from bftkit.app.typed.machine import TypedMachine, state_machine_of
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.genesis_arguments import EncodedArguments
-from bftkit.execution.blocks import BlockHeader, after_block
-from bftkit.execution.events import BlockEvent
-from bftkit.execution.executor import state_root_of
-from bftkit.execution.first_state import run_genesis
-from bftkit.execution.governing import GroupView, in_group
-from bftkit.execution.requests import Result
-from bftkit.execution.state_machine import StateMachine, supported_version
-from bftkit.execution.user_code import CommandRunner
-from bftkit.reconfig.governance import RequestedChange
+from bftkit.protocol.reconfig.governance import RequestedChange
 from bftkit.testing.determinism.group import first_config, next_view
-from bftkit.typed.machine import TypedMachine, state_machine_of
 
 _LENGTH_BYTES = 4
 _FIRST_BLOCK_MS = 1_700_000_000_000

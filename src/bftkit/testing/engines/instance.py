@@ -14,7 +14,7 @@ from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, canonical
 from bftkit.core.leader_schedule import LeaderSchedule
 from bftkit.core.log import CommitEntry
 from bftkit.core.membership import Member, Membership
-from bftkit.replica.signing_guard import SigningGuard
+from bftkit.replication.replica.signing_guard import SigningGuard
 
 START = CheckpointCertificate(EMPTY_CHECKPOINT, None)
 """The stable checkpoint from which every engine starts."""

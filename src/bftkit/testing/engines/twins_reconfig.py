@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from bftkit.core.engine import EngineSpec
-from bftkit.reconfig.change import Change, config_after
-from bftkit.replica.messages import ReadyVote
+from bftkit.protocol.reconfig.change import Change, config_after
+from bftkit.replication.replica.messages import ReadyVote
 from bftkit.testing.byzantine.members import TWINS
 from bftkit.testing.byzantine.message_kinds import sort_of
 from bftkit.testing.checks.safety import Violation

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Mapping
 from random import Random
 
 from bftkit.errors import StorageFull
-from bftkit.state.database import MemoryDatabase
+from bftkit.protocol.state.database import MemoryDatabase
 
 _Undo = tuple[dict[int, bytes | None], dict[bytes, bool]]
 """What one commit has changed, as it was before: blobs and keys."""

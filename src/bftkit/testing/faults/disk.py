@@ -14,8 +14,8 @@ from random import Random
 from typing import NoReturn
 
 from bftkit.errors import StorageError, StorageFull, StorageLocked
-from bftkit.state.database import Database
-from bftkit.storage.interface import Buffer
+from bftkit.host.storage.interface import Buffer
+from bftkit.protocol.state.database import Database
 from bftkit.testing.faults.database import DatabaseOnDisk, SimulatedDatabase
 from bftkit.testing.faults.disk_faults import DiskFaults, FlippedBit, Misdirection, Mishap, Pending, Place, misdirect
 from bftkit.testing.faults.disk_files import (

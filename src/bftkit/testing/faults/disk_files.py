@@ -7,8 +7,8 @@ from random import Random
 from typing import TypeVar
 
 from bftkit.errors import StorageError
-from bftkit.storage.atomic_write import parent
-from bftkit.storage.interface import Buffer
+from bftkit.host.storage.atomic_write import parent
+from bftkit.host.storage.interface import Buffer
 
 T = TypeVar("T")
 

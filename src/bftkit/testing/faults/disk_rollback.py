@@ -18,9 +18,9 @@ from bftkit.core.outputs import Broadcast, Send
 from bftkit.errors import StorageError
 from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.first_start import identity_of, open_log
-from bftkit.replica.messages import AnyReplicaMessage, ClockReading
-from bftkit.replica.records import IncarnationsRecord, RecordKind
-from bftkit.replica.rollback.incarnation import ProgressMark
+from bftkit.replication.replica.messages import AnyReplicaMessage, ClockReading
+from bftkit.replication.replica.records import IncarnationsRecord, RecordKind
+from bftkit.replication.replica.rollback.incarnation import ProgressMark
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.damage_map import Spare
 from bftkit.testing.faults.disk import SimulatedDisk

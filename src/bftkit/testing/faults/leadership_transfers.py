@@ -12,7 +12,7 @@ from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
 
 RETRY_US = 10_000
-"""Pause before the same leader is asked again, as its target may have lagged. See `bftkit.member.handover`."""
+"""Pause before the same leader is asked again, as its target may have lagged. See `member.handover`."""
 
 MOST_REQUESTS = 40
 """Requests to one leader, after which it keeps the leadership."""

@@ -9,7 +9,7 @@ from random import Random
 
 import msgspec
 
-from bftkit.failpoints.registry import registered
+from bftkit.node.failpoints.registry import registered
 from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.faults.profile import PLANNED, Profile
 from bftkit.testing.faults.random_choices import Stream

@@ -65,7 +65,7 @@ class Profile(msgspec.Struct, frozen=True):
     power_cuts: int = 0
     """Crashes of all members at once."""
     failpoints: int = 0
-    """Crashes of single members at a named failpoint, see `bftkit.failpoints`."""
+    """Crashes of single members at a named failpoint, see `bftkit.node.failpoints`."""
     sync_errors: int = 0
     """Disk syncs that fail, which stops the member until it is restarted."""
     full_disks: int = 0

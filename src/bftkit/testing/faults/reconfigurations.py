@@ -12,7 +12,7 @@ from bftkit.core.limits import raise_problem
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement, statement_bytes
-from bftkit.reconfig.change import (
+from bftkit.protocol.reconfig.change import (
     LEAST_PATIENCE_MS,
     Change,
     ChangeRequest,
@@ -20,9 +20,9 @@ from bftkit.reconfig.change import (
     config_after,
     present_engine,
 )
-from bftkit.reconfig.commands import AnyControl, CancelChange, ProposeChange
-from bftkit.replica.inputs import OrderControlCommand
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.protocol.reconfig.commands import AnyControl, CancelChange, ProposeChange
+from bftkit.replication.replica.inputs import OrderControlCommand
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.engine_specs import engine_finder, library_specs, usual_options
 from bftkit.testing.sim.cluster_settings import OPERATOR
 from bftkit.testing.sim.node import SimulatedNode

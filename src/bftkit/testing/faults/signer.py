@@ -9,18 +9,18 @@ from functools import partial
 import msgspec
 
 from bftkit.core.ids import canonical
-from bftkit.member.effects import SignerConnection
-from bftkit.reconfig.commands import UNGUARDED_KINDS
-from bftkit.reconfig.epoch_chain import HANDOFF_KIND
-from bftkit.replica.settings import ReplicaSettings
-from bftkit.signer.machine import SignerMachine, SignerRecord, first_record
-from bftkit.signer.messages import SignAnswer, SignRefusal, SignRequest
+from bftkit.protocol.reconfig.commands import UNGUARDED_KINDS
+from bftkit.protocol.reconfig.epoch_chain import HANDOFF_KIND
+from bftkit.protocol.wire.run_key import RunCertificate, RunKey
+from bftkit.replication.member.effects import SignerConnection
+from bftkit.replication.replica.settings import ReplicaSettings
+from bftkit.replication.signer.machine import SignerMachine, SignerRecord, first_record
+from bftkit.replication.signer.messages import SignAnswer, SignRefusal, SignRequest
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engine_specs import FindEngine
 from bftkit.testing.sim.member_context import SimulatedMemberContext
 from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.signing import Signatures, SimulatedKey
-from bftkit.wire.run_key import RunCertificate, RunKey
 
 _FAULTS = ("signers slow", "sign requests lost", "signer crashes before its sync", "signer crashes after its sync")
 _SLOW, _LOST, _BEFORE_SYNC, _AFTER_SYNC = _FAULTS

@@ -3,14 +3,14 @@
 from collections import deque
 from typing import Any
 
+from bftkit.app.execution.requests import Refusal, Result
 from bftkit.core.batch import CommittedBatch, most_commands, price_us
 from bftkit.core.ids import ReplicaIndex
-from bftkit.execution.requests import Refusal, Result
-from bftkit.member.effects import Applied
 from bftkit.node.apply_loop import FULL_DISK_RETRY_S, MAX_TAKEN, ApplyLoop
 from bftkit.node.apply_result import ApplyResult
-from bftkit.replica.inputs import Executed, SnapshotInstalled, SnapshotSaved
-from bftkit.replica.outputs import Execute, SaveSnapshot
+from bftkit.replication.member.effects import Applied
+from bftkit.replication.replica.inputs import Executed, SnapshotInstalled, SnapshotSaved
+from bftkit.replication.replica.outputs import Execute, SaveSnapshot
 from bftkit.testing.sim.member_context import SimulatedMemberContext
 from bftkit.testing.sim.processor import TURN_US
 from bftkit.testing.sim.run_context import RunContext

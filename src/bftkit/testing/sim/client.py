@@ -8,21 +8,7 @@ from typing import cast
 
 import msgspec
 
-from bftkit.client.replies import SessionReply, decode_reply
-from bftkit.client.retry_policy import AvoidedReplicas, SessionPolicy
-from bftkit.client.session import (
-    NO_SESSION,
-    ClientSession,
-    CommandRun,
-    NotAccepted,
-    RunExecuted,
-    RunRefused,
-    Split,
-    Transmit,
-)
-from bftkit.core.epoch import Limits
-from bftkit.core.ids import ReplicaIndex, canonical
-from bftkit.execution.requests import (
+from bftkit.app.execution.requests import (
     NONCE_BYTES,
     AnyReply,
     Busy,
@@ -38,8 +24,22 @@ from bftkit.execution.requests import (
     client_domain,
     envelope_statement,
 )
-from bftkit.execution.sessions import TAG_BYTES
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.app.execution.sessions import TAG_BYTES
+from bftkit.client.replies import SessionReply, decode_reply
+from bftkit.client.retry_policy import AvoidedReplicas, SessionPolicy
+from bftkit.client.session import (
+    NO_SESSION,
+    ClientSession,
+    CommandRun,
+    NotAccepted,
+    RunExecuted,
+    RunRefused,
+    Split,
+    Transmit,
+)
+from bftkit.core.epoch import Limits
+from bftkit.core.ids import ReplicaIndex, canonical
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.sim.client_links import ClientLinks
 from bftkit.testing.sim.reader import SimulatedReader
 from bftkit.testing.sim.run_context import RunContext

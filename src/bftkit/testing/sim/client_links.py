@@ -3,12 +3,12 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.requests import AnyReply
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.core.ids import ReplicaIndex
-from bftkit.execution.executor import Executor
-from bftkit.execution.requests import AnyReply
-from bftkit.member.reads import Read
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.replication.member.reads import Read
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.sim.network import FINE
 from bftkit.testing.sim.run_context import RunContext
 

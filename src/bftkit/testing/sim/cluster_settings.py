@@ -4,6 +4,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.state_machine import supported_version
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Governed, Limits, Operators
@@ -11,8 +12,7 @@ from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel
-from bftkit.execution.state_machine import supported_version
-from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
+from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.testing.engine_specs import expect_accepted
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.client import longest

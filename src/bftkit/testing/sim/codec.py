@@ -8,23 +8,23 @@ from collections.abc import Callable
 from typing import Any
 
 from bftkit.core.batch import BatchBody, parse_body
+from bftkit.core.channel import CONTROL
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import WireError
-from bftkit.member.codec import ENGINE_KIND, Encoded, Opened, PeerCodec, received_body
-from bftkit.replica.message_validation import (
+from bftkit.protocol.wire.envelope import decode_body, decode_envelope
+from bftkit.protocol.wire.framing import Frame, FrameDecoder, FrameType
+from bftkit.replication.member.codec import ENGINE_KIND, Encoded, Opened, PeerCodec, received_body
+from bftkit.replication.replica.message_validation import (
     REDUNDANT,
     IsRedundant,
     nothing_is_redundant,
     validate_body,
     validate_message,
 )
-from bftkit.replica.messages import CROSS_EPOCH_MESSAGES, AnyReplicaMessage, PeerStatus, SnapshotChunk
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.replication.replica.messages import CROSS_EPOCH_MESSAGES, AnyReplicaMessage, PeerStatus, SnapshotChunk
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.sim.network import EpochMessage
-from bftkit.wire.envelope import decode_body, decode_envelope
-from bftkit.wire.framing import Frame, FrameDecoder, FrameType
-from bftkit.wire.priority_channel import CONTROL
 
 MOST_OPENED = 1_024
 """Verified messages kept for other receivers. A broadcast reaches every member long before so many others are sent."""

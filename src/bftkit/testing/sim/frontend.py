@@ -2,22 +2,22 @@
 
 from typing import Any
 
+from bftkit.app.execution.checks import check_requests
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.requests import AnyReply, Busy, SignedCommands, decode_commands, decode_request
+from bftkit.app.execution.sessions import TAG_BYTES
 from bftkit.client.admin_messages import AdminResponse
-from bftkit.execution.checks import check_requests
-from bftkit.execution.executor import Executor
-from bftkit.execution.requests import AnyReply, Busy, SignedCommands, decode_commands, decode_request
-from bftkit.execution.sessions import TAG_BYTES
-from bftkit.member import effects
-from bftkit.member.member import MemberMachine
-from bftkit.member.reads import Read
-from bftkit.member.requests import check_problem
 from bftkit.node.frontend.local_reads import query_state
+from bftkit.protocol.wire.codec import Codec
+from bftkit.protocol.wire.framing import HEADER_BYTES
+from bftkit.replication.member import effects
+from bftkit.replication.member.member import MemberMachine
+from bftkit.replication.member.reads import Read
+from bftkit.replication.member.requests import check_problem
 from bftkit.testing.byzantine.client_replies import false_replies
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.sim.client_links import ClientLinks, Line
 from bftkit.testing.sim.member_context import SimulatedMemberContext
-from bftkit.wire.codec import Codec
-from bftkit.wire.framing import HEADER_BYTES
 
 PREMATURE_REPLIES = 0.3
 """Share of requests that a Byzantine member answers before they are executed."""

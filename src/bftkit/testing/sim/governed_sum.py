@@ -6,13 +6,13 @@ from random import Random
 
 import msgspec
 
+from bftkit.app.execution.governing import Evidence, change_engine, change_members, members
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import Rejected
-from bftkit.execution.governing import Evidence, change_engine, change_members, members
-from bftkit.reconfig.governance import ChangeOutcome, EngineChoice
+from bftkit.protocol.reconfig.governance import ChangeOutcome, EngineChoice
 from bftkit.testing.engine_specs import library_specs, spec_of, usual_options
 from bftkit.testing.faults.reconfigurations import with_distinct_timeouts
 from bftkit.testing.sim.workload import Sum, Workload, small_numbers

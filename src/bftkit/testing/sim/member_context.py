@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from bftkit.core.ids import ReplicaIndex
-from bftkit.failpoints.storage import StorageFailpoints
+from bftkit.node.failpoints.storage import StorageFailpoints
 from bftkit.testing.faults.crash_points import CrashPlan
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.plan import LONGEST_STALL_US, Fault

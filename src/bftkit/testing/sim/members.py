@@ -5,12 +5,12 @@ from typing import TYPE_CHECKING, Any
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.errors import StorageError
-from bftkit.replica.reports import (
+from bftkit.replication.replica.reports import (
     ForgotReport,
     LeftReport,
     Report,
 )
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.damage_map import Spare, is_irreplaceable
 from bftkit.testing.faults.disk_files import CrashMode

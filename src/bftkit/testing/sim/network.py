@@ -6,9 +6,9 @@ from typing import Any
 import msgspec
 
 from bftkit.core.batch import BatchBody
-from bftkit.replica.messages import BULK_MESSAGES
+from bftkit.protocol.wire.framing import TYPE_PLACE, FrameType
+from bftkit.replication.replica.messages import BULK_MESSAGES
 from bftkit.testing.sim.run_context import RunContext
-from bftkit.wire.framing import TYPE_PLACE, FrameType
 
 SPIKE_FACTOR = 100
 """How many times longer a delayed message takes."""

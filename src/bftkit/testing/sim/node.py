@@ -12,21 +12,12 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
+from bftkit.app.execution.blocks import BlockKeeper
+from bftkit.app.execution.executor import Executor
 from bftkit.core.batch import BatchBody
 from bftkit.core.statement import SignedMessage
 from bftkit.errors import StateDamaged, StorageError, StorageFull, WireError
-from bftkit.execution.blocks import BlockKeeper
-from bftkit.execution.executor import Executor
-from bftkit.member import effects
-from bftkit.member.codec import Opened, PeerCodec
-from bftkit.member.context import Environment
-from bftkit.member.egress import with_signature
-from bftkit.member.gossip.effects import CloseGossip, GossipChunkRead, ReadGossipChunk, SendGossip
-from bftkit.member.handover import STOPPING
-from bftkit.member.health import CHECK_MS
-from bftkit.member.lanes import PATIENCE_MS, valid_signatures
-from bftkit.member.member import MemberMachine
-from bftkit.member.reads import Read
+from bftkit.host.storage.wal.log import Log
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.disk import ReplicaDisk
@@ -34,8 +25,18 @@ from bftkit.node.recovery import open_state, recover_replica
 from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.node.snapshot_io import keep_chunk, served_chunk
-from bftkit.replica.inputs import EngineLoaded
-from bftkit.replica.outputs import (
+from bftkit.replication.member import effects
+from bftkit.replication.member.codec import Opened, PeerCodec
+from bftkit.replication.member.context import Environment
+from bftkit.replication.member.egress import with_signature
+from bftkit.replication.member.gossip.effects import CloseGossip, GossipChunkRead, ReadGossipChunk, SendGossip
+from bftkit.replication.member.handover import STOPPING
+from bftkit.replication.member.health import CHECK_MS
+from bftkit.replication.member.lanes import PATIENCE_MS, valid_signatures
+from bftkit.replication.member.member import MemberMachine
+from bftkit.replication.member.reads import Read
+from bftkit.replication.replica.inputs import EngineLoaded
+from bftkit.replication.replica.outputs import (
     Append,
     DeleteBodies,
     EnterEpoch,
@@ -45,13 +46,12 @@ from bftkit.replica.outputs import (
     SaveSnapshot,
     StoreChunk,
 )
-from bftkit.replica.recovery import LoggedRecord
-from bftkit.replica.replica import Replica
-from bftkit.replica.rollback.incarnation import RUN_BYTES
-from bftkit.replica.settings import ReplicaSettings
-from bftkit.replica.sync.read_index import TOKEN_BITS
-from bftkit.signer.messages import SignRequest
-from bftkit.storage.wal.log import Log
+from bftkit.replication.replica.recovery import LoggedRecord
+from bftkit.replication.replica.replica import Replica
+from bftkit.replication.replica.rollback.incarnation import RUN_BYTES
+from bftkit.replication.replica.settings import ReplicaSettings
+from bftkit.replication.replica.sync.read_index import TOKEN_BITS
+from bftkit.replication.signer.messages import SignRequest
 from bftkit.testing.checks.agreed_time import early_batch
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.checks.tagged_machine import TaggedMachine

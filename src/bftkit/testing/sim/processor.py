@@ -3,7 +3,7 @@
 from typing import Any
 
 from bftkit.core.statement import VerifySignature
-from bftkit.replica.message_cost import DATA_BYTES_PER_US, MESSAGE_US, SIGNATURE_US, data_length, listed_us
+from bftkit.replication.replica.message_cost import DATA_BYTES_PER_US, MESSAGE_US, SIGNATURE_US, data_length, listed_us
 from bftkit.testing.sim.network import EpochMessage
 
 TURN_US = 500

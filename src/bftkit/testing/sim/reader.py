@@ -2,15 +2,7 @@
 
 import msgspec
 
-from bftkit.client.admin_messages import (
-    AdminResponse,
-)
-from bftkit.client.equal_answers import EqualAnswers
-from bftkit.client.ordered_reads import OrderedRead, OrderedReads
-from bftkit.client.session import Transmit
-from bftkit.core.ids import ReplicaIndex, canonical
-from bftkit.core.quorum import Quorum
-from bftkit.execution.requests import (
+from bftkit.app.execution.requests import (
     NONCE_BYTES,
     READS_ARE_ORDERED,
     AnyReply,
@@ -22,9 +14,17 @@ from bftkit.execution.requests import (
     client_domain,
     decode_result,
 )
-from bftkit.execution.sessions import TAG_BYTES
-from bftkit.member.reads import OTHER_EPOCH
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.app.execution.sessions import TAG_BYTES
+from bftkit.client.admin_messages import (
+    AdminResponse,
+)
+from bftkit.client.equal_answers import EqualAnswers
+from bftkit.client.ordered_reads import OrderedRead, OrderedReads
+from bftkit.client.session import Transmit
+from bftkit.core.ids import ReplicaIndex, canonical
+from bftkit.core.quorum import Quorum
+from bftkit.replication.member.reads import OTHER_EPOCH
+from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.sim.client_links import ClientLinks
 from bftkit.testing.sim.run_context import RunContext

@@ -6,8 +6,8 @@ from typing import Any
 from bftkit.core.inputs import TimerFired
 from bftkit.core.outputs import Broadcast, Send
 from bftkit.core.statement import SignedMessage, Statement
-from bftkit.replica.outputs import EnterEpoch
-from bftkit.storage.wal.log import Log
+from bftkit.host.storage.wal.log import Log
+from bftkit.replication.replica.outputs import EnterEpoch
 from bftkit.testing.checks.durability import DurabilityAudit
 from bftkit.testing.sim.member_context import SimulatedMemberContext
 

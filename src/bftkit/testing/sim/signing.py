@@ -7,8 +7,8 @@ forge one.
 from hashlib import blake2b, sha256
 from typing import Protocol
 
-from bftkit.wire.auth import SigningKey, verify
-from bftkit.wire.run_key import is_signed_by_run_key
+from bftkit.protocol.wire.auth import SigningKey, verify
+from bftkit.protocol.wire.run_key import is_signed_by_run_key
 
 
 class Signatures(Protocol):

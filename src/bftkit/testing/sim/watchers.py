@@ -5,9 +5,9 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.requests import AnyReply, Result
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.ids import ReplicaIndex
-from bftkit.execution.requests import AnyReply, Result
 
 
 class Watchers(msgspec.Struct):

@@ -8,11 +8,11 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.blocks import now
+from bftkit.app.execution.state_machine import StateMachine
+from bftkit.app.typed.machine import Application, state_machine_of
 from bftkit.core.epoch import Limits
-from bftkit.execution.blocks import now
-from bftkit.execution.state_machine import StateMachine
 from bftkit.testing.checks.tagged_machine import tagged
-from bftkit.typed.machine import Application, state_machine_of
 
 LIMITS = Limits(max_command_bytes=128, max_batch_bytes=4_096, max_sessions=64, clock_ms=0)
 """Small bounds, so that batches fill and sessions count. The sum needs no time; a profile may turn it on."""

@@ -13,12 +13,12 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from bftkit.app.execution.first_state import begin
+from bftkit.app.execution.state_machine import supported_version
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex
 from bftkit.errors import ConfigurationError
-from bftkit.execution.first_state import begin
-from bftkit.execution.state_machine import supported_version
-from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
+from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.testing.byzantine.members import (
     TWINS,
     ByzantineMembers,

@@ -5,12 +5,12 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.typed.schema import Schema
 from bftkit.client.client import Client
 from bftkit.client.following.subscriptions import Block
 from bftkit.errors import BftkitError, HistoryTrimmed
-from bftkit.typed.schema import Schema
+from bftkit.protocol.wire.sanitize import printable
 from bftkit.web.documents import BlockDocuments, CommandDocument, EventDocument
-from bftkit.wire.sanitize import printable
 
 BLOCKS_SHOWN = 5
 LINES_SHOWN = 2

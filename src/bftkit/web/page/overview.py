@@ -11,10 +11,10 @@ from typing import Literal
 
 import msgspec
 
+from bftkit.client.status.causes import CATCHING_UP, Diagnosis, Survey, diagnose, tolerance_in
+from bftkit.client.status.node_status import NodeStatus, SilentNode
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ActivityCode
-from bftkit.observability.causes import CATCHING_UP, Diagnosis, Survey, diagnose, tolerance_in
-from bftkit.observability.node_status import NodeStatus, SilentNode
 
 POINTS_KEPT = 600
 MARKS_KEPT = 100

@@ -12,9 +12,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from bftkit.client.client import Client
+from bftkit.client.status.group_overview import GroupRow, overall
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError
-from bftkit.observability.group_overview import GroupRow, overall
 from bftkit.plugins import installed_engines, load_engine
 from bftkit.web.calls import json_response
 from bftkit.web.documents import BlockDocuments

@@ -8,9 +8,9 @@ import anyio
 from anyio.abc import TaskStatus
 
 from bftkit.client.client import Client
-from bftkit.embedding.background import BackgroundTask
+from bftkit.client.status.group_overview import GroupRow, group_row
 from bftkit.errors import NotReady
-from bftkit.observability.group_overview import GroupRow, group_row
+from bftkit.host.embedding.background import BackgroundTask
 from bftkit.web.page.last_blocks import LastBlocks
 from bftkit.web.page.overview import Chronicle, ClusterOverview
 

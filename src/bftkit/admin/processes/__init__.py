@@ -1,0 +1,1 @@
+"""Start and supervise the node processes of a local cluster. Start with `cluster.py`."""

@@ -1,0 +1,50 @@
+"""Run the checks of an application on requests that are not ordered yet. They read the state, as queries do."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from bftkit.app.execution.blocks import after_block
+from bftkit.app.execution.context import CommandContext, executing, set_context
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.requests import (
+    CommandFailure,
+    Reason,
+    RefusalCode,
+    SignedCommands,
+    decode_commands,
+    decode_request,
+)
+
+
+def state_check_of(application: object) -> Callable[[bytes], None] | None:
+    """Return the function that checks a command against the state; None if the state machine has none."""
+    return getattr(application, "check_state", None)
+
+
+def check_requests(executor: Executor, requests: Sequence[bytes]) -> list[Reason | None]:
+    """Return for each well-formed request why a check refuses it, or None; raises only errors of the database."""
+    return [_refusal(executor, request) for request in requests]
+
+
+def _refusal(executor: Executor, data: bytes) -> Reason | None:
+    request, check, sessions = decode_request(data), state_check_of(executor.application), executor.sessions
+    if check is None or not isinstance(request, SignedCommands):
+        return None
+    session = sessions.get(request.session)
+    # The log answers these without executing them. A repeated payment must get its result, although its money is gone.
+    if session is None or sessions.admit(session, request.first, request.count, request.acknowledged) is not None:
+        return None
+    context = CommandContext(session.public_key, executor.application_version, executor.limits)
+    with after_block(executor.last_block.header, executor.limits):
+        outcome = executor.runner.query(request.commands, executor.height, partial(_check_all, check, context))
+    if not isinstance(outcome, CommandFailure):
+        return None
+    return Reason(RefusalCode.CHECKED, f"its check has raised {outcome.kind}" if outcome.kind else outcome.reason)
+
+
+def _check_all(check: Callable[[bytes], None], context: CommandContext, commands: bytes) -> bytes:
+    with executing(b""):
+        set_context(context)
+        for command in decode_commands(commands):
+            check(command)
+    return b""

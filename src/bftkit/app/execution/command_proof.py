@@ -1,0 +1,118 @@
+"""Proof that a client's command is in the log, verifiable with nothing but the first genesis of the cluster.
+
+Verification takes three steps: follow the signed epoch transitions from the first genesis to the members of an epoch,
+verify their signatures under a checkpoint that covers the batch, and verify the client's signature under its command in
+that batch. It needs no node and no engine.
+
+The proof shows that the group ordered the command, not what effect it had. A repeated command stands in the log more
+than once and executes once at most, a deferred one executes at a later height or never, and a client
+may sign commands for a session that is not its own.
+"""
+
+from collections.abc import Iterator
+
+import msgspec
+
+from bftkit.app.execution.requests import SessionId, SignedCommands, client_domain, open_batch, request_statement
+from bftkit.core.batch import parse_body
+from bftkit.core.bounds import Number, Payload, PublicKey
+from bftkit.core.epoch import Genesis
+from bftkit.core.statement import VerifySignature
+from bftkit.protocol.reconfig.epoch_chain import BrokenChain, WholeChain, verify_epoch_chain
+from bftkit.protocol.reconfig.inclusion_proof import InclusionProof, genesis_for_checkpoint, inclusion_problem
+from bftkit.protocol.reconfig.trust import TrustAnchor
+
+
+class ClientCommand(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One command with its client, session and sequence number."""
+
+    client: PublicKey
+    """The client's public key."""
+    session: SessionId
+    sequence: Number
+    command: Payload
+
+
+class CommandProof(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Everything that a verifier needs to find a command in the log."""
+
+    command: ClientCommand
+    genesis: Genesis
+    """Genesis of the first epoch. The verifier must compare it with the one that it trusts."""
+    links: WholeChain
+    """Every epoch transition since then, at least up to the epoch whose members certified the batch."""
+    batch: InclusionProof
+
+
+class NotProved(ValueError):
+    """The proof is not valid. The message names the first part that is wrong."""
+
+
+def verify_command_proof(proof: CommandProof, verify: VerifySignature, anchor: TrustAnchor | None = None) -> int:
+    """Verify a proof; return the index of the command among those of its batch, from 0. The batch proves the height.
+
+    Raise NotProved if any part of the proof is not valid. The caller must still compare the digest of `proof.genesis`
+    with the genesis that it trusts. `anchor` is the newest epoch that the caller knows, by default that genesis.
+    """
+    problem = proof.genesis.first_epoch_problem()
+    if problem is not None:
+        raise NotProved(problem)
+    try:
+        verify_epoch_chain(proof.genesis, proof.links, verify)
+    except BrokenChain as broken:
+        raise NotProved(str(broken)) from broken
+    genesis = genesis_for_checkpoint(proof.genesis, proof.links, proof.batch.checkpoint)
+    anchor = anchor or TrustAnchor.of(proof.genesis)
+    problem = inclusion_problem(genesis, proof.batch, verify)
+    problem = problem or anchor.proof_problem(proof.genesis, proof.links, proof.batch.checkpoint)
+    if problem is not None:
+        raise NotProved(problem)
+    return place_in_batch(proof.batch, proof.command, client_domain(proof.genesis), verify)
+
+
+def place_in_batch(batch: InclusionProof, wanted: ClientCommand, domain: bytes, verify: VerifySignature) -> int:
+    """Return the index of a client's command in a batch whose inclusion is proved; raise NotProved if it is not there.
+
+    `domain` is that of `client_domain`.
+    """
+    problem = "the batch does not hold the command"
+    for place, envelope, commands in _envelopes_in(batch):
+        offset = wanted.sequence - envelope.first
+        if envelope.session != wanted.session or not 0 <= offset < len(commands):
+            continue
+        # The search continues after a mismatch. A batch may hold several envelopes for one place of a session, for
+        # example a forged one before the right one.
+        if commands[offset] != wanted.command:
+            problem = "another command stands at this place of the session"
+        elif not verify(wanted.client, request_statement(domain, envelope), envelope.signature):
+            problem = "the command is not signed by this client"
+        else:
+            return place + offset
+    raise NotProved(problem)
+
+
+def commands_signed_by(
+    client: bytes, batch: InclusionProof, domain: bytes, verify: VerifySignature
+) -> list[ClientCommand]:
+    """Return the commands in a batch that this client signed; raise NotProved if the batch holds no client requests."""
+    return [
+        ClientCommand(client, envelope.session, sequence, command)
+        for _, envelope, commands in _envelopes_in(batch)
+        if verify(client, request_statement(domain, envelope), envelope.signature)
+        for sequence, command in enumerate(commands, envelope.first)
+    ]
+
+
+def _envelopes_in(batch: InclusionProof) -> Iterator[tuple[int, SignedCommands, list[bytes]]]:
+    """Yield each well-formed envelope of a batch, with the index of its first command and all of its commands."""
+    try:
+        ref = parse_body(batch.header, batch.blob).ref
+    except ValueError as error:
+        raise NotProved(str(error)) from error
+    if ref.control:
+        raise NotProved("the batch holds a reconfiguration command, and no commands of clients")
+    place = 0
+    for request, commands in open_batch(batch.blob, ref.count):
+        if isinstance(request, SignedCommands) and len(commands) == request.count:
+            yield place, request, commands
+            place += request.count

@@ -1,0 +1,584 @@
+"""Execute committed batches: decode them, verify the clients' signatures, apply the commands, and keep the results.
+
+The executor runs in the application stage of a node, beside the consensus loop. It depends on the log alone, so all
+correct replicas return the same results and reach the same state roots.
+"""
+
+from bisect import bisect_right, insort
+from collections.abc import Iterable, Iterator
+from hashlib import sha256
+from itertools import starmap
+from typing import Protocol
+
+import msgspec
+
+from bftkit.app.execution.blocks import BlockHeader, BlockKeeper, BlockSummary, LastBlock, after_block, block_body
+from bftkit.app.execution.external_state import DurableState
+from bftkit.app.execution.governing import GovernedBlock, GroupView
+from bftkit.app.execution.library_rows import LibraryRows, library_changes
+from bftkit.app.execution.ordered_queries import OrderedQueries
+from bftkit.app.execution.requests import (
+    AnyReply,
+    AnyRequest,
+    CloseSession,
+    OpenSession,
+    ReadRequest,
+    Reason,
+    Refusal,
+    Result,
+    SessionClosed,
+    SessionId,
+    SessionOpened,
+    SignedCommands,
+    client_domain,
+    decode_batch,
+    length_problem,
+    open_batch,
+    request_claims,
+)
+from bftkit.app.execution.sessions import TAG_BYTES, Session, SessionTable
+from bftkit.app.execution.shard import Shard, in_shard
+from bftkit.app.execution.snapshot_codec import SnapshotHeader, SnapshotStream, checked_parts, open_image
+from bftkit.app.execution.state_machine import (
+    DurableStateMachine,
+    LargeStateMachine,
+    StateMachine,
+    application_name,
+    schema_of,
+    supported_version,
+)
+from bftkit.app.execution.user_code import ClientRun, CommandRunner, ReportFailure, call
+from bftkit.core.batch import BatchRef, CommittedBatch
+from bftkit.core.epoch import EpochConfig, Genesis, Limits, fallback_config
+from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES, canonical
+from bftkit.core.merkle import merkle_root_of
+from bftkit.core.public_key import public_key_problem
+from bftkit.core.skip import BATCH, READS
+from bftkit.core.statement import SignedBytes, VerifySignature
+from bftkit.errors import ApplicationError, ConfigurationError, StorageError
+from bftkit.protocol.reconfig.change import unpack_schema
+from bftkit.protocol.reconfig.commands import (
+    AnyControl,
+    ChangeState,
+    ChangeStateMachine,
+    ReportEvidence,
+    decode_control,
+)
+from bftkit.protocol.reconfig.governance import Agenda, Governance
+from bftkit.protocol.state import tree
+from bftkit.protocol.state.rows import Rows
+from bftkit.protocol.state.stream import Trees
+
+READY_QUERY = b"\xc1bftkit/ready"
+"""The query that shows whether a node can read; the application does not see it. No msgpack or UTF-8 begins so."""
+
+
+class Answer(msgspec.Struct, frozen=True, gc=False):
+    """A reply, with the key of the client that receives it."""
+
+    public_key: bytes
+    reply: AnyReply
+    tag: bytes = b""
+    """The end of the nonce of its session or read, which tells apart the clients that have this key."""
+
+
+class Observer(Protocol):
+    """Is informed of what an executor does; for checks in the simulator."""
+
+    def executed(self, batch: CommittedBatch, results: list[Result]) -> None:
+        """Handle the commands of one height, which may have none, and their results."""
+        ...
+
+
+class _Accepted(msgspec.Struct, gc=False):
+    """An envelope whose commands will be executed with the current batch."""
+
+    session: Session
+    envelope: SignedCommands
+    commands: list[bytes]
+
+
+# Msgspec copies these empty defaults for each instance, so batches do not share them.
+class _CurrentBatch(msgspec.Struct):
+    """The envelopes accepted so far from the batch that is being executed."""
+
+    height: int
+    accepted_runs: dict[SessionId, list[tuple[int, int]]] = {}
+    """For each session the accepted runs of sequences, as (first, last): disjoint and ascending."""
+    repeated: set[tuple[SessionId, int, int]] = set()
+    """Session, first sequence and count of the envelopes that were answered without being executed."""
+
+
+class Executor:
+    """The replicated state: the application, the client sessions, and pending reconfigurations.
+
+    The node calls one method at a time. Other threads may only use `height`, `is_unverified`, `sessions.owner_of`
+    and `claims_in`.
+    """
+
+    def __init__(
+        self,
+        application: StateMachine,
+        genesis: Genesis,
+        verify: VerifySignature,
+        *,
+        first: Genesis | None = None,
+        skip: frozenset[tuple[int, int]] = frozenset(),
+        report: ReportFailure = lambda failed: None,
+        observer: Observer | None = None,
+        history: BlockKeeper | None = None,
+    ) -> None:
+        """`skip` and `report` are those of `CommandRunner`; `skip` may also name batches, see `bftkit.core.skip`.
+
+        `first` is the genesis of the group's first epoch, to which clients' signatures are bound; None if `genesis` is
+        that one.
+        """
+        self.application = application
+        """The user's state machine. No other part of the node calls it during `execute`."""
+        # The application's changes derive from it, and genesis files may list the members in any order.
+        self._first_config = (first or genesis).config.in_order()
+        self._first_limits = (first or genesis).config.limits
+        self._first_names = (first or genesis).config.names()
+        self._limits = genesis.config.limits
+        """Those of the batch that was executed last, which `sessions` has too."""
+        self.shard: Shard = Shard.of(first or genesis)
+        self.runner: CommandRunner = CommandRunner(application, skip, report, self._governed_config, self.shard)
+        """Executes the commands."""
+        self._reads = OrderedQueries(self.runner)
+        self._observer = observer
+        self._history = history
+        self.domain: bytes = client_domain(first or genesis)
+        """What the signatures of clients are bound to."""
+        self._verify = verify
+        self.invalid_height: int = 0
+        """Height of the last batch that was malformed or had an invalid signature: its origin is faulty."""
+        self.sessions: SessionTable = SessionTable(self._limits)
+        self.changes: ChangeStateMachine = ChangeStateMachine(ChangeState.at_start(genesis.config))
+        """Pending reconfigurations, as the log defines them. The replica runs the same state machine over the same
+        log."""
+        self.height: int = 0
+        """Height of the last executed batch."""
+        self.last_block: LastBlock = LastBlock(hash=(first or genesis).digest())
+        """Time and hash of the block at that height."""
+        self.applied: int = 0
+        """Commands that the application has executed since the start. A batch may claim more."""
+        self.is_unverified = False
+        """True while a snapshot from a peer is being verified. Its sessions may be made up, so no client may be told
+        of them."""
+        self.durable: DurableState | None = (
+            DurableState(self, application, genesis.digest()) if isinstance(application, DurableStateMachine) else None
+        )
+        """The executor's own data in the application's database, if the application is a `DurableStateMachine`."""
+        self.rows: Rows | None = getattr(application, "__bftkit_rows__", None)
+        """The rows of a typed application, which the executor's own data joins."""
+        if self.rows is not None:
+            self.sessions.watch()
+        self.certifies_snapshots: bool = self.durable is None and getattr(application, "state_root", None) is None
+        """Whether checkpoints have a `snapshot_root`: the application encodes its whole state for each one anyway."""
+
+    @property
+    def application_version(self) -> int:
+        """Return the version of the application with which the next batch is executed.
+
+        It follows from the log, so it is the same on every replica, and again when the log is executed after a restart.
+        """
+        return self.changes.state.application_version
+
+    @property
+    def limits(self) -> Limits:
+        """Return the limits for the next batch and for queries. They follow from the log, as the version does."""
+        return self.changes.state.limits or self._first_limits
+
+    @property
+    def time_ms(self) -> int:
+        """Return the agreed time: the latest one of all executed batches, in milliseconds since 1970."""
+        return self.last_block.header.time_ms
+
+    @property
+    def next_due_ms(self) -> int | None:
+        """Return the time of the application's first timer, or None. If it has passed, one more block is needed."""
+        return self.runner.next_due_ms()
+
+    @property
+    def agenda(self) -> Agenda | None:
+        """Return what the state needs of the replica; None if the application neither governs nor takes evidence."""
+        if not (self._first_config.is_governed or self.runner.takes_evidence):
+            return None
+        state = self.changes.state
+        return Agenda(state.epoch, state.governance.change, state.governance.accused, self.runner.takes_evidence)
+
+    def _governed_config(self) -> EpochConfig | None:
+        first = self._first_config
+        return (self.changes.state.governance.config or first) if first.is_governed else None
+
+    def require_version(self, changes: ChangeState) -> None:
+        """Raise ConfigurationError if a state, given by its pending reconfigurations, needs a later version."""
+        needed, supported = changes.application_version, supported_version(self.application)
+        if supported < needed:
+            name = application_name(self.application)
+            raise ConfigurationError(f"the state is of version {needed} of {name}, and version {supported} runs here")
+
+    def enter_epoch(self, epoch: int) -> None:
+        """Continue in a later epoch, after epochs that decided nothing."""
+        # Abandoned epochs have no height of their own, so `execute` cannot notice their end. The fallback changes the
+        # engine alone.
+        if epoch > self.changes.state.epoch:
+            names = self.changes.state.names or self._first_names
+            state = ChangeState(epoch, application_version=self.application_version, limits=self.limits, group=names)
+            if (config := self._governed_config()) is not None:
+                waiting = self.changes.state.governance.requests
+                state = msgspec.structs.replace(state, group=Governance(names, fallback_config(config), waiting))
+            self.changes = ChangeStateMachine(state)
+
+    def execute(
+        self, ref: BatchRef, blob: bytes | memoryview, height: int, *, is_verified: bool = False
+    ) -> list[Answer]:
+        """Execute one batch at its height; return the replies to clients.
+
+        With one invalid signature of a client in it, its block has no commands: a correct member does not make such a
+        batch. `is_verified` says that the member that made the batch is trusted to have verified the signatures.
+
+        `height` must follow the last executed one. Raise ApplicationError if it does not, or if an exception of the
+        state machine must stop this node.
+        """
+        # After a batch that was left out or executed twice, this replica would differ from all others without noticing
+        # it.
+        if height != self.height + 1:
+            raise ApplicationError(f"height {height} does not follow {self.height}")
+        # The batch comes before the reconfiguration state: if the epoch ends with this height, the batch still belongs
+        # to it.
+        command, governed = self.control_command(blob, height) if ref.control else None, None
+        if self._first_config.is_governed or isinstance(command, ReportEvidence):
+            governed = GovernedBlock(self._first_config, self.changes.state, height, command)
+        answers = self._execute(ref, blob, height, None if governed is None else governed.view, is_verified=is_verified)
+        pending = self.changes.state.open
+        if self.changes.take(height, command) and pending is not None:
+            self.sessions.evict_all(pending.change.config.newly_revoked(), height)
+            if pending.change.schema and (schema := schema_of(self.application)) is not None:
+                with in_shard(self.shard):
+                    schema.upgrade(unpack_schema(pending.change.schema))
+        if governed is not None:
+            self.changes.restart(governed.finish(self.changes.state, self.runner.group_calls))
+        self.height = height  # last, so that a thread which reads this height also finds its sessions
+        return answers
+
+    def control_command(self, blob: bytes | memoryview, height: int) -> AnyControl | None:
+        """Return the command in the control batch at a height; None if it is malformed or skipped."""
+        return None if (height, BATCH) in self.runner.skip else decode_control(blob)
+
+    def claims_in(self, blob: bytes | memoryview) -> Iterator[SignedBytes]:
+        """Return the signatures to verify in a batch; raise `DECODE_ERRORS` if it is malformed."""
+        return request_claims(decode_batch(blob), self.domain, self.sessions.owner_of)
+
+    def read(self, ref: BatchRef, blob: bytes | memoryview, *, is_verified: bool = False) -> list[Answer] | None:
+        """Answer a batch of reads from the present state; return None if it is invalid, as in `execute`."""
+        requests = [] if (self.height, READS) in self.runner.skip else self._open(ref, blob, is_verified=is_verified)
+        if requests is None:
+            return None
+        reads = (request for request, _ in requests if isinstance(request, ReadRequest))
+        with after_block(self.last_block.header, self.limits):
+            replies = self._reads.answer(reads, self.height, self.sessions.last_height, self.limits)
+            return [Answer(public_key, reply, reply.nonce[-TAG_BYTES:]) for public_key, reply in replies]
+
+    def _open(
+        self, ref: BatchRef, blob: bytes | memoryview, *, is_verified: bool
+    ) -> list[tuple[AnyRequest, list[bytes]]] | None:
+        """Return the requests of a batch as `open_batch` does; None if it is malformed or has an invalid signature."""
+        requests = open_batch(blob, ref.count, reads=ref.reads)
+        # All signatures come before the first command. Those of sessions that are not open cannot be verified.
+        claims = (
+            () if is_verified else request_claims([one for one, _ in requests], self.domain, self.sessions.owner_of)
+        )
+        return None if (ref.count and not requests) or not all(starmap(self._verify, claims)) else requests
+
+    def _execute(
+        self, ref: BatchRef, blob: bytes | memoryview, height: int, group: GroupView | None, *, is_verified: bool
+    ) -> list[Answer]:
+        if (limits := self.limits) is not self._limits:
+            self._limits = limits
+            self.sessions.use_limits(limits)
+        is_empty = ref.control or (height, BATCH) in self.runner.skip
+        requests = [] if is_empty else self._open(ref, blob, is_verified=is_verified)
+        if requests is None:
+            self.invalid_height, requests = height, []
+        # One place for each request, so that the replies have the order of the requests although they are known at
+        # different times.
+        answers: list[Answer | None] = [None] * len(requests)
+        accepted: list[tuple[int, _Accepted]] = []
+        openings: list[tuple[int, OpenSession | CloseSession]] = []
+        batch = _CurrentBatch(height)
+        for index, (request, commands) in enumerate(requests):
+            if isinstance(request, SignedCommands):
+                outcome = self._admit(request, commands, batch)
+                if isinstance(outcome, _Accepted):
+                    accepted.append((index, outcome))
+                else:
+                    answers[index] = outcome
+            elif isinstance(request, OpenSession | CloseSession):
+                openings.append((index, request))
+        self._apply(ref, height, accepted, answers, group)
+        # After the commands: a tombstone must cover them, and no envelope may run in a session that this batch opens,
+        # because its signature could not be verified.
+        for index, opening in openings:
+            answers[index] = self._open_or_close(opening, height, index)
+        return [answer for answer in answers if answer is not None]
+
+    def _open_or_close(self, request: OpenSession | CloseSession, height: int, index: int) -> Answer | None:
+        key, nonce = request.public_key, request.nonce
+        if isinstance(request, CloseSession):
+            self.sessions.close(key, nonce)
+            return Answer(key, SessionClosed(nonce), nonce[-TAG_BYTES:])
+        if public_key_problem(key) is not None:
+            return None
+        session = self.sessions.open(key, nonce, height, index, request.holder)
+        return Answer(key, SessionOpened(nonce, session.id), nonce[-TAG_BYTES:])
+
+    def _refuse_evicted(self, envelope: SignedCommands) -> Answer | None:
+        """Answer an envelope from the tombstone of its session; without that there is no client to answer."""
+        tombstone = self.sessions.tombstone(envelope.session)
+        if tombstone is None:
+            return None
+        refusal = self.sessions.refuse_evicted(tombstone, envelope.first, envelope.count)
+        return Answer(tombstone.public_key, refusal, tombstone.nonce[-TAG_BYTES:])
+
+    def _admit(
+        self, envelope: SignedCommands, commands: list[bytes], batch: _CurrentBatch
+    ) -> _Accepted | Answer | None:
+        """Accept an envelope for execution, or return the answer to give instead; None if there is no answer yet."""
+        session = self.sessions.get(envelope.session)
+        if session is None:
+            return self._refuse_evicted(envelope)
+        first, count = envelope.first, envelope.count
+        runs = batch.accepted_runs.setdefault(session.id, [])
+        # Before `sessions.admit`: the first envelope is not marked as executed there yet.
+        if _overlaps(runs, first, first + count - 1):
+            # A repetition within this batch. The first envelope is answered at the end of the batch.
+            return None
+        earlier_reply = self.sessions.admit(session, first, count, envelope.acknowledged)
+        if earlier_reply is not None:
+            if (session.id, first, count) in batch.repeated:
+                return None
+            batch.repeated.add((session.id, first, count))
+            return Answer(session.public_key, earlier_reply, session.nonce[-TAG_BYTES:])
+        problem = self._commands_problem(envelope, commands)
+        if problem is not None:
+            # The sequences stay unused, so the client may send other commands with them.
+            return Answer(
+                session.public_key,
+                Refusal(session.id, first, count, problem),
+                session.nonce[-TAG_BYTES:],
+            )
+        insort(runs, (first, first + count - 1))
+        self.sessions.begin(session, first, envelope.acknowledged, batch.height)
+        return _Accepted(session, envelope, commands)
+
+    def _commands_problem(self, envelope: SignedCommands, commands: list[bytes]) -> Reason | None:
+        if len(commands) != envelope.count:
+            return Reason.invalid("the envelope does not hold as many commands as it says")
+        return length_problem(envelope, commands, self._limits)
+
+    def _apply(
+        self,
+        ref: BatchRef,
+        height: int,
+        accepted: list[tuple[int, _Accepted]],
+        answers: list[Answer | None],
+        group: GroupView | None,
+    ) -> None:
+        """Execute a block: its hooks, and its envelopes within their sessions' budgets; fill in the answers."""
+        sessions, state, last = self.sessions, self.changes.state, self.last_block
+        version, origin = state.application_version, (state.names or self._first_names)[ref.origin]
+        header = BlockHeader(height, max(last.header.time_ms, ref.time_ms), last.hash, origin)
+        results: list[Result] = []
+        executed: list[bytes] = []
+        clients: list[tuple[bytes, int]] = []
+
+        def runs() -> Iterator[ClientRun]:
+            for index, entry in accepted:
+                session, envelope, start = entry.session, entry.envelope, len(results)
+                yield session.public_key, entry.commands, sessions.room(session, envelope.first)
+                own = tuple(results[start:])
+                reply = sessions.finish(session, envelope.first, envelope.count, envelope.acknowledged, height, own)
+                answers[index] = Answer(session.public_key, reply, session.nonce[-TAG_BYTES:])
+                if own:
+                    executed.extend(entry.commands[: len(own)])
+                    clients.append((session.public_key, len(own)))
+
+        self.runner.run_within(header, version, self._limits, runs(), results, group)
+        self.applied += len(results)
+        batch = CommittedBatch(
+            state.epoch,
+            height,
+            executed,
+            tuple(clients),
+            version,
+            self._limits,
+            header.time_ms,
+            last.hash,
+            origin,
+            group,
+        )
+        body = block_body(batch, results, self.runner.hook_failures, self.runner.emitted.events)
+        summary = BlockSummary(header, sha256(body).digest(), len(body))
+        self.last_block = LastBlock(header, summary.hash)
+        if self._history is not None:
+            self._history.append(summary, body)
+        if self._observer is not None:
+            self._observer.executed(batch, results)
+
+    def sync_blocks(self) -> None:
+        """Make the history durable. Call this before the state is, because its blocks are then not executed again."""
+        if self._history is not None:
+            self._history.sync()
+
+    def discard_blocks(self, after: int) -> None:
+        """Durably remove the blocks above a height from the history; raise StorageError if that fails."""
+        if self._history is not None:
+            self._history.discard_after(after)
+
+    def roots(self) -> tuple[bytes, bytes]:
+        """Return the state root at the current height, and the root of the library's own state."""
+        if self.rows is not None:
+            return self.flush().roots
+        own = sessions_root_of(self.sessions, self.changes.state, self.last_block)
+        return state_root_of(self.application, self.height), own
+
+    def roots_with_snapshot(self, chunk_bytes: int) -> tuple[bytes, bytes, bytes]:
+        """Return the `roots` and the Merkle root of the snapshot's chunks, which is empty unless it is certified."""
+        if not self.certifies_snapshots:
+            return *self.roots(), b""
+        parts, own = _parts_of(self.application, self.height), (self.changes.state, self.last_block)
+        head = merkle_root_of(
+            SnapshotStream(SnapshotHeader(self.height, self.sessions.dump(), *own), parts), chunk_bytes
+        )
+        return _digest_of(self.application, checked_parts(parts)), sessions_root_of(self.sessions, *own), head.root
+
+    def _typed_rows(self) -> Rows:
+        if self.rows is None:
+            raise TypeError("only a typed application has rows")
+        return self.rows
+
+    def flush(self) -> Trees:
+        """Hash what has changed in a typed state, the executor's own part included; return its trees."""
+        own = library_changes(self.height, self.changes.state, self.sessions.take_changed(), self.last_block)
+        return self._typed_rows().flush(own)
+
+    def read_library(self, trees: Trees) -> None:
+        """Take height, sessions and pending reconfigurations from a version of a typed state; raises as `restore`."""
+        nodes = self._typed_rows().nodes
+        library = LibraryRows.read(nodes, trees.library)
+        if (schema := schema_of(self.application)) is not None:
+            with in_shard(self.shard):
+                schema.check(lambda key: tree.read(nodes, trees.application, key))
+        self.sessions.load_each(library.sessions.values())
+        self.sessions.watch()  # the tree has them already
+        self.last_block = library.last_block
+        self.height, self.changes = library.height, ChangeStateMachine(library.changes)
+
+    def snapshot(self) -> Iterable[bytes]:
+        """Return the state at the current height, as a stream.
+
+        That of a state machine of bytes may be read while later batches are executed, and more than once.
+        """
+        if self.rows is not None:
+            self.flush()
+            return self.rows.stream()
+        header = SnapshotHeader(self.height, self.sessions.dump(), self.changes.state, self.last_block)
+        return SnapshotStream(header, _parts_of(self.application, self.height))
+
+    def restore(self, stream: Iterable[bytes | memoryview]) -> None:
+        """Replace the state by a snapshot, which may be cut into chunks anywhere. A typed state goes into memory.
+
+        Raise StorageError if the stream is malformed, ApplicationError if the state machine rejects its part, and
+        ConfigurationError if the state has a later version of the application, or another schema.
+        """
+        if self.rows is not None:
+            self.rows.restore(stream)
+            self.read_library(self.rows.trees)
+            return
+        header, parts = open_image(stream)
+        self.require_version(header.changes)
+        try:
+            self.sessions.load(header.sessions)
+        except DECODE_ERRORS as error:
+            raise StorageError(f"the sessions of the state cannot be decoded: {error}") from error
+        application, unreadable = self.application, list[BaseException]()
+        try:
+            if isinstance(application, LargeStateMachine):
+                application.restore_parts(_noting(parts, unreadable))
+            else:
+                application.restore(b"".join(_noting(parts, unreadable)))
+        except BaseException as error:
+            if error in unreadable:
+                # The state machine reads the parts from the disk while it restores them: not an error of its own.
+                raise
+            raise ApplicationError(f"the state machine cannot restore a snapshot: {error!r}") from error
+        self.last_block = header.last_block
+        # Last, as in `execute`: a thread that reads this height also finds its sessions.
+        self.height = header.height
+        self.changes = ChangeStateMachine(header.changes)
+
+    def query(self, request: bytes) -> Result:
+        """Return the application's answer about its current state, or what its query raised."""
+        with after_block(self.last_block.header, self.limits):
+            return b"" if request == READY_QUERY else self.runner.query(request, self.height)
+
+
+def _noting(parts: Iterable[bytes], errors: list[BaseException]) -> Iterator[bytes]:
+    """Yield the parts; note an error that reading them raises."""
+    try:
+        yield from parts
+    except BaseException as error:
+        errors.append(error)
+        raise
+
+
+def sessions_root_of(sessions: SessionTable, changes: ChangeState, last_block: LastBlock) -> bytes:
+    """Return the digest of the client sessions, the pending reconfigurations and the last block."""
+    return sha256(b"bftkit/around\x00" + sessions.root() + canonical((changes, last_block))).digest()
+
+
+def state_root_of(application: StateMachine, height: int) -> bytes:
+    """Return the digest of the application's state: its own `state_root()`, or else that of a snapshot.
+
+    Raise ApplicationError if the state machine raises or returns anything but 32 bytes.
+    """
+    own_root = getattr(application, "state_root", None)
+    # The snapshot has all of the state, so its digest identifies the state as well, only more slowly.
+    if own_root is None:
+        return _digest_of(application, checked_parts(_parts_of(application, height)))
+    root = call(f"state_root() has failed at height {height}", own_root)
+    if not isinstance(root, bytes) or len(root) != DIGEST_BYTES:
+        raise ApplicationError("state_root() must return 32 bytes")
+    return root
+
+
+def _digest_of(application: StateMachine, parts: Iterable[bytes]) -> bytes:
+    digest, is_large = sha256(b"bftkit/state\x00"), isinstance(application, LargeStateMachine)
+    for part in parts:
+        if is_large:
+            digest.update(len(part).to_bytes(8, "big"))  # replicas fetch part by part, so the cuts must be equal too
+        digest.update(part)
+    return digest.digest()
+
+
+def _parts_of(application: StateMachine, height: int) -> Iterable[bytes]:
+    """Return the state machine's snapshot, in one part or many."""
+    what = f"the state machine cannot give its state at height {height}"
+    if isinstance(application, LargeStateMachine):
+        parts = call(what, application.snapshot_parts)
+        if isinstance(parts, Iterator):
+            raise ApplicationError(
+                "snapshot_parts() must return what can be read twice, such as a list, not an iterator"
+            )
+        return parts
+    data = call(what, application.snapshot)
+    if not isinstance(data, bytes):
+        raise ApplicationError("snapshot() must return bytes")
+    return (data,)
+
+
+def _overlaps(runs: list[tuple[int, int]], first: int, last: int) -> bool:
+    """Return whether a run of sequences overlaps an accepted one. Since those are sorted, only two neighbours can."""
+    place = bisect_right(runs, (first, last))
+    return (place > 0 and runs[place - 1][1] >= first) or (place < len(runs) and runs[place][0] <= last)

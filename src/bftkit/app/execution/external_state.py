@@ -1,0 +1,182 @@
+"""Library data that an application with its own database commits beside its state.
+
+A replica always starts from its newest snapshot and reads the log behind it. An application with a database has most of
+that log behind it already. So the executor continues from the application's last commit, and stored checkpoint roots
+answer the replica's questions about the heights in between.
+"""
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from bftkit.app.execution.blocks import LastBlock
+from bftkit.app.execution.state_machine import DurableStateMachine
+from bftkit.app.execution.user_code import call
+from bftkit.core.checkpoint import Checkpoint
+from bftkit.core.ids import DECODE_ERRORS, canonical
+from bftkit.errors import ApplicationError, ConfigurationError
+from bftkit.protocol.reconfig.commands import ChangeState, ChangeStateMachine
+
+if TYPE_CHECKING:
+    from bftkit.app.execution.executor import Executor
+
+_PLACE, _ROOTS, _SESSION = "place", "landmark/", "session/"
+"""Names of the notes, or their prefixes. Databases hold them, so they never change."""
+
+
+class _Place(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The height of the last commit, and the cluster that it belongs to."""
+
+    genesis: bytes
+    height: int
+    changes: ChangeState
+    last_block: LastBlock
+
+
+class CheckpointRoots(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The state roots at one checkpoint."""
+
+    height: int
+    state_root: bytes
+    sessions_root: bytes
+    changes: ChangeState
+    """Pending reconfigurations at that height."""
+
+    def is_of(self, checkpoint: Checkpoint) -> bool:
+        """Return whether a checkpoint has the same height and roots."""
+        certified = (checkpoint.height, checkpoint.state_root, checkpoint.sessions_root)
+        return (self.height, self.state_root, self.sessions_root) == certified
+
+
+class DurableState:
+    """The executor's data in the application's database: client sessions, checkpoint roots, and the last height."""
+
+    def __init__(self, executor: "Executor", machine: DurableStateMachine, genesis: bytes) -> None:
+        self._executor = executor
+        self._machine = machine
+        self._genesis = genesis
+        self._last_commit: _Place | None = None
+        """The last commit of the previous run, from `load_commit` until `resume`."""
+        self._sessions: list[bytes] = []
+        self._roots: dict[int, CheckpointRoots] = {}
+        """By position."""
+        self._notes: dict[str, bytes | None] = {}
+        """Notes for the next commit, beside place and sessions."""
+        self._committed = 0
+        """Height of the last commit."""
+        executor.sessions.watch()
+
+    # -- at the start -----------------------------------------------------------------------------
+
+    def load_commit(self) -> None:
+        """Read the application's last commit.
+
+        Raise ApplicationError if that fails, and ConfigurationError if the commit belongs to another cluster or to a
+        later version of the application.
+        """
+        notes = dict(call("the state machine cannot return its last commit", self._machine.last_commit))
+        try:
+            self._last_commit = msgspec.msgpack.decode(notes[_PLACE], type=_Place) if notes else None
+            self._sessions = [notes[name] for name in notes if name.startswith(_SESSION)]
+            self._roots = {
+                int(name.removeprefix(_ROOTS)): msgspec.msgpack.decode(notes[name], type=CheckpointRoots)
+                for name in notes
+                if name.startswith(_ROOTS)
+            }
+        except (KeyError, *DECODE_ERRORS) as error:
+            raise ApplicationError(f"the notes of the last commit are damaged: {error!r}") from error
+        # With the height of another cluster, this replica would skip the first batches of its own.
+        if self._last_commit is not None and self._last_commit.genesis != self._genesis:
+            raise ConfigurationError("the database of the state machine belongs to another cluster")
+        if self._last_commit is not None:
+            self._executor.require_version(self._last_commit.changes)
+        # If the executor restores another state instead, the next commit deletes all these notes; `resume` keeps them.
+        self._notes = dict.fromkeys(notes)
+
+    @property
+    def has_commit(self) -> bool:
+        """Return whether `load_commit` has found a commit; ask before `resume`."""
+        return self._last_commit is not None
+
+    def assume_checkpoint(self, checkpoint: Checkpoint) -> bool:
+        """Set the executor to a snapshot's height if the application had exactly that state; return whether it had.
+
+        The replica is built for this height. `resume` then moves the executor to the application's real height.
+        """
+        roots = self._roots.get(checkpoint.position)
+        if roots is None or not roots.is_of(checkpoint):
+            return False
+        # `resume` loads the sessions. No batch is executed before that.
+        self._executor.height, self._executor.changes = roots.height, ChangeStateMachine(roots.changes)
+        return True
+
+    def resume(self, logged: int) -> None:
+        """Continue from the application's last commit, unless another state was restored since `load_commit`.
+
+        `logged` is the last height in the log. Raise ConfigurationError if the commit is beyond it: then database and
+        log are of different nodes, or one of them was restored from a backup.
+        """
+        commit, self._last_commit = self._last_commit, None
+        if commit is not None:
+            # The log is synced before each commit, so a database made by this node is never ahead of its log.
+            if commit.height > logged:
+                raise ConfigurationError(
+                    f"the database of the state machine is at height {commit.height}, but the log ends at {logged}; "
+                    "remove the database, and the node builds the state again from its snapshot and the log"
+                )
+            executor = self._executor
+            executor.height, executor.changes = commit.height, ChangeStateMachine(commit.changes)
+            executor.last_block = commit.last_block
+            try:
+                executor.sessions.load_each(self._sessions)
+            except DECODE_ERRORS as error:
+                raise ApplicationError(f"the notes of the last commit are damaged: {error!r}") from error
+            # Loading has marked every session as changed. The database holds them already, so the record of changes
+            # starts again.
+            executor.sessions.watch()
+            self._notes, self._committed = {}, commit.height
+        self._sessions = []
+
+    # -- later ------------------------------------------------------------------------------------
+
+    @property
+    def has_news(self) -> bool:
+        """Return whether anything was executed or restored since the last commit."""
+        return self._committed != self._executor.height or bool(self._notes)
+
+    def commit(self) -> None:
+        """Let the application commit its changes with all notes; raise ApplicationError if that fails."""
+        executor, notes = self._executor, self._notes
+        # Only the changed sessions: a commit costs as much as its batches, and not as much as all open sessions.
+        for key, data in executor.sessions.take_changed().items():
+            notes[_SESSION + "/".join(map(str, key))] = data
+        # Place and sessions are committed in one transaction with the state. If they were of another moment, a command
+        # could be executed twice after a crash (decision 0031).
+        notes[_PLACE] = canonical(_Place(self._genesis, executor.height, executor.changes.state, executor.last_block))
+        self._notes, self._committed = {}, executor.height
+        call(f"the state machine cannot commit height {executor.height}", self._machine.commit, executor.height, notes)
+
+    def record_roots(self, position: int, state_root: bytes, sessions_root: bytes) -> None:
+        """Store the roots of the state at a position that was just executed."""
+        executor = self._executor
+        roots = CheckpointRoots(executor.height, state_root, sessions_root, executor.changes.state)
+        self._roots[position] = roots
+        self._notes[f"{_ROOTS}{position}"] = canonical(roots)
+
+    def restored(self, checkpoint: Checkpoint) -> None:
+        """Start again from a checkpoint whose state the executor has restored."""
+        self._last_commit, self._sessions = None, []
+        # The stored roots belong to the state that was replaced, so all of them are deleted.
+        self.forget(below=max(self._roots, default=0) + 1)
+        self.record_roots(checkpoint.position, checkpoint.state_root, checkpoint.sessions_root)
+
+    def forget(self, below: int) -> None:
+        """Delete the roots below a position: a snapshot there is durable, so the replica will not start before it."""
+        for position in [known for known in self._roots if known < below]:
+            del self._roots[position]
+            self._notes[f"{_ROOTS}{position}"] = None
+
+    def roots_at(self, position: int) -> tuple[bytes, bytes] | None:
+        """Return state root and sessions root at a position, or None if they are not stored."""
+        roots = self._roots.get(position)
+        return None if roots is None else (roots.state_root, roots.sessions_root)

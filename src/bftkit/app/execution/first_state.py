@@ -1,0 +1,52 @@
+"""The state before the first block: what the application's `genesis` makes of the arguments in the genesis file."""
+
+from bftkit.app.execution.context import CommandContext
+from bftkit.app.execution.governing import in_group
+from bftkit.app.execution.shard import Shard, in_shard
+from bftkit.app.execution.state_machine import StateMachine, application_name, schema_of
+from bftkit.app.execution.user_code import call_in, shown
+from bftkit.core.checkpoint import EMPTY_CHECKPOINT
+from bftkit.core.epoch import EpochConfig, Genesis, Limits
+from bftkit.core.genesis_arguments import EncodedArguments, decode_arguments
+from bftkit.errors import ConfigurationError, Rejected
+
+
+def begin(machine: StateMachine, genesis: Genesis) -> None:
+    """Give a new state machine the state that an epoch starts from, if that is the first one; raises as `run_genesis`.
+
+    A later epoch and a restored cluster start from a snapshot.
+    """
+    if genesis.start == EMPTY_CHECKPOINT:
+        config = genesis.config
+        governed = config if config.is_governed else None
+        with in_shard(Shard.of(genesis)):
+            run_genesis(machine, genesis.arguments, config.application_version, config.limits, governed)
+
+
+def run_genesis(
+    machine: StateMachine,
+    arguments: EncodedArguments,
+    version: int,
+    limits: Limits,
+    governed: EpochConfig | None = None,
+) -> None:
+    """Call the `genesis` of a new state machine, if it has one; `governed` is what `members` reads in it.
+
+    Raises ConfigurationError if it does not take these arguments, or raises anything.
+    """
+    hook, name = getattr(machine, "genesis", None), application_name(machine)
+    values = decode_arguments(arguments)
+    if (schema := schema_of(machine)) is not None:
+        schema.begin()
+    if not callable(hook):
+        if values:
+            raise ConfigurationError(f"there are genesis arguments ({', '.join(values)}), but {name} has no genesis")
+        return
+    try:
+        with in_group(governed):
+            call_in(CommandContext(None, version, limits), hook, values)
+    except ConfigurationError:
+        raise
+    except (Exception, SystemExit) as error:
+        problem = f"refuses to start: {error}" if isinstance(error, Rejected) else f"has raised {shown(error)}"
+        raise ConfigurationError(f"the genesis of {name} {problem}") from error

@@ -1,0 +1,66 @@
+"""The executor's own part of a typed state: last block, pending reconfigurations and sessions, as rows of a tree.
+
+They are committed together with the application's rows, so no command is executed twice after a crash. And the sessions
+root covers them in the same way, so that a peer cannot make up any byte of a snapshot.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from bftkit.app.execution.blocks import LastBlock
+from bftkit.app.execution.sessions import RowKey
+from bftkit.core.bounds import Number
+from bftkit.core.checkpoint import Checkpoint
+from bftkit.core.ids import DECODE_ERRORS, canonical
+from bftkit.errors import StateDamaged
+from bftkit.protocol.reconfig.commands import ChangeState
+from bftkit.protocol.state import tree
+from bftkit.protocol.state.database import MemoryDatabase
+from bftkit.protocol.state.nodes import NodeStore, Ref
+from bftkit.protocol.state.rows import Rows
+from bftkit.protocol.state.stream import Loader, StreamReader
+
+_PLACE, _BLOCK = b"place", b"block"
+
+
+def library_changes(
+    height: int, changes: ChangeState, sessions: Mapping[RowKey, bytes | None], last_block: LastBlock
+) -> dict[bytes, bytes | None]:
+    """Return the rows to write for a height, given the sessions that have changed, and the last block."""
+    rows = {_PLACE: canonical((height, changes)), **{canonical(id): data for id, data in sessions.items()}}
+    return rows | {_BLOCK: canonical(last_block)}
+
+
+class LibraryRows(NamedTuple):
+    """The library's rows of one state."""
+
+    height: int
+    changes: ChangeState
+    sessions: dict[bytes, bytes]
+    """Encoded sessions and results, by the key of their row."""
+    last_block: LastBlock
+
+    @classmethod
+    def read(cls, nodes: NodeStore, root: Ref) -> "LibraryRows":
+        """Read them from their tree. Raises StateDamaged."""
+        rows = {key: tree.read(nodes, root, key) or b"" for key in tree.keys_in(nodes, root)}
+        try:
+            height, changes = msgspec.msgpack.decode(rows.pop(_PLACE, b""), type=tuple[Number, ChangeState])
+            last_block = msgspec.msgpack.decode(rows.pop(_BLOCK, b""), type=LastBlock)
+        except DECODE_ERRORS as error:
+            raise StateDamaged(f"the state has no height: {error}") from error
+        return cls(height, changes, rows, last_block)
+
+    @classmethod
+    def from_stream(cls, stream: Iterable[bytes], checkpoint: Checkpoint) -> "LibraryRows":
+        """Read them from the beginning of a stream; raise StateDamaged if that is not of the checkpoint."""
+        reader = StreamReader(stream)
+        loader = Loader(MemoryDatabase(), reader)
+        return cls.read(loader.nodes, loader.tree(reader.top(checkpoint).library, is_indexed=False))
+
+    def sessions_root(self) -> bytes:
+        """Return their root."""
+        place = library_changes(self.height, self.changes, {}, self.last_block)
+        return Rows().flush({**self.sessions, **place}).roots[1]

@@ -1,0 +1,47 @@
+"""Check a state machine before it is replicated: mistakes should show at the start, not at the first checkpoint."""
+
+import inspect
+import sys
+from typing import Any
+
+from bftkit.app.execution.state_machine import DurableStateMachine, LargeStateMachine
+from bftkit.app.execution.user_code import HIGHEST_LIMIT, shown
+from bftkit.errors import ConfigurationError
+
+_REQUIRED = ("apply", "snapshot", "restore")
+_SYNCHRONOUS = (*_REQUIRED, "query", "check", "genesis", "on_change", "on_evidence", "state_root")
+
+
+def require_machine(machine: Any) -> None:
+    """Raise ConfigurationError, with one clear sentence, if an object cannot be replicated."""
+    if isinstance(machine, type):
+        name = machine.__name__
+        raise ConfigurationError(f"a node needs an object of {name}, not the class itself: write {name}()")
+    if sys.getrecursionlimit() > HIGHEST_LIMIT:
+        raise ConfigurationError(
+            f"sys.getrecursionlimit() is {sys.getrecursionlimit():,}; in a program with a node it must be at most "
+            f"{HIGHEST_LIMIT:,}, because a recursion in a command has to end at the same depth on all members"
+        )
+    name = type(machine).__name__
+    missing = [method for method in _REQUIRED if not callable(getattr(machine, method, None))]
+    if missing:
+        raise ConfigurationError(
+            f"{name} has no {' and no '.join(missing)}: a state machine has apply, snapshot and restore, or is a class "
+            "derived from bftkit.Replicated"
+        )
+    for method in _SYNCHRONOUS:
+        if inspect.iscoroutinefunction(getattr(machine, method, None)):
+            raise ConfigurationError(f"{name}.{method} must not be `async def`: all replicas have to execute it alike")
+    batch = getattr(machine, "apply_batch", None)
+    if batch is not None and not inspect.isgeneratorfunction(batch):
+        raise ConfigurationError(f"{name}.apply_batch must be a generator: yield the result of each command")
+    # Large states and databases are not read for a check.
+    if not isinstance(machine, LargeStateMachine | DurableStateMachine):
+        try:
+            state = machine.snapshot()
+        except ConfigurationError:
+            raise
+        except Exception as error:
+            raise ConfigurationError(f"{name}.snapshot cannot encode the state: {shown(error)}") from error
+        if not isinstance(state, bytes):
+            raise ConfigurationError(f"{name}.snapshot must return bytes, not {type(state).__name__}")

@@ -1,0 +1,113 @@
+"""Encode the replicated state as a stream of bytes, so that memory need not hold it as a whole.
+
+::
+
+    length 8 | header | length 8 | part | length 8 | part | ...
+
+The header holds the library's own state, the parts are those of the state machine. The reader returns the parts as they
+were written, wherever the stream was cut into chunks in between.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from bftkit.app.execution.blocks import LastBlock
+from bftkit.core.bounds import Number
+from bftkit.core.ids import DECODE_ERRORS, canonical
+from bftkit.errors import ApplicationError, StorageError
+from bftkit.protocol.reconfig.commands import ChangeState
+
+_LENGTH_BYTES = 8
+
+
+class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The library's own part of the replicated state."""
+
+    height: Number
+    sessions: Annotated[bytes, Meta(max_length=2**32 - 1)]
+    changes: ChangeState
+    last_block: LastBlock
+
+
+class SnapshotStream:
+    """The state at one height, as an iterable of bytes. It may be read later, on another thread, and more than once."""
+
+    def __init__(self, header: SnapshotHeader, parts: Iterable[bytes]) -> None:
+        self._header = canonical(header)
+        self._parts = parts
+
+    def __iter__(self) -> Iterator[bytes]:
+        """Yield the stream. Raise ApplicationError if the state machine fails to return its parts."""
+        yield len(self._header).to_bytes(_LENGTH_BYTES, "big") + self._header
+        for part in checked_parts(self._parts):
+            # Length and part are separate items, since joining them would copy the part.
+            yield len(part).to_bytes(_LENGTH_BYTES, "big")
+            yield part
+
+
+def checked_parts(parts: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the parts of a state machine's state.
+
+    Raise ApplicationError if it raises or returns something else than bytes.
+    """
+    try:
+        for part in parts:
+            if not isinstance(part, bytes):
+                raise ApplicationError("the parts of a state must be bytes")
+            yield part
+    except ApplicationError:
+        raise
+    except Exception as error:
+        raise ApplicationError(f"the state machine cannot give a part of its state: {error!r}") from error
+
+
+def open_image(stream: Iterable[bytes | memoryview]) -> tuple[SnapshotHeader, Iterator[bytes]]:
+    """Return the header of a stream and an iterator of the parts behind it, which reads the stream on demand.
+
+    Both this function and the iterator raise StorageError if the stream is malformed or ends too early.
+    """
+    reader = _Reader(stream)
+    try:
+        header = reader.part()
+        if header is None:
+            raise StorageError("the state is empty")
+        return msgspec.msgpack.decode(header, type=SnapshotHeader), iter(reader.part, None)
+    except DECODE_ERRORS as error:
+        raise StorageError(f"the state cannot be decoded: {error}") from error
+
+
+class _Reader:
+    """Splits a stream into its parts, wherever the stream is cut."""
+
+    def __init__(self, stream: Iterable[bytes | memoryview]) -> None:
+        self._stream = iter(stream)
+        self._buffer = bytearray()
+
+    def part(self) -> bytes | None:
+        """Return the next part; None at the end."""
+        if not self._fill(_LENGTH_BYTES):
+            if self._buffer:
+                raise StorageError("the state ends within a length")
+            return None
+        length = int.from_bytes(self._take(_LENGTH_BYTES), "big")
+        if not self._fill(length):
+            raise StorageError("the state ends within a part")
+        return self._take(length)
+
+    def _fill(self, length: int) -> bool:
+        """Read until `length` bytes are buffered; return False if the stream ends before."""
+        while len(self._buffer) < length:
+            piece = next(self._stream, None)
+            if piece is None:
+                return False
+            self._buffer += piece
+        return True
+
+    def _take(self, length: int) -> bytes:
+        # Through a view, because a slice of a bytearray would be one more copy.
+        taken = bytes(memoryview(self._buffer)[:length])
+        del self._buffer[:length]
+        return taken

@@ -1,0 +1,447 @@
+"""Call the user's state machine, and turn what it raises into results.
+
+All replicas execute the same command in the same state, so all of them see the same exception. It becomes the result of
+that command, and the group goes on. Only an exception that may belong to one machine alone stops a node: it has run out
+of memory, its disk has failed, or its program ends.
+"""
+
+import errno
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import nullcontext
+from decimal import ROUND_HALF_EVEN, Context, DivisionByZero, InvalidOperation, Overflow, localcontext
+from functools import partial
+from typing import Any, ParamSpec, TypeVar
+
+import msgspec
+
+from bftkit.app.execution.blocks import BlockHeader, current_block
+from bftkit.app.execution.context import CommandContext, executing, set_context
+from bftkit.app.execution.events import BlockEvents, current_events
+from bftkit.app.execution.governing import GroupCalls, GroupView, in_group
+from bftkit.app.execution.hooks import BlockHooks, BytesHooks, Hook, group_hooks
+from bftkit.app.execution.requests import CommandFailure, Result
+from bftkit.app.execution.sessions import RESULT_OVERHEAD_BYTES
+from bftkit.app.execution.shard import Shard, in_shard
+from bftkit.app.execution.state_machine import SCHEMA_QUERY, schema_of
+from bftkit.core.batch import CommittedBatch
+from bftkit.core.bounds import clipped
+from bftkit.core.epoch import EpochConfig, Limits
+from bftkit.core.limits import excess
+from bftkit.core.skip import skip_advice
+from bftkit.errors import ApplicationError, Rejected
+from bftkit.protocol.state.rows import StateFailure
+
+P = ParamSpec("P")
+A = TypeVar("A")
+T = TypeVar("T")
+
+MAX_REASON_CHARACTERS = 1_000
+"""Maximum length of the reason of a `Rejected`; the rest is cut off."""
+
+MAX_PORTION = 256
+"""Most commands in one call of `apply_batch`: after a failure it is called again with the rest, which is copied."""
+
+NO_QUERIES = "the state machine answers no queries"
+
+HEADROOM = 850
+"""Calls that the state machine may nest before Python raises RecursionError."""
+
+HIGHEST_LIMIT = 10_000
+"""Highest recursion limit of a program that runs a node: with more, each batch would take milliseconds."""
+
+CALLS_AROUND = 20
+"""More calls than lie between `near_fixed_depth` and an `at_fixed_depth` within it."""
+
+CALLS_OF_A_LOOP = 52
+"""More calls than lie between the start of a node's event loop and an `at_fixed_depth` on it."""
+
+_DECIMALS = Context(
+    prec=28,
+    rounding=ROUND_HALF_EVEN,
+    Emin=-999_999,
+    Emax=999_999,
+    capitals=1,
+    clamp=0,
+    flags=[],
+    traps=[DivisionByZero, Overflow, InvalidOperation],
+)
+"""Python's usual rules for decimal numbers: the program around a node may have set others."""
+
+_NO_GROUP = nullcontext()
+
+SKIPPED = CommandFailure("Skipped")
+"""The result of a command that the operators have excluded with the setting `skip`."""
+
+
+class FailedCall(msgspec.Struct, frozen=True):
+    """A command or query that raised an exception, for the log of the node."""
+
+    height: int
+    """Height of the command, or of the state that a query has read."""
+    index: int | None
+    """Place among the commands that were executed at this height, from 0; hooks and scheduled commands count from -1
+    downwards. None for a query."""
+    error: BaseException
+    is_check: bool = False
+    """Whether a check has raised it, and not a query."""
+
+
+ClientRun = tuple[bytes, Sequence[bytes], int]
+"""The key of a client, successive commands of it, and the bytes of results from which on no further one may run."""
+
+ReportFailure = Callable[[FailedCall], None]
+"""Is called with each failure, on the thread that executes commands."""
+
+
+class CommandRunner:
+    """Executes commands on a state machine; returns one result for each, also for those that raise."""
+
+    def __init__(
+        self,
+        machine: Any,
+        skip: frozenset[tuple[int, int]] = frozenset(),
+        report: ReportFailure = lambda failed: None,
+        config: Callable[[], EpochConfig | None] = lambda: None,
+        shard: Shard | None = None,
+    ) -> None:
+        """`skip` holds height and index of commands that are not executed, and fail instead.
+
+        `report` is called for exceptions other than `Rejected`, and for all exceptions of hooks. `config` returns the
+        configuration that queries see, if the application governs.
+        """
+        self._machine = machine
+        self._apply: Callable[[bytes], Any] = machine.apply
+        self._apply_batch: Callable[[Sequence[bytes]], Iterator[Any]] | None = getattr(machine, "apply_batch", None)
+        self.skip = skip
+        self._report = report
+        self._progress: tuple[int, list[Result]] | None = None
+        """Height and results so far of the batch that is being executed."""
+        self._hooks: BlockHooks = getattr(machine, "__bftkit_hooks__", None) or BytesHooks(machine)
+        self._config = config
+        self._shard = shard
+        self.takes_evidence: bool = bool(self._hooks.on_evidence)
+        self.group_calls: GroupCalls | None = None
+        """The requests that the last block has made; None if it had no `GroupView`."""
+        self.hooks_run: int = 0
+        """How many hooks and scheduled commands the last block has called."""
+        self.hook_failures: list[CommandFailure] = []
+        """What those of them have raised that failed."""
+        self._hook: int | None = None
+        """Index of the hook that is being executed."""
+        self.emitted: BlockEvents = BlockEvents(self._running_index)
+        """The events of the last block."""
+
+    def _running_index(self) -> int:
+        return (self.running or (0, 0))[1]
+
+    def next_due_ms(self) -> int | None:
+        """Return when the state machine wants its next block, or None; raises only errors of the database."""
+        try:
+            return self._hooks.next_due_ms()
+        except StateFailure as failure:
+            raise failure.error from None
+
+    @property
+    def running(self) -> tuple[int, int] | None:
+        """Return height and index of the command that is being executed; any thread may call this."""
+        progress, hook = self._progress, self._hook
+        return None if progress is None else (progress[0], len(progress[1]) if hook is None else hook)
+
+    def run(self, batch: CommittedBatch) -> list[Result]:
+        """Execute a block, with its hooks; return the results of its commands.
+
+        Raise ApplicationError if this node must stop.
+        """
+        results: list[Result] = []
+        runs, start = [], 0
+        for client, count in batch.clients or ((b"", len(batch.commands)),):
+            runs.append((client, batch.commands[start : start + count], sys.maxsize))
+            start += count
+        self.run_within(BlockHeader.of(batch), batch.application_version, batch.limits, runs, results, batch.group)
+        return results
+
+    def run_within(
+        self,
+        header: BlockHeader,
+        version: int,
+        limits: Limits,
+        runs: Iterable[ClientRun],
+        results: list[Result],
+        group: GroupView | None = None,
+    ) -> None:
+        """Execute each run until it has used up its room, and append the results to an empty list; raises as `run`.
+
+        `runs` is read one by one, so a generator finds the results of a run in the list before it yields the next.
+        """
+        self._progress, self.hooks_run, self.hook_failures = (header.height, results), 0, []
+        if self.emitted.events:
+            self.emitted = BlockEvents(self._running_index)
+        token = current_block.set((header, self._hooks.timers, limits))
+        events_token = current_events.set(self.emitted)
+        self.group_calls = None if group is None else GroupCalls(group, header.height)
+        try:
+            with _NO_GROUP if group is None else in_group(group.config, self), in_shard(self._shard):
+                at_fixed_depth(partial(self._run, header, version, limits, runs), results)
+        except StateFailure as failure:
+            raise failure.error from None
+        finally:
+            self._progress = None
+            current_block.reset(token)
+            current_events.reset(events_token)
+
+    def _run(
+        self, header: BlockHeader, version: int, limits: Limits, runs: Iterable[ClientRun], results: list[Result]
+    ) -> None:
+        height, hooks = header.height, self._hooks
+        with executing(b"", version):
+            if self.group_calls is not None:
+                for hook in group_hooks(hooks, self.group_calls.view):
+                    self._run_hook(hook, height, version, limits)
+            for hook in hooks.due(header.time_ms):
+                self._run_hook(hook, height, version, limits)
+                if self.emitted.is_full:
+                    break
+            for client, commands, room in runs:
+                # No `executing` for each client: that would cost as much as ten quick commands.
+                set_context(CommandContext(client, version, limits))
+                with localcontext(_DECIMALS):
+                    if self._apply_batch is None:
+                        self._run_each(commands, room, height, limits, results)
+                    else:
+                        self._run_portions(self._apply_batch, commands, room, height, limits, results)
+            for hook in hooks.at_end:
+                self._run_hook(hook, height, version, limits)
+
+    def _run_hook(self, hook: Hook, height: int, version: int, limits: Limits) -> None:
+        self.hooks_run += 1
+        index = -self.hooks_run
+        if (height, index) in self.skip:
+            self.hook_failures.append(SKIPPED)
+            return
+        set_context(CommandContext(hook.client, version, limits))
+        self._hook = index
+        try:
+            with localcontext(_DECIMALS):
+                hook.call()
+        except BaseException as error:
+            self.hook_failures.append(self._failure(error, height, index))
+        finally:
+            self._hook = None
+
+    def _run_each(
+        self, commands: Sequence[bytes], room: int, height: int, limits: Limits, results: list[Result]
+    ) -> None:
+        apply, skip, longest = self._apply, self.skip, limits.max_result_bytes
+        for command in commands:
+            if room <= 0:
+                return
+            if skip and (height, len(results)) in skip:
+                result: Result = SKIPPED
+            else:
+                try:
+                    result = apply(command)
+                    if type(result) is not bytes:
+                        raise TypeError(f"apply() must return bytes, not {type(result).__name__}")
+                except BaseException as error:
+                    result = self._failure(error, height, len(results))
+            size = len(result)
+            if size > longest:
+                result = _within_limit(result, limits)
+                size = len(result)
+            room -= size + RESULT_OVERHEAD_BYTES
+            results.append(result)
+
+    def _run_portions(
+        self,
+        apply_batch: Callable[[Sequence[bytes]], Iterator[Any]],
+        commands: Sequence[bytes],
+        room: int,
+        height: int,
+        limits: Limits,
+        results: list[Result],
+    ) -> None:
+        first, end = len(results), len(results) + len(commands)
+        # The room counts between two calls only: a generator may have executed more commands than it has yielded.
+        while (begin := len(results)) < end and room > 0:
+            if (height, begin) in self.skip:
+                results.append(SKIPPED)
+                room -= len(SKIPPED) + RESULT_OVERHEAD_BYTES
+                continue
+            until = min(
+                [end, begin + MAX_PORTION, *(index for at, index in self.skip if at == height and index > begin)]
+            )
+            try:
+                for result in apply_batch(commands[begin - first : until - first]):
+                    if len(results) == until:
+                        raise ValueError("apply_batch() has yielded more results than there are commands")
+                    is_usual = type(result) is bytes and len(result) <= limits.max_result_bytes
+                    results.append(result if is_usual else self._unusual(result, height, limits, len(results)))
+                if len(results) < until:
+                    raise ValueError("apply_batch() has yielded fewer results than there are commands")
+            except BaseException as error:
+                # The generator may also raise behind the last result. Then its command has failed.
+                del results[until - 1 :]
+                results.append(self._failure(error, height, len(results)))
+            room -= sum(map(len, results[begin:])) + RESULT_OVERHEAD_BYTES * (len(results) - begin)
+
+    def _unusual(self, result: Any, height: int, limits: Limits, index: int) -> Result:
+        if type(result) is bytes:
+            return _within_limit(result, limits)
+        return self._failure(TypeError(f"apply_batch() must yield bytes, not {type(result).__name__}"), height, index)
+
+    def _failure(self, error: BaseException, height: int, index: int) -> CommandFailure:
+        """Return an exception as a result; raise ApplicationError if this node must stop, or the database's error."""
+        if isinstance(error, StateFailure):
+            raise error.error
+        if is_local(error):
+            raise ApplicationError(
+                f"the state machine has raised {shown(error)} at command {height}/{index}. {skip_advice(height, index)}"
+            ) from error
+        self.emitted.undo(index)
+        if self.group_calls is not None:
+            self.group_calls.undo(index)
+        # No client hears of a hook's refusal, so the log must.
+        if index < 0 or not isinstance(error, Rejected):
+            self._report(FailedCall(height, index, error))
+        return failure_of(error)
+
+    def query(self, request: bytes, height: int, check: Callable[[bytes], bytes] | None = None) -> Result:
+        """Return the answer to a query about the present state, after `height`; raises only errors of the database.
+
+        `check` is called in place of the state machine's `query`.
+        """
+        config = self._config()
+        with _NO_GROUP if config is None else in_group(config), in_shard(self._shard):
+            return at_fixed_depth(partial(self._query, height, check), request)
+
+    def _query(self, height: int, check: Callable[[bytes], bytes] | None, request: bytes) -> Result:
+        if check is None and request == SCHEMA_QUERY and schema_of(self._machine) is None:
+            return b""
+        query = check or getattr(self._machine, "query", None)
+        if query is None:
+            return CommandFailure("", NO_QUERIES)
+        # A query changes no state, so even an exception that concerns this machine alone need not stop the node.
+        try:
+            with localcontext(_DECIMALS):
+                answer = query(request)
+            if type(answer) is not bytes:
+                raise TypeError(f"query() must return bytes, not {type(answer).__name__}")
+        except StateFailure as failure:
+            raise failure.error from None
+        except BaseException as error:
+            if not isinstance(error, Rejected):
+                self._report(FailedCall(height, None, error, is_check=check is not None))
+            return failure_of(error)
+        return answer
+
+
+def _within_limit(result: Result, limits: Limits) -> Result:
+    """Return what stands for a result that is too large. A typed class has undone such a command and raised."""
+    if isinstance(result, CommandFailure):
+        return result
+    problem = excess("its result", len(result), limits, "max_result_bytes")
+    return CommandFailure("ResultTooLarge", f"the command was executed, but {problem}")
+
+
+def is_local(error: BaseException) -> bool:
+    """Return whether an exception may belong to this machine alone, so that its node must stop."""
+    errors = [error]
+    for each in errors:  # the list grows: a recursion could end at another depth on each replica
+        if isinstance(each, BaseExceptionGroup):
+            errors += each.exceptions
+        elif (
+            isinstance(each, MemoryError)
+            or not isinstance(each, Exception)
+            # `datetime.fromtimestamp` reports a large argument as EOVERFLOW, on every machine.
+            or (isinstance(each, OSError) and each.errno not in (None, errno.EOVERFLOW))
+        ):
+            return True
+    return False
+
+
+def failure_of(error: BaseException) -> CommandFailure:
+    """Return an exception as a result that is equal on every replica."""
+    # Not its text: that may hold an address in memory, or the order of a set.
+    if isinstance(error, Rejected):
+        try:
+            reason = error.reason
+        except Exception:  # a subclass may lack it, or compute it
+            reason = None
+        if isinstance(reason, str):
+            return CommandFailure("", clipped(reason, MAX_REASON_CHARACTERS))
+    return CommandFailure(clipped(type(error).__name__, MAX_REASON_CHARACTERS))
+
+
+def call(what: str, function: Callable[P, T], /, *arguments: P.args, **options: P.kwargs) -> T:
+    """Call a method of the state machine that must succeed; raise ApplicationError, beginning with `what`, if not."""
+    try:
+        return at_fixed_depth(lambda _: function(*arguments, **options), None)
+    except BaseException as error:
+        raise ApplicationError(f"{what}: {shown(error)}") from error
+
+
+def call_in(context: CommandContext, function: Callable[[A], T], argument: A) -> T:
+    """Call a function outside a block as commands are called: in a context, and with their stack and decimals."""
+    with executing(b""), localcontext(_DECIMALS):
+        set_context(context)
+        return at_fixed_depth(function, argument)
+
+
+def shown(error: BaseException) -> str:
+    """Return the `repr` of an exception, or its type if users' code fails at that."""
+    try:
+        return repr(error)
+    except Exception:
+        return type(error).__name__
+
+
+def missing_calls() -> int:
+    """Return how many calls the stack lacks, so that exactly `HEADROOM` more may be nested; negative if too deep."""
+    try:
+        # The only exact way to learn the depth: Python counts some calls of C code too.
+        sys.setrecursionlimit(1)
+    except RecursionError as error:
+        depth = int(str(error).partition("depth ")[2].partition(":")[0])
+        return sys.getrecursionlimit() - HEADROOM - depth
+    raise RuntimeError("Python has accepted a recursion limit of 1")
+
+
+def has_stack_room() -> bool:
+    """Return whether the caller's stack is shallow enough to call `near_fixed_depth`."""
+    return missing_calls() >= CALLS_AROUND
+
+
+def at_fixed_depth(function: Callable[[A], T], argument: A) -> T:
+    """Call a function so deep in the stack that a recursion in it ends at the same place on every replica.
+
+    Replicas run the state machine on an event loop or in a thread, at various depths. Without this, a recursive command
+    could fail on one of them alone. `missing_calls` must not be negative. Raise ApplicationError if the program has
+    set a recursion limit that is too high for this.
+    """
+    calls = missing_calls()
+    if calls > HIGHEST_LIMIT:
+        raise ApplicationError(f"sys.getrecursionlimit() must be at most {HIGHEST_LIMIT:,} in a program with a node")
+    return _descend(calls, function, argument)
+
+
+def near_fixed_depth(function: Callable[[A], T], argument: A, room: int = CALLS_AROUND) -> T:
+    """Call a function `room` calls above the fixed depth: each `at_fixed_depth` within it then costs a few only."""
+    calls = missing_calls() - room
+    return function(argument) if calls > HIGHEST_LIMIT else _descend(calls, function, argument)
+
+
+def run_near_fixed_depth(run_loop: Callable[[], T]) -> T:
+    """Run an event loop so deep in the stack that the commands which are executed on it need few further calls."""
+
+    def run(_: None) -> T:
+        return run_loop()
+
+    # CPython keeps frames in chunks of 16 KiB, and maps and unmaps one for every call that crosses the end of the last.
+    # A frame of just over 512 KiB gets a chunk of twice that size, whose rest holds all frames of the loop.
+    run.__code__ = run.__code__.replace(co_stacksize=1 << 16)
+    return near_fixed_depth(run, None, CALLS_OF_A_LOOP)
+
+
+def _descend(calls: int, function: Callable[[A], T], argument: A) -> T:
+    return function(argument) if calls <= 0 else _descend(calls - 1, function, argument)

@@ -1,0 +1,243 @@
+"""The schema in the replicated state, and a program that follows it (decision 0101).
+
+A program may be newer than the schema in force. Until the upgrade it decodes calls and encodes values with the wire
+types of that schema, so it agrees with the members that still run the old program.
+"""
+
+import operator
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from functools import reduce
+from typing import Any, NamedTuple
+
+import msgspec
+
+from bftkit.app.execution.shard import shard
+from bftkit.app.execution.user_code import is_local
+from bftkit.app.typed.encoding import decoder_for, dump, require_bounded
+from bftkit.app.typed.keys import field_key
+from bftkit.app.typed.procedures import Procedure, without_defaults
+from bftkit.app.typed.replicated import StateField
+from bftkit.app.typed.schema import (
+    SCHEMA_ROW,
+    Schema,
+    decode_schema,
+    differences,
+    method_conflicts,
+    schema_row_of,
+)
+from bftkit.app.typed.shapes import wire_type
+from bftkit.app.typed.transaction import ObjectState
+from bftkit.app.typed.values import ValueCodec, refuse_decimal_nan
+from bftkit.core.ids import DECODE_ERRORS, canonical
+from bftkit.errors import ConfigurationError, Rejected
+from bftkit.protocol.reconfig.change import MAX_SCHEMA_BYTES
+
+ReadRow = Callable[[bytes], bytes | None]
+"""Returns the encoded row of a key in some state, or None."""
+
+
+class Calls:
+    """Decodes calls of the commands, or of the queries, of one schema."""
+
+    def __init__(self, name: str, procedures: Iterable[Procedure], kind: str) -> None:
+        self.procedures: list[Procedure] = [each for each in procedures if each.schema.kind == kind]
+        self.problem: str = f"{name} has no such {kind}, or it takes other arguments"
+        """Why a call is refused. Every replica gives the same reason, with any version of Python and msgspec."""
+        self._by_type: dict[Any, Procedure] = {}
+        self._after_scan: dict[Procedure, Callable[[bytes], Any]] = {}
+        """Decoders for calls with untyped arguments. `_decode` reads only the name of such a call."""
+        for each in self.procedures:
+            wire = wire_type(each.schema.arguments, True)
+            if each.may_nest:
+                self._after_scan[each] = decoder_for(wire, is_call=True)
+                wire = msgspec.defstruct("Name", [], tag=each.name, array_like=True)
+            self._by_type[wire] = each
+        self._decode = decoder_for(reduce(operator.or_, self._by_type), is_call=True) if self._by_type else None
+
+    def restrict(self, procedure: Procedure, call: bytes) -> bytes:
+        """Return a call that the program has encoded, without the arguments and attributes that this schema lacks."""
+        known = next((each for each in self.procedures if each.name == procedure.name), procedure)
+        shape = known.schema.arguments
+        if shape != procedure.schema.arguments:
+            with suppress(*DECODE_ERRORS):  # `decode` refuses such a call
+                items = decoder_for(list[msgspec.Raw])(call)[: 1 + len(shape.attributes)]
+                return without_defaults(known.name, decoder_for(wire_type(shape))(dump(items)), shape.trailing_defaults)
+        return call
+
+    def decode(self, data: bytes) -> tuple[Procedure | None, Any]:
+        """Return the procedure that is called, and its arguments; None if the call is malformed."""
+        if self._decode is None:
+            return None, None
+        try:
+            procedure = self._by_type[type(wire := self._decode(data))]
+            if procedure.may_nest:
+                require_bounded(data)
+                wire = self._after_scan[procedure](data)
+            if procedure.has_decimals:
+                refuse_decimal_nan(wire)
+            # Not the client's bytes: classes differ in how they treat a missing tag or a repeated name.
+            return procedure, procedure.decode(dump(wire) if procedure.has_maps else data)
+        except Exception as error:
+            if is_local(error):
+                raise
+            return None, None
+
+
+class Binding(NamedTuple):
+    """The methods and events of a program, restricted to one schema."""
+
+    schema: Schema
+    commands: Calls
+    queries: Calls
+    events: dict[type, tuple[ValueCodec, bytes] | None]
+    """The codec and the encoded shape of each declared event; None if the schema does not have the event yet."""
+
+
+class Program:
+    """The fields and methods of a typed class, and their schema."""
+
+    def __init__(
+        self,
+        name: str,
+        fields: Mapping[str, StateField],
+        procedures: Collection[Procedure],
+        parts: Iterable[str],
+        events: Mapping[type, ValueCodec],
+    ) -> None:
+        self.name = name
+        self.fields = fields
+        self._procedures = procedures
+        self._events = events
+        shapes = dict(sorted((kind.__name__, codec.layout.shape) for kind, codec in events.items()))
+        methods = {each.name: each.schema for each in sorted(procedures, key=lambda each: each.name)}
+        self.encoded: bytes = canonical(
+            Schema({name: fields[name].schema for name in sorted(fields)}, methods, tuple(sorted(parts)), shapes)
+        )
+        if len(self.encoded) > MAX_SCHEMA_BYTES:
+            raise ConfigurationError(
+                f"the schema of {name} has {len(self.encoded):,} bytes, and may have {MAX_SCHEMA_BYTES:,}"
+            )
+        self.schema: Schema = decode_schema(self.encoded)
+        self.own: Binding = self.bind(self.schema)
+
+    def bind(self, schema: Schema) -> Binding:
+        """Restrict the methods to a schema that this program extends."""
+        known = [each.restricted(schema.methods[each.name]) for each in self._procedures if each.name in schema.methods]
+        events = {
+            kind: (codec.restricted(shape), canonical(shape)) if (shape := schema.events.get(kind.__name__)) else None
+            for kind, codec in self._events.items()
+        }
+        return Binding(schema, Calls(self.name, known, "command"), Calls(self.name, known, "query"), events)
+
+    def require_compatible(self, procedure: Procedure) -> None:
+        """Raise Rejected if a method of another class has the name of one of this program, but another meaning."""
+        name, other = procedure.name, procedure.schema
+        own = self.schema.methods.get(name, other)
+        if found := method_conflicts(name, own, other):
+            raise Rejected(f"{procedure.method.__qualname__} does not match the node's program: {'; '.join(found)}")
+
+    def require_extends(self, schema: Schema, *, is_sharded: bool) -> None:
+        """Raise ConfigurationError, which names each difference, unless this program extends a schema."""
+        if found := list(differences(schema, self.schema, is_sharded=is_sharded)):
+            raise ConfigurationError(
+                f"the program of {self.name} does not match the schema of its state, so it is older than the state or "
+                f"has an incompatible change: {'; '.join(found)}. Run the program of the cluster, or keep these "
+                "definitions and add new ones"
+            )
+
+
+class ActiveSchema:
+    """Reads and writes the schema in the rows of one state machine. A state before its genesis has none."""
+
+    def __init__(self, program: Program, state: ObjectState, scheduled: Callable[[], Collection[str]]) -> None:
+        """`scheduled` returns the names of the commands that timers will call."""
+        self.program = program
+        self._state = state
+        self._scheduled = scheduled
+        self.first: bytes = canonical(program.schema.without_retired(in_use=program.fields))
+        """The encoded schema of the first state. A node that builds this state again sets it to the original one."""
+        self._binding = program.own
+        self._generation: int | None = None
+
+    def binding(self) -> Binding:
+        """Return the methods of the present state. Raises StateFailure if the program does not match its schema."""
+        if self._generation != self._state.rows.generation:
+            self._state.run(self._bind, may_write=False)
+        return self._binding
+
+    def _bind(self) -> None:
+        state, program = self._state, self.program
+        try:
+            schema = self.check(state.read) or program.schema
+        except ConfigurationError as error:
+            state.fail(error)
+        self._binding = program.own if schema == program.schema else program.bind(schema)
+        state.absent_fields = {
+            name: each.is_retired for name, each in program.schema.fields.items() if name not in schema.fields
+        }
+        state.restricted = {
+            field.values: (field.values.restricted(old.values), old.default)
+            for name, field in program.fields.items()
+            if (old := schema.fields.get(name, field.schema)) != field.schema
+        }
+        self._generation = state.rows.generation
+
+    def check(self, read: ReadRow) -> Schema | None:
+        """Return the schema of a state; raise ConfigurationError unless the program extends it."""
+        if (data := read(SCHEMA_ROW)) is None:
+            return None
+        schema = decode_schema(data)
+        self._require(schema)
+        return schema
+
+    def _require(self, schema: Schema) -> None:
+        try:
+            self.program.require_extends(schema, is_sharded=shard().groups > 1)
+        except ConfigurationError as error:
+            raise self._state.rows.fail(error) from None  # the program around the node must not read the rows either
+
+    def awaits_upgrade(self, name: str) -> bool:
+        """Return whether the program has a command that the next upgrade adds to the schema in force."""
+        own = self.program.schema.methods.get(name)
+        return bool(own and own.kind == "command" and not own.is_retired and name not in self.binding().schema.methods)
+
+    def encoded(self) -> bytes:
+        """Return the schema in force; empty if the state has none."""
+        return self._state.run_outside(self._state.read, SCHEMA_ROW) or b""
+
+    def proposal(self) -> bytes:
+        """Return the encoded schema of the program; empty if an upgrade to it would change nothing."""
+        return b"" if canonical(self._effective(self.program.schema)) == self.encoded() else self.program.encoded
+
+    def _effective(self, schema: Schema) -> Schema:
+        has_retired = any(each.is_retired for each in schema.methods.values())
+        in_use = [name for name in schema.fields if self._state.run_outside(self._state.read, field_key(name))]
+        return schema.without_retired(in_use, self._state.run_outside(self._scheduled) if has_retired else ())
+
+    def begin(self) -> None:
+        """Write the first schema; raises as `upgrade`."""
+        self._write(decode_schema(self.first))
+
+    def upgrade(self, data: bytes) -> None:
+        """Put an encoded schema in force; raise ConfigurationError unless the program extends it."""
+        self._write(self._effective(decode_schema(data)))
+
+    def _write(self, schema: Schema) -> None:
+        rows = self._state.rows
+        with rows.lock:
+            self._require(schema)
+            old = self.encoded()
+            changed: dict[bytes, bytes | None] = dict.fromkeys(_rows_of(decode_schema(old)) if old else ())
+            changed |= _rows_of(schema)
+            rows.put(changed)
+            for key, value in changed.items():
+                rows.index(key, value is not None)
+            self._generation = None
+
+
+def _rows_of(schema: Schema) -> dict[bytes, bytes]:
+    tables = {
+        schema_row_of(name.encode()): canonical(each) for name, each in schema.fields.items() if each.keys is not None
+    }
+    return tables | {SCHEMA_ROW: canonical(schema)}

@@ -1,0 +1,104 @@
+"""`emit`: events of an application, which subscribers read from the blocks."""
+
+from collections.abc import Callable, Iterable
+from dataclasses import is_dataclass
+from functools import cache, lru_cache
+from typing import Any, TypeVar
+
+import msgspec
+
+from bftkit.app.execution.events import BlockEvent, current_events
+from bftkit.app.typed.schema import event_differences
+from bftkit.app.typed.shapes import decode_shape
+from bftkit.app.typed.timers import executing_schema
+from bftkit.app.typed.values import ValueCodec
+from bftkit.core.ids import DECODE_ERRORS
+from bftkit.errors import ApplicationError, ConfigurationError
+
+E = TypeVar("E")
+
+
+def emit(event: object) -> None:
+    """Add an event to the block: ``emit(Paid(caller(), to, amount))``. Subscribers read it with `emitted`.
+
+    Call this in a command or a hook. If the call raises later, its events are discarded. Events of a new class are also
+    discarded until the upgrade that adds the class to the schema.
+
+    Args:
+        event: Bytes, or a `msgspec.Struct` or dataclass that the application declares, as in
+            ``class Bank(Replicated, events=[Paid])``. Subscribers identify it by the name of its class.
+
+    Raises:
+        TypeError: the class of the event is not declared, or its attributes do not fit their annotations.
+        Rejected: the events of this call would exceed 1 MiB, or, in a client's command, those of the block 16 MiB.
+        RuntimeError: no command or hook is being executed.
+    """
+    events = current_events.get()
+    if events is None:
+        raise RuntimeError("only the commands and hooks that a node runs in a block can emit events")
+    if type(event) is bytes:
+        events.add("", event)
+        return
+    schema, kind = executing_schema(), type(event)
+    if schema is None:
+        raise TypeError(f"only a Replicated class can emit a {kind.__name__}: emit bytes instead")
+    declared = schema.binding().events
+    if kind not in declared:
+        raise TypeError(f"the event {kind.__name__} is not declared: add `events=[{kind.__name__}]` after `Replicated`")
+    if (known := declared[kind]) is not None:
+        codec, shape = known
+        events.add(kind.__name__, codec.encode(event), shape)
+
+
+def declared_events(owners: Iterable[Any]) -> dict[type, ValueCodec]:
+    """Return the codec of each event that typed classes declare; raise ConfigurationError if one is invalid."""
+    codecs: dict[type, ValueCodec] = {}
+    for owner in owners:
+        for kind in owner.__bftkit_events__:
+            try:
+                codecs[kind] = event_codec(kind)
+            except TypeError as error:
+                raise ConfigurationError(f"invalid `events` of {owner.__name__}: {error}") from None
+            if len({each.__name__ for each in codecs}) < len(codecs):
+                raise ConfigurationError(f"two event classes are named {kind.__name__}: rename one")
+    return codecs
+
+
+def require_event_class(kind: type) -> None:
+    """Raise TypeError unless `emit` takes objects of this class."""
+    if kind is not bytes:
+        event_codec(kind)
+
+
+@cache
+def event_codec(kind: Any) -> ValueCodec:
+    """Return the codec of a class of events; raise TypeError if `emit` does not take it."""
+    if not (isinstance(kind, type) and (issubclass(kind, msgspec.Struct) or is_dataclass(kind))):
+        raise TypeError(f"an event class is a msgspec.Struct or a dataclass, not {kind!r}")
+    try:
+        return ValueCodec(kind, f"the event {kind.__name__}")
+    except ConfigurationError as error:
+        raise TypeError(str(error)) from None
+
+
+def events_of(kind: type[E], events: Iterable[BlockEvent]) -> list[E]:
+    """Decode the events of one class; raise TypeError as `event_codec`, and ApplicationError if one does not match."""
+    cls: Any = kind
+    require_event_class(kind)
+    name = "" if kind is bytes else kind.__name__
+    try:
+        return [_decoder(cls, event.shape)(event.data) for event in events if event.kind == name]
+    except DECODE_ERRORS as error:
+        raise ApplicationError(f"the application has emitted a {name} of another form: {error}") from None
+
+
+@lru_cache(maxsize=1_024)
+def _decoder(kind: Any, encoded_shape: bytes) -> Callable[[bytes], Any]:
+    """Return the decoder for events of a shape. The subscriber's class may be older or newer than that shape."""
+    if kind is bytes:
+        return bytes
+    name, codec, shape = kind.__name__, event_codec(kind), decode_shape(encoded_shape)
+    own = codec.layout.shape
+    if event_differences(name, own, shape) and (found := event_differences(name, shape, own)):
+        raise ApplicationError(f"this subscriber does not match the schema of the cluster: {'; '.join(found)}")
+    return codec.decode_newer

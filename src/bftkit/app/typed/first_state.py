@@ -1,0 +1,77 @@
+"""The methods of a typed class that `@genesis` marks, and their arguments."""
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+from bftkit.app.typed.json_values import value_from_json
+from bftkit.app.typed.values import Layout, require_encodable, type_hints
+from bftkit.core.ids import DECODE_ERRORS
+from bftkit.errors import ConfigurationError
+
+F = TypeVar("F", bound=Callable[..., None])
+
+_GENESIS = "__bftkit_genesis__"
+
+
+def genesis(method: F) -> F:
+    """Make a method of a `Replicated` class build the state with which a new cluster starts, before its first block.
+
+    Its arguments come by name from `[genesis_arguments]` in the genesis file, with `bytes` in hexadecimal digits. It
+    must be deterministic, and has no `caller()`, `now()` or `schedule()`. If an argument does not fit, or if it
+    raises, no node starts: ConfigurationError. Several such methods run in the order of their names, each with the
+    arguments that it names; those of a part run before those of the application. In a sharded cluster every group
+    runs it with the same arguments: keep only the keys for which `shard().owns` is true.
+    """
+    setattr(method, _GENESIS, True)
+    return method
+
+
+class GenesisMethod:
+    """A method that `@genesis` has marked."""
+
+    def __init__(self, method: Callable[..., None]) -> None:
+        """Raise ConfigurationError if it cannot be called with arguments from a file."""
+        self.method = method
+        self._title = title = method.__qualname__
+        if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
+            raise ConfigurationError(f"{title} must be an ordinary method: no `async def`, no `yield`")
+        hints = type_hints(method, title)
+        self.parameters: dict[str, inspect.Parameter] = {}
+        """By name, each with its resolved annotation."""
+        for each in list(inspect.signature(method).parameters.values())[1:]:
+            if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
+                raise ConfigurationError(f"{title} takes `{each}`: it gets each argument by the name of a parameter")
+            require_encodable(hints.get(each.name, Any), f"{title}: {each.name}")
+            self.parameters[each.name] = each.replace(annotation=hints.get(each.name, Any))
+
+    def arguments_in(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Return its own arguments with their types; raise ConfigurationError if one is missing or does not fit."""
+        arguments: dict[str, Any] = {}
+        for name, parameter in self.parameters.items():
+            if name in values:
+                layout = Layout(parameter.annotation, f"{self._title}: {name}")
+                try:
+                    arguments[name] = value_from_json(values[name], layout, in_hex=True)
+                except (TypeError, *DECODE_ERRORS) as error:
+                    raise ConfigurationError(f"the genesis argument {name} of {self._title}: {error}") from None
+            elif parameter.default is parameter.empty:
+                raise ConfigurationError(f"{self._title} needs the genesis argument `{parameter}`")
+        return arguments
+
+
+def genesis_methods(owner: type) -> list[GenesisMethod]:
+    """Return the marked methods of a class, sorted by name; raises as `GenesisMethod`."""
+    attributes = (inspect.getattr_static(owner, name, None) for name in sorted(dir(owner)))
+    return [GenesisMethod(each) for each in attributes if inspect.isfunction(each) and hasattr(each, _GENESIS)]
+
+
+def call_genesis(methods: Sequence[tuple[Any, GenesisMethod]], application: Any, values: Mapping[str, Any]) -> None:
+    """Call each method on its object, with its arguments; raise ConfigurationError if those do not fit."""
+    known = dict.fromkeys(name for _, each in methods for name in each.parameters)
+    for name in values:
+        if name not in known:
+            owner = type(application).__name__
+            raise ConfigurationError(f"{owner} takes no genesis argument {name}; it takes {', '.join(known) or 'none'}")
+    for target, each in methods:
+        each.method(target, **each.arguments_in(values))

@@ -1,0 +1,217 @@
+"""Arguments from JSON and results as JSON, without loss: for HTTP, the command line and the genesis file.
+
+JavaScript reads every number as a double. So an integer may be sent as a string of digits, and one that a double
+cannot hold is returned as such a string. NaN and the infinities are strings too. Bytes are base64 in HTTP, and
+hexadecimal digits where people write them (`in_hex`).
+"""
+
+import json
+import math
+import re
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any, NoReturn
+
+import msgspec
+
+from bftkit.app.typed.encoding import MAX_COLLIDING_KEYS, TOO_MANY_KEYS, decoder_for, dump
+from bftkit.app.typed.procedures import Procedure
+from bftkit.app.typed.shapes import ANY, Shape, rename, wire_type
+from bftkit.app.typed.values import BELOW_A_MICROSECOND, Layout, with_defaults
+
+LARGEST_SAFE_INTEGER = (1 << 53) - 1
+INTEGER_PATTERN = "^-?(0|[1-9][0-9]*)$"
+"""Of an integer in a string."""
+NOT_FINITE_PATTERN = "^(NaN|-?Infinity)$"
+"""Of a float that JSON has no number for."""
+
+_TEXTS = frozenset({"Any", "Decimal", "UUID", "bytes", "date", "datetime", "str", "time", "timedelta"})
+
+
+def parse_json(text: str | bytes) -> Any:
+    """Parse JSON, with fractions as Decimal; raise ValueError if it is malformed or repeats a name."""
+
+    def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        members: dict[str, Any] = {}
+        for name, value in pairs:
+            if name in members:
+                raise ValueError(f"the name {name!r} occurs twice")
+            members[name] = value
+        return members
+
+    def refuse(word: str) -> NoReturn:
+        raise ValueError(f"{word} is not JSON")
+
+    try:
+        text = text if isinstance(text, str) else text.decode()
+        return json.loads(text, parse_float=Decimal, parse_constant=refuse, object_pairs_hook=unique)
+    except (RecursionError, ArithmeticError):
+        raise ValueError("the JSON is nested too deeply, or has a number that is too large") from None
+
+
+def takes_text(shape: Shape, text: str) -> bool:
+    """Return whether a text that was written without quotes, in a URL, a key or a shell, is a string and not JSON."""
+    return any(
+        each.kind in _TEXTS
+        or any(value == text or (each.is_open and isinstance(value, str)) for _, value in each.members)
+        for each in shape.alternatives
+    )
+
+
+def parse_bare(text: str, shape: Shape) -> Any:
+    """Return the JSON value that a text without quotes stands for; raises as `parse_json`."""
+    if takes_text(shape, text):
+        return text
+    try:
+        return parse_json(text)
+    except ValueError:
+        if text.startswith(("[", "{")):
+            raise
+        return text  # the type then says what it expects
+
+
+def parse_word(text: str, shape: Shape) -> Any:
+    """Return the JSON value of an argument in a URL or on the command line; raises as `parse_json`."""
+    # Where `null` is None, `"null"` is that string, and each further pair of quotes escapes the last one.
+    if any(each.kind in ("NoneType", "Any") for each in shape.alternatives) and re.fullmatch(r'("*)null\1', text):
+        return None if text == "null" else text[1:-1]
+    return parse_bare(text, shape)
+
+
+def call_from_json(procedure: Procedure, arguments: Any, *, in_hex: bool = False) -> bytes:
+    """Encode a call.
+
+    Args:
+        procedure: The command or query.
+        arguments: A result of `parse_json`: the arguments by name.
+        in_hex: Whether bytes are hexadecimal digits, and not base64.
+
+    Returns:
+        The same bytes as a call from Python.
+
+    Raises:
+        ValueError: A name is unknown or missing at any depth, or a value would not arrive exactly.
+        Exception: What a `__post_init__` of the application raises.
+    """
+    try:
+        values = value_from_json(arguments, procedure.by_name, in_hex=in_hex)
+        return procedure.encode_fields(msgspec.structs.astuple(values))
+    except (TypeError, RecursionError, ArithmeticError) as error:
+        raise ValueError(str(error)) from None
+
+
+def value_from_json(value: Any, layout: Layout, *, in_hex: bool) -> Any:
+    """Return parsed JSON or TOML with the types of a layout; raise ValueError or TypeError if it does not fit."""
+    return with_defaults(layout.decode(dump(_plain(value, layout.shape, "$", in_hex))))
+
+
+def _plain(value: Any, shape: Shape, path: str, in_hex: bool) -> Any:
+    """Return a JSON value as msgpack holds it. A value of the wrong type stays, for the decoder to refuse."""
+    if isinstance(value, list):
+        own = shape.alternative_for(value) or ANY
+        shapes = own.item_shapes(len(value))
+        if own.kind == "array" and len(value) > len(own.attributes) + bool(own.tag):
+            raise ValueError(f"Array has too many items - at `{path}`")
+        return tuple(_plain(item, shapes[index], f"{path}[{index}]", in_hex) for index, item in enumerate(value))
+    if isinstance(value, dict):
+        return _plain_map(value, shape.alternative_for(value), path, in_hex)
+    kinds = {each.kind for each in shape.alternatives}
+    try:
+        if isinstance(value, str):
+            if not takes_text(shape, value) and re.fullmatch(INTEGER_PATTERN, value) and kinds & {"int", "enum"}:
+                return int(value)
+            if "float" in kinds and not takes_text(shape, value) and re.fullmatch(NOT_FINITE_PATTERN, value):
+                return float(value)
+            if kinds & {"datetime", "time", "timedelta"} and BELOW_A_MICROSECOND.search(value):
+                raise ValueError("A time has at most microseconds")
+            return _bytes(value, in_hex) if "bytes" in kinds else value
+        return _number(value, kinds) if type(value) in (int, Decimal) else value
+    except ValueError as error:
+        raise ValueError(f"{error} - at `{path}`") from None
+
+
+def _bytes(text: str, in_hex: bool) -> bytes:
+    try:
+        return bytes.fromhex(text) if in_hex else b64decode(text, validate=True)
+    except ValueError:
+        raise ValueError(f"write bytes in {'hexadecimal digits' if in_hex else 'base64'}") from None
+
+
+def _number(value: int | Decimal, kinds: set[str]) -> Any:
+    if isinstance(value, int) and (kinds & {"int", "Any"} or not kinds & {"float", "Decimal"}):
+        return value
+    if "Decimal" in kinds and "float" not in kinds:
+        return str(value)
+    near = float(Decimal(value))
+    if (
+        math.isinf(near)
+        or (value and not near)
+        or (isinstance(value, int) and value not in (near, Decimal(repr(near))))
+    ):
+        raise ValueError("A float cannot hold this number")
+    # JSON Schema counts 5.0 as an integer, and some languages write every number so.
+    if not kinds & {"float", "Any"} and value == int(value):
+        if abs(near) > LARGEST_SAFE_INTEGER:
+            raise ValueError("The sender may have rounded this number: write a large integer with only digits")
+        return int(value)
+    return value if isinstance(value, int) and "enum" in kinds else near
+
+
+def _plain_map(value: Mapping[str, Any], shape: Shape | None, path: str, in_hex: bool) -> dict[Any, Any]:
+    if shape is None or shape.kind == "dict":
+        keys, items = (ANY, ANY) if shape is None else shape.items
+        names = [_plain(parse_bare(key, keys), keys, f"{path}[...]", in_hex) for key in value]
+        limit = None if shape is None else shape.max_keys
+        if (limit and len(names) > limit) or sum(map(_may_collide, names)) > MAX_COLLIDING_KEYS:
+            raise ValueError(f"{TOO_MANY_KEYS} - at `{path}`")
+        with suppress(msgspec.ValidationError):  # the decoder names the key that does not fit
+            if len(set(map(decoder_for(wire_type(keys)), map(dump, names)))) < len(names):
+                raise ValueError(f"Two keys have the same value - at `{path}`")
+        return {
+            name: _plain(item, items, f"{path}[...]", in_hex) for name, item in zip(names, value.values(), strict=True)
+        }
+    known = {each.name: each.shape for each in shape.attributes} | ({shape.tag[0]: ANY} if shape.tag else {})
+    for name in value:
+        if name not in known:
+            raise ValueError(
+                f"Object contains unknown field `{name}` - at `{path}`; it has {', '.join(known) or 'none'}"
+            )
+    return {name: _plain(item, known[name], f"{path}.{name}", in_hex) for name, item in value.items()}
+
+
+def _may_collide(key: Any) -> bool:
+    return key.bit_length() > 64 if isinstance(key, int) else not isinstance(key, str | bytes)
+
+
+def json_form(value: Any, layout: Layout | None = None, *, in_hex: bool = False) -> Any:
+    """Return a value of an application in the types that every JSON parser reads exactly, with all attributes.
+
+    A key that JSON lacks, such as a tuple, is written as its JSON text. A dictionary in which two keys would have the
+    same text becomes a list of pairs.
+    """
+    plain = msgspec.to_builtins(with_defaults(value), builtin_types=(bytes, bytearray, memoryview), enc_hook=bytes)
+    return _rendered(rename(plain, layout.aliased) if layout is not None and layout.has_aliases else plain, in_hex)
+
+
+def value_as_json(value: Any, layout: Layout | None = None) -> msgspec.Raw:
+    """Encode the `json_form` of a value for HTTP."""
+    return msgspec.Raw(msgspec.json.encode(json_form(value, layout)))
+
+
+def _rendered(value: Any, in_hex: bool) -> Any:
+    match value:
+        case int() if abs(value) > LARGEST_SAFE_INTEGER:
+            return str(value)
+        case float() if not math.isfinite(value):
+            return json.dumps(value)
+        case bytes() | bytearray() | memoryview():
+            return value.hex() if in_hex else b64encode(value).decode()
+        case list() | tuple():
+            return [_rendered(item, in_hex) for item in value]
+        case dict():
+            pairs = [[_rendered(key, in_hex), _rendered(item, in_hex)] for key, item in value.items()]
+            members = {key if isinstance(key, str) else json.dumps(key): item for key, item in pairs}
+            return members if len(members) == len(pairs) else pairs
+    return value

@@ -1,0 +1,363 @@
+"""The state machine of a typed application: what the node, the simulator and the tools call in its place."""
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache, partial
+from hashlib import sha256
+from random import Random
+from typing import Any
+
+import msgspec
+
+from bftkit.app.execution.context import command_context, current_context
+from bftkit.app.execution.hooks import Hook
+from bftkit.app.execution.state_machine import SCHEMA_QUERY, StateMachine, application_class, application_name
+from bftkit.app.typed.active_schema import ActiveSchema, Calls, Program
+from bftkit.app.typed.checks import Check, checks_of, run_check
+from bftkit.app.typed.events import declared_events
+from bftkit.app.typed.first_state import GenesisMethod, call_genesis, genesis_methods
+from bftkit.app.typed.hooks import END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE, marked_hooks
+from bftkit.app.typed.idempotency import IdempotencyKeys, keyed_call_in
+from bftkit.app.typed.keys import decode_key, shown_key
+from bftkit.app.typed.procedures import Procedure, procedures_of, sampler_of
+from bftkit.app.typed.replicated import PART, Part, Replicated, StateField
+from bftkit.app.typed.samples import random_call
+from bftkit.app.typed.schema import SCHEMA_ROW, Schema, changes, decode_schema
+from bftkit.app.typed.timers import LIBRARY_FIELDS, Timers
+from bftkit.app.typed.transaction import STATE, ObjectState, ReportLargeField
+from bftkit.app.typed.values import ValueCodec
+from bftkit.core.shard_router import group_of
+from bftkit.errors import ApplicationError, ConfigurationError, Rejected
+from bftkit.protocol.state.rows import LAST_KEY, Rows, StateFailure
+
+Application = StateMachine | Replicated
+"""What a node runs: an object of a typed class, or a state machine that works with bytes."""
+
+_KEYS_AT_ONCE = 1_024
+
+
+class Interface:
+    """The fields of a typed class and of its parts, and what clients can call."""
+
+    def __init__(self, owner: type) -> None:
+        """Raise ConfigurationError, with one clear sentence, if the class cannot be replicated."""
+        self.name: str = application_name(owner)
+        self.parts: list[Part] = list(Part(owner).walk())
+        """The class itself, and then its parts."""
+        fields = [field for part in self.parts for field in part.fields.values()]
+        if len({field.name for field in fields}) < len(fields):
+            raise ConfigurationError(
+                f"{owner.__name__} has a field with a name that `renamed_from` declares: rename it"
+            )
+        self.fields: dict[str, StateField] = {field.name: field for field in fields if field.part is None}
+        if any(name.startswith(LIBRARY_FIELDS) for name in self.fields):
+            raise ConfigurationError(f"{owner.__name__} has a part named bftkit, where the library has rows: rename it")
+        for field in self.fields.values():
+            _ = field.values, field.default  # they raise what is wrong with it
+        self.part_of: dict[Procedure, Part] = _place_procedures(self.parts)
+        """The part on whose object each command and query runs."""
+        procedures = list(self.part_of)
+        self.procedures: dict[str, Procedure] = {each.name: each for each in procedures if not each.schema.is_internal}
+        """The commands and queries that clients can call, by name."""
+        self.checks: dict[str, list[tuple[Part, Check]]] = {}
+        """By the name of their command, which may be that of another part."""
+        for part in self.parts:
+            for name, check in checks_of(part.owner, self.procedures):
+                self.checks.setdefault(name, []).append((part, check))
+        commands = [procedure for procedure in procedures if not procedure.is_query]
+        self._public = [procedure for procedure in commands if not procedure.is_internal]
+        if not self._public:
+            raise ConfigurationError(f"{owner.__name__} has no @command for clients, so its state could never change")
+        self.events: dict[type, ValueCodec] = declared_events(part.owner for part in self.parts)
+        prefixes = [part.prefix for part in self.parts]
+        self.program: Program = Program(self.name, self.fields, procedures, prefixes, self.events)
+        self.commands: Calls = self.program.own.commands
+        self.queries: Calls = self.program.own.queries
+        self.hooks: dict[str, list[tuple[Part, Callable[..., None]]]] = {
+            mark: [(part, hook) for part in self.parts for hook in marked_hooks(part.owner, mark)]
+            for mark in (END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE)
+        }
+        self.genesis: list[tuple[Part, GenesisMethod]] = [
+            (part, method) for part in reversed(self.parts) for method in genesis_methods(part.owner)
+        ]
+        """Those of a part come before those of the class that has it."""
+        self.version: int = max(procedure.since for procedure in commands)
+        self.own_commands: Callable[[Random], bytes] | None = sampler_of(owner, "command")
+        """The function of the class that makes commands for tests, if it has one."""
+        self.own_queries: Callable[[Random], bytes] | None = sampler_of(owner, "query")
+
+    def table(self, name: str) -> StateField:
+        """Return a table by name; raise Rejected, with the tables that there are, if there is none."""
+        tables = {field.name: field for field in self.fields.values() if field.keys is not None}
+        if name not in tables:
+            raise Rejected(f"{self.name} has no table {name!r}; it has {', '.join(tables) or 'none'}")
+        return tables[name]
+
+    def procedure_in(self, call: bytes) -> Procedure | None:
+        """Return the command or query of an encoded call, or None."""
+        return self.commands.decode(call)[0] or self.queries.decode(call)[0]
+
+    def make_command(self, random: Random) -> bytes:
+        """Return an encoded call of a random command."""
+        if self.own_commands is not None:
+            return self.own_commands(random)
+        return self._sample(random.choice(self._public), "command", random)
+
+    def make_query(self, random: Random) -> bytes:
+        """Return an encoded call of a random query; empty if the class has none."""
+        if self.own_queries is not None:
+            return self.own_queries(random)
+        return self._sample(random.choice(self.queries.procedures), "query", random) if self.queries.procedures else b""
+
+    def _sample(self, procedure: Procedure, kind: str, random: Random) -> bytes:
+        """Return a random call of a procedure, unless a part around it makes its own calls."""
+        for owner in self.part_of[procedure].classes[1:]:
+            if (sampler := sampler_of(owner, kind)) is not None:
+                return sampler(random)
+        return random_call(procedure, random)
+
+
+def _place_procedures(parts: list[Part]) -> dict[Procedure, Part]:
+    """Return the part of each procedure; raise ConfigurationError if two have one name, which is all a call holds."""
+    placed: dict[Procedure, Part] = {}
+    by_name: dict[str, Part] = {}
+    for part in parts:
+        for procedure in procedures_of(part.owner):
+            first = by_name.setdefault(procedure.name, part)
+            if first is not part or any(each.name == procedure.name and each is not procedure for each in placed):
+                application, name = parts[0].owner.__name__, procedure.name
+                raise ConfigurationError(
+                    f"{application}.{first.prefix}{name} and {application}.{part.prefix}{name} have one name, so a "
+                    "call could mean either: rename one, and use each class as a part only once"
+                )
+            placed[procedure] = part
+    return placed
+
+
+@cache
+def interface_of(owner: type) -> Interface:
+    """Return the interface of a typed class; raise ConfigurationError if it cannot be replicated."""
+    return Interface(owner)
+
+
+class TypedMachine:
+    """A `StateMachine` around an object of a typed class. From now on, only its commands change that object.
+
+    Its methods raise `StateFailure` after an error of the database.
+    """
+
+    def __init__(self, application: Replicated) -> None:
+        """Begin with the rows that the object had before its first machine; raises as `interface_of`."""
+        if PART in application.__dict__:
+            raise ConfigurationError(
+                f"this {type(application).__name__} is a part: give the node the whole application"
+            )
+        self.application = application
+        self.interface: Interface = interface_of(application_class(application))
+        self.__bftkit_name__: str = self.interface.name
+        self.__bftkit_class__: type = type(application)
+        self.application_version: int = self.interface.version
+        """The highest version of the application that this program can run."""
+        self.make_command: Callable[[Random], bytes] = self.interface.make_command
+        self.make_query: Callable[[Random], bytes] = self.interface.make_query
+        earlier: ObjectState = application.__dict__[STATE]
+        initial = earlier.initial
+        if initial is None:
+            initial = earlier.run(lambda: dict(_all_rows(earlier.rows)), may_write=False)
+        self._state: ObjectState = ObjectState()
+        application.__dict__[STATE] = self._state
+        self._state.initial = initial
+        self._objects = {procedure.name: part.of(application) for procedure, part in self.interface.part_of.items()}
+        self.rows: Rows = self._state.rows
+        """The state. The executor adds its own rows, and the node moves all of them into its database."""
+        self.__bftkit_rows__: Rows = self.rows
+        self.timers: Timers = Timers(self._state, self.interface.program)
+        self.schema: ActiveSchema = self.timers.schema
+        self.__bftkit_schema__: ActiveSchema = self.schema
+        self._keys = IdempotencyKeys(self._state)
+        self.__bftkit_hooks__: TypedMachine = self
+        self.next_due_ms: Callable[[], int | None] = self.timers.next_due_ms
+        self._fill(initial.items())
+        if self.interface.genesis:
+            self.genesis: Callable[[dict[str, Any]], None] = self._genesis
+        if self.interface.checks:
+            self.check_state: Callable[[bytes], None] = self._check
+
+    @property
+    def at_end(self) -> list[Hook]:
+        """Return the calls after the commands of a block."""
+        return list(map(Hook, self._hooks(END_OF_BLOCK))) if self.interface.hooks[END_OF_BLOCK] else []
+
+    @property
+    def on_change(self) -> list[Callable[..., None]]:
+        """Return the calls with the outcome of a request to change the group."""
+        return self._hooks(ON_CHANGE)
+
+    @property
+    def on_evidence(self) -> list[Callable[..., None]]:
+        """Return the calls with evidence."""
+        return self._hooks(ON_EVIDENCE)
+
+    def changes_from(self, schema: Schema) -> list[str]:
+        """Describe what an upgrade from a schema to this program would change, and which initial values it skips."""
+        interface = self.interface
+        parts = {part.prefix[:-1] for part, _ in interface.genesis if part.prefix not in schema.parts}
+        fields = {decode_key(key)[0] for key in self._state.initial or ()} - schema.fields.keys()
+        return [
+            *changes(schema, interface.program.schema),
+            *(f"does not run the @genesis of {name}" for name in sorted(parts)),
+            *(f"does not store the value that `__init__` gives to {name}" for name in sorted(fields)),
+        ]
+
+    def pending_changes(self) -> list[str]:
+        """Describe what an upgrade of the present state to this program would change."""
+        return self.changes_from(decode_schema(data)) if (data := self.schema.encoded()) else []
+
+    def report_large_fields(self, report: ReportLargeField) -> None:
+        """Name the function that is called, in the thread of the commands, when a plain field has become large."""
+        self._state.report_large_field = report
+
+    def apply(self, command: bytes) -> bytes:
+        """Execute an encoded call of a command; return its encoded result."""
+        commands = self.schema.binding().commands
+        procedure, arguments = commands.decode(command)
+        keyed = None
+        if procedure is None and (keyed := keyed_call_in(command)) is not None:
+            procedure, arguments = commands.decode(keyed.call)
+        context, version = current_context(), None
+        if context is not None:
+            version, self._state.limits = context.application_version, context.limits
+        if procedure is None or procedure.is_internal or (version is not None and procedure.since > version):
+            # A program that does not know the command yet must give the same answer as one that does.
+            raise Rejected(commands.problem if version is None else f"version {version} of {commands.problem}")
+        if keyed is not None:
+            return self._keys.apply(keyed, partial(self._run, procedure, arguments))
+        return self._run(procedure, arguments)
+
+    def query(self, request: bytes) -> bytes:
+        """Answer an encoded call of a query."""
+        binding = self.schema.binding()
+        if request == SCHEMA_QUERY:
+            return self.schema.encoded()
+        procedure, arguments = binding.queries.decode(request)
+        if procedure is None or procedure.is_internal:
+            raise Rejected(self.interface.queries.problem)
+        return self._run(procedure, arguments)
+
+    def _find_command(self, call: bytes) -> tuple[Procedure | None, Any]:
+        return self.schema.binding().commands.decode(call)
+
+    def _genesis(self, arguments: dict[str, Any]) -> None:
+        parts = self.schema.binding().schema.parts
+        methods = [(part.of(self.application), each) for part, each in self.interface.genesis if part.prefix in parts]
+        self._run_hook(partial(call_genesis, methods, values=arguments), self.application)
+
+    def _check(self, command: bytes) -> None:
+        """Run the checks of an encoded call. `apply` refuses one that is malformed, internal, or of a later version."""
+        procedure, arguments = self._find_command(command)
+        # A repeat gets the outcome of the first call, whose effect may be the reason for a check to refuse it.
+        if procedure is None and (keyed := keyed_call_in(command)) is not None and not self._keys.knows(keyed):
+            command = keyed.call
+            procedure, arguments = self._find_command(command)
+        version = command_context().application_version
+        if procedure is not None and not procedure.is_internal and procedure.since <= version:
+            procedure.require_own(arguments)
+            for part, check in self.interface.checks.get(procedure.name, ()):
+                self._state.run(run_check, check, part.of(self.application), procedure, command, may_write=False)
+
+    def due(self, time_ms: int) -> Iterable[Hook]:
+        """Return the scheduled commands that a block with this time runs, see `BlockHooks`."""
+        due_ms = self.next_due_ms()
+        if due_ms is None or due_ms > time_ms:
+            return ()
+        return (Hook(partial(self._run_scheduled, each.call), each.client) for each in self.timers.take_due(time_ms))
+
+    def _run_scheduled(self, call: bytes) -> None:
+        procedure, arguments = self._find_command(call)
+        if procedure is None:
+            raise Rejected(self.interface.commands.problem)
+        self._state.limits = command_context().limits
+        self._run(procedure, arguments)
+
+    def _hooks(self, mark: str) -> list[Callable[..., None]]:
+        hooks = (
+            (part, hook)
+            for part, hook in self.interface.hooks[mark]
+            if part.prefix in self.schema.binding().schema.parts
+        )
+        return [partial(self._run_hook, hook, part.of(self.application)) for part, hook in hooks]
+
+    def _run_hook(self, hook: Callable[..., None], target: Replicated, *arguments: Any) -> None:
+        self._state.limits = command_context().limits
+        self._state.run(hook, target, *arguments, may_write=True)
+
+    def _run(self, procedure: Procedure, arguments: msgspec.Struct) -> bytes:
+        state: ObjectState = self.application.__dict__[STATE]
+        if state is not self._state:
+            raise StateFailure(ApplicationError("another node has got the same object: each needs one of its own"))
+        target = self._objects[procedure.name]
+        return state.run(procedure.execute, target, arguments, state.limits, may_write=not procedure.is_query)
+
+    # -- for tests and tools: the node uses `rows` ------------------------------------------------
+
+    def state_root(self) -> bytes:
+        """Return the digest of the application's rows."""
+        return self.rows.flush().roots[0]
+
+    def snapshot(self) -> bytes:
+        """Return all rows of the application."""
+        return msgspec.msgpack.encode(list(_all_rows(self.rows)))
+
+    def restore(self, data: bytes) -> None:
+        """Replace all rows, in memory; raise `DECODE_ERRORS` if `snapshot` has not returned these bytes."""
+        self._fill(msgspec.msgpack.decode(data, type=list[tuple[bytes, bytes]]))
+
+    def _fill(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
+        self.rows.clear()
+        for key, value in rows:
+            self.rows.put({key: value})
+            self.rows.index(key, True)
+
+    def digests(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the name of each row, such as ``accounts['eve']``, with the digest of its value."""
+        fields = self.interface.fields
+        lengths = [field.row for field in fields.values() if field.keys is not None]
+        for key, value in _all_rows(self.rows):
+            if key not in lengths and not key.startswith(SCHEMA_ROW + b"."):
+                yield shown_key(key).encode(errors="backslashreplace"), sha256(value or b"").digest()
+
+
+def _all_rows(rows: Rows) -> Iterator[tuple[bytes, bytes | None]]:
+    start = b""
+    while keys := rows.keys(start, LAST_KEY, _KEYS_AT_ONCE):
+        yield from ((key, rows.get(key)) for key in keys)
+        start = keys[-1] + b"\x00"
+
+
+def typed_machine_in(machine: StateMachine) -> TypedMachine | None:
+    """Return a state machine if it is typed, or the typed one that it wraps as `__wrapped__`; else None."""
+    inner = getattr(machine, "__wrapped__", machine)
+    return inner if isinstance(inner, TypedMachine) else None
+
+
+def group_of_call(machine: StateMachine, call: bytes, groups: int) -> int | None:
+    """Return the group of an encoded command or query; None unless it calls a typed method with `shard_by`."""
+    typed = typed_machine_in(machine)
+    procedure = None if typed is None else typed.interface.procedure_in(call)
+    return group_of(procedure.key_in(call), groups) if procedure is not None and procedure.shard_by else None
+
+
+def state_machine_of(application: Application) -> StateMachine:
+    """Return the state machine of an application, which is the application itself unless it is typed.
+
+    Raises ConfigurationError if a typed class cannot be replicated.
+    """
+    return TypedMachine(application) if isinstance(application, Replicated) else application
+
+
+def command_maker_of(factory: Callable[[], Application]) -> Callable[[Random], bytes] | None:
+    """Return the function that makes random commands for the applications from a class or factory, if there is one."""
+    kind: Any = factory
+    if isinstance(kind, type) and Replicated in kind.__mro__:
+        return interface_of(kind).make_command
+    own: Callable[[Random], bytes] | None = getattr(factory, "make_command", None)
+    return own

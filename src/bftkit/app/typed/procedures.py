@@ -1,0 +1,402 @@
+"""The methods of a typed state machine that clients call, and how such a call travels.
+
+A call is a msgpack array: the name of the method, then its arguments. Arguments and results are encoded by their
+annotations, so no bytes from a client or a peer can create an object that the author of the class did not name.
+"""
+
+import inspect
+import re
+from collections.abc import Callable, Iterator
+from copy import copy
+from functools import cache, cached_property, partial, wraps
+from random import Random
+from threading import get_ident
+from typing import Any, Concatenate, Literal, ParamSpec, Protocol, Self, TypeVar, cast, overload
+
+import msgspec
+from msgspec import inspect as types
+
+from bftkit.app.execution.shard import current_shard
+from bftkit.app.typed.encoding import dump, require_bounded
+from bftkit.app.typed.schema import MethodSchema
+from bftkit.app.typed.transaction import STATE, ObjectState
+from bftkit.app.typed.values import (
+    Layout,
+    ValueCodec,
+    equality_is_whole,
+    refuse_decimal_nan,
+    require_encodable,
+    require_unchanged,
+    type_hints,
+)
+from bftkit.core.epoch import Limits
+from bftkit.core.limits import excess
+from bftkit.errors import ConfigurationError, Rejected
+from bftkit.protocol.state.rows import StateFailure
+
+P = ParamSpec("P")
+F = TypeVar("F", bound=Callable[..., Any])
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+S = TypeVar("S", bound=Callable[[Random], bytes])
+
+_MARK = "__bftkit_operation__"
+_SAMPLES = "__bftkit_samples__"
+CHECKS = "__bftkit_checks__"
+"""Attribute of a method that `@name.check` has marked: the name of its command."""
+
+
+class _Mark(msgspec.Struct, frozen=True):
+    """What a decorator has noted at a method."""
+
+    kind: Literal["command", "query"]
+    since: int
+    is_internal: bool = False
+    shard_by: str = ""
+    former_name: str = ""
+    is_retired: bool = False
+
+
+class CommandMethod(Protocol[P, R_co]):
+    """A method that `@command` has marked, as type checkers see it."""
+
+    __name__: str
+    __qualname__: str
+
+    def __call__(self, application: Any, /, *args: P.args, **kwargs: P.kwargs) -> R_co:
+        """Call it on an object."""
+        ...
+
+    def __hash__(self) -> int: ...
+
+    @overload
+    def __get__(self, application: None, owner: type | None = None, /) -> Self: ...
+    @overload
+    def __get__(self, application: object, owner: type | None = None, /) -> Callable[P, R_co]: ...
+
+    def check(self, method: F, /) -> F:
+        """Mark a method with the same parameters that may refuse a call before it is ordered, by raising `Rejected`.
+
+        Only the member that takes the call runs it. It reads the last executed state, cannot change it, and has a
+        `caller()`. Any other exception refuses the call too, and is logged. A check saves work but protects nothing:
+        the state may change before the command runs, so the command must refuse the same calls.
+        """
+        ...
+
+
+@overload
+def command(method: Callable[Concatenate[Any, P], R], /) -> CommandMethod[P, R]: ...
+@overload
+def command(
+    *, since: int = 1, internal: bool = False, shard_by: str = "", renamed_from: str = "", retired: bool = False
+) -> Callable[[Callable[Concatenate[Any, P], R]], CommandMethod[P, R]]: ...
+def command(
+    method: Callable[..., Any] | None = None,
+    /,
+    *,
+    since: int = 1,
+    internal: bool = False,
+    shard_by: str = "",
+    renamed_from: str = "",
+    retired: bool = False,
+) -> Any:
+    """Make a method of a `Replicated` class a command: it is ordered, and every replica executes it.
+
+    It must be deterministic: no clock, no randomness, no I/O. If it raises, it has changed nothing, and its caller
+    gets `Rejected` or `CommandFailed`.
+
+    Args:
+        method: The method, if the decorator has no arguments.
+        since: The first version of the application in which it exists. A command that is added to a running cluster
+            needs no version: it begins with the next `bftkit cluster upgrade`.
+        internal: No client can call it: it is for `schedule`.
+        shard_by: The parameter whose value decides the group in a sharded cluster. Clients send the call there, and
+            every other group rejects it. Without it, the caller names a group.
+        renamed_from: Its first name, which encoded calls and HTTP keep.
+        retired: From the next upgrade on, it can be neither called nor scheduled. A later program may delete it.
+
+    Returns:
+        The marked method, or a decorator that marks one.
+    """
+    mark = _Mark("command", since, internal, shard_by, renamed_from, retired)
+    return partial(_marked, mark) if method is None else _marked(mark, method)
+
+
+@overload
+def query(method: F, /) -> F: ...
+@overload
+def query(*, shard_by: str = "", renamed_from: str = "", retired: bool = False) -> Callable[[F], F]: ...
+def query(
+    method: Callable[..., Any] | None = None, /, *, shard_by: str = "", renamed_from: str = "", retired: bool = False
+) -> Any:
+    """Make a method of a `Replicated` class a query: a linearizable read, which cannot change the state.
+
+    The options are those of `command`. Without `shard_by`, the caller in a sharded cluster names a group, or uses
+    `query_all`.
+    """
+    mark = _Mark("query", 1, False, shard_by, renamed_from, retired)
+    return partial(_marked, mark) if method is None else _marked(mark, method)
+
+
+def _marked(mark: _Mark, method: F) -> F:
+    """Return a method that is one transaction when it is called directly, as it is when the node calls it."""
+    is_command = mark.kind == "command"
+
+    @wraps(method)
+    def call(application: Any, /, *arguments: Any, **options: Any) -> Any:
+        state: ObjectState = application.__dict__[STATE]
+        if state.thread == get_ident():
+            if mark.shard_by and (own := current_shard.get()) is not None:
+                own.require(procedure_of(call).key_among(arguments, options))
+            return method(application, *arguments, **options)
+        if is_command and state.initial is not None:
+            raise RuntimeError(f"a node runs this object: write `await node.call({method.__qualname__}, ...)`")
+
+        def checked() -> Any:
+            result = method(application, *arguments, **options)
+            procedure_of(call).results.encode(result)  # a result that does not fit fails the call, as on a node
+            return result
+
+        try:
+            return state.run(checked, may_write=is_command)
+        except StateFailure as failure:
+            raise failure.error from None
+
+    setattr(call, _MARK, mark)
+    if is_command:
+        vars(call)["check"] = partial(_marked_as_check, mark.former_name or method.__name__)
+    return cast(F, call)
+
+
+def _marked_as_check(command: str, method: F) -> F:
+    setattr(method, CHECKS, command)
+    return method
+
+
+def sample_command(function: S) -> S:
+    """Mark a function in a `Replicated` class that makes commands for `simulate`, `check-app` and `bench run`.
+
+    It takes a `random.Random` and no `self`, and returns what `encode_call` does. Without one, these tools call all
+    commands with random arguments, which a class may refuse every time.
+    """
+    return _sampler("command", function)
+
+
+def sample_query(function: S) -> S:
+    """Mark a function in a `Replicated` class that makes queries for `check-app`, like `sample_command`."""
+    return _sampler("query", function)
+
+
+def _sampler(kind: str, function: S) -> S:
+    function = getattr(function, "__func__", function)  # type checkers want `@staticmethod` below the decorator
+    setattr(function, _SAMPLES, kind)
+    return cast(S, staticmethod(function))
+
+
+class Procedure:
+    """A command or a query of a typed class."""
+
+    def __init__(self, method: Callable[..., Any], mark: _Mark) -> None:
+        """Raise ConfigurationError if arguments or result cannot travel."""
+        self.method = method
+        self.name: str = mark.former_name or method.__name__
+        """The name in encoded calls."""
+        self.is_query: bool = mark.kind == "query"
+        self._title = method.__qualname__
+        if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
+            raise ConfigurationError(f"{self._title} must be an ordinary method: no `async def`, no `yield`")
+        self.signature: inspect.Signature = inspect.signature(method)
+        parameters = list(self.signature.parameters.values())[1:]
+        hints = type_hints(method, self._title)
+        self.shard_by: str = mark.shard_by
+        """The parameter that decides the group; empty if there is none."""
+        if self.shard_by and self.shard_by not in [parameter.name for parameter in parameters]:
+            raise ConfigurationError(f"{self._title} has no parameter {self.shard_by!r}, which shard_by names")
+        self._has_keywords = any(parameter.kind is parameter.KEYWORD_ONLY for parameter in parameters)
+        fields: list[Any] = []
+        for parameter in parameters:
+            if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+                raise ConfigurationError(f"{self._title} takes `{parameter}`: give it a parameter for each argument")
+            field = parameter.name, hints.get(parameter.name, Any)
+            fields.append(field if parameter.default is parameter.empty else (*field, parameter.default))
+        self.result: Any = hints.get("return", Any)
+        for name, annotation, *_ in fields:
+            require_encodable(annotation, f"{self._title}: {name}")
+        if self.shard_by and not _is_key(types.type_info(hints.get(self.shard_by, Any))):
+            raise ConfigurationError(
+                f"{self._title}: shard_by needs {self.shard_by} to be str, bytes, int, UUID, or a tuple of them"
+            )
+        self.results: ValueCodec = ValueCodec(self.result, f"{self._title}: its result", is_stored=False)
+        # Required fields come first, as only a keyword-only parameter may follow an optional one.
+        fields.sort(key=len)
+        try:
+            self.arguments: type[msgspec.Struct] = msgspec.defstruct(
+                self.name, fields, tag=self.name, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False
+            )
+        except TypeError:
+            raise ConfigurationError(f"{self._title}: a default list or dict must be empty; use None") from None
+        self._count, self._fields = len(fields), fields
+        self.layout: Layout = Layout(self.arguments, self._title, is_call=True)
+        self.decode: Callable[[bytes], msgspec.Struct] = self.layout.decode
+        shape = self.layout.shape
+        self._defaults = shape.trailing_defaults
+        # `==` ignores the class of an IntEnum or a NamedTuple, and a time zone without a fixed offset.
+        is_lenient = any(each.kind in ("array", "enum", "time") for each in list(shape.walk())[1:])
+        self._equality_is_whole = equality_is_whole(self.arguments) and not is_lenient
+        self._needs_wire_form = bool(
+            self._defaults or self.layout.has_objects or any(each.max_keys for each in shape.walk())
+        )
+        key = shape.attributes[self.arguments.__struct_fields__.index(self.shard_by)].name if self.shard_by else ""
+        self._use(
+            MethodSchema(
+                mark.kind, shape, self.results.layout.shape, mark.since, key, mark.is_internal, mark.is_retired
+            )
+        )
+
+    def _use(self, schema: MethodSchema) -> None:
+        self.schema: MethodSchema = schema
+        self.since: int = schema.since
+        self.is_internal: bool = schema.is_internal or schema.is_retired
+        """Whether only timers can call it."""
+        self.has_decimals: bool = any(each.kind == "Decimal" for each in schema.arguments.walk())
+        self.has_maps: bool = any(each.kind in ("object", "dict") for each in schema.arguments.walk())
+        self.may_nest: bool = any(each.kind in ("Any", "Raw") for each in schema.arguments.walk())
+        """Whether the types of its arguments do not bound their depth."""
+
+    @cached_property
+    def by_name(self) -> Layout:
+        """Return the layout of the arguments as the attributes of one object, as JSON has them."""
+        return Layout(
+            msgspec.defstruct(f"{self.name}_arguments", self._fields, forbid_unknown_fields=True), self._title
+        )
+
+    def restricted(self, schema: MethodSchema) -> "Procedure":
+        """Return this procedure as an earlier schema defines it."""
+        if schema == self.schema:
+            return self
+        procedure = copy(self)
+        procedure._use(schema)
+        procedure.results = self.results.restricted(schema.result)
+        return procedure
+
+    def key_in(self, call: bytes) -> Any:
+        """Return the argument that `shard_by` names, as members decode it from a valid call."""
+        return getattr(self.decode(call), self.shard_by)
+
+    def key_among(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        """Return the argument that `shard_by` names in a direct call; TypeError if the arguments do not fit."""
+        given = self.signature.bind(None, *arguments, **options).arguments
+        return given.get(self.shard_by, self.signature.parameters[self.shard_by].default)
+
+    def require_own(self, arguments: msgspec.Struct) -> None:
+        """Raise Rejected if a call belongs to another group than the one that runs."""
+        if self.shard_by and (own := current_shard.get()) is not None:
+            own.require(getattr(arguments, self.shard_by))
+
+    def execute(self, machine: Any, arguments: msgspec.Struct, limits: Limits) -> bytes:
+        """Call the method with decoded arguments; return its encoded result. Rejected if a command's is too large."""
+        self.require_own(arguments)
+        if self._has_keywords:
+            value = self.method(machine, **msgspec.structs.asdict(arguments))
+        else:
+            value = self.method(machine, *msgspec.structs.astuple(arguments))
+        result = self.results.encode(value)
+        if not self.is_query and len(result) > limits.max_result_bytes:
+            raise Rejected(excess(f"the result of {self.name}", len(result), limits, "max_result_bytes"))
+        return result
+
+    def decode_result(self, data: bytes) -> Any:
+        """Decode the result of a call; raise `DECODE_ERRORS` if it does not fit the annotation."""
+        return self.results.decode_newer(data)
+
+    def encode(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> bytes:
+        """Encode a call; raise TypeError if the arguments do not fit the method, or would not arrive unchanged.
+
+        Defaults are omitted, so that a cluster which lacks a new attribute or argument accepts the call.
+        """
+        if options or len(arguments) != self._count or self._has_keywords:
+            try:
+                bound = self.signature.bind(None, *arguments, **options)
+            except TypeError as error:
+                raise TypeError(f"{self._title}: {error}") from None
+            bound.apply_defaults()
+            arguments = tuple(bound.arguments[name] for name in self.arguments.__struct_fields__)
+        return self.encode_fields(arguments)
+
+    def encode_fields(self, arguments: tuple[Any, ...]) -> bytes:
+        """Encode a call from a value for each field of `self.arguments`; raises as `encode`."""
+        try:
+            data = self.layout.encode((self.name, *arguments))
+            if self.may_nest:
+                require_bounded(data)
+            if self._needs_wire_form:
+                data = without_defaults(self.name, self.layout.decode_wire(data), self._defaults)
+            arrived = msgspec.structs.astuple(self.decode(data))
+            if self.has_decimals:
+                refuse_decimal_nan(arrived)
+            if not self._equality_is_whole or arrived != arguments:
+                require_unchanged(arguments, arrived)
+        except (msgspec.MsgspecError, ArithmeticError, RecursionError, TypeError, UnicodeError) as error:
+            names = self.arguments.__struct_fields__
+            problem = re.sub(r"`\$\[(\d+)\]", lambda place: f"`{names[int(place[1]) - 1]}", str(error))
+            raise TypeError(f"{self._title}: {problem}") from None
+        return data
+
+
+def without_defaults(name: str, wire: msgspec.Struct, defaults: list[bytes]) -> bytes:
+    """Encode a call from its wire form, without the last arguments that have their encoded `defaults`."""
+    arguments = list(msgspec.structs.astuple(wire))
+    for default in reversed(defaults):
+        if dump(arguments[-1]) != default:
+            break
+        arguments.pop()
+    return dump((name, *arguments))
+
+
+def _is_key(kind: types.Type) -> bool:
+    match kind:
+        case types.Metadata():
+            return _is_key(kind.type)
+        case types.TupleType():
+            return all(map(_is_key, kind.item_types))
+        case types.VarTupleType():
+            return _is_key(kind.item_type)
+    return isinstance(kind, types.StrType | types.BytesType | types.IntType | types.UUIDType)
+
+
+def encode_call(method: Callable[Concatenate[Any, P], Any], /, *args: P.args, **kwargs: P.kwargs) -> bytes:
+    """Return a call of a typed class as bytes, as `submit`, `query` and `simulate` take them.
+
+    Raises TypeError if the arguments do not fit the method.
+    """
+    return procedure_of(method).encode(args, kwargs)
+
+
+@cache
+def procedure_of(method: Callable[..., Any]) -> Procedure:
+    """Return the procedure that a decorated method is.
+
+    Raise TypeError if it is neither a command nor a query, ConfigurationError if its parameters are not usable.
+    """
+    mark = getattr(method, _MARK, None)
+    if mark is None:
+        name = getattr(method, "__qualname__", repr(method))
+        raise TypeError(f"{name} is neither a @command nor a @query; call one as `call(Bank.deposit, ...)`")
+    return Procedure(method.__wrapped__, mark)  # type: ignore[attr-defined]  # see `_marked`
+
+
+def procedures_of(owner: type) -> Iterator[Procedure]:
+    """Yield the procedures of a class, those of its bases included, sorted by name."""
+    for name in sorted(dir(owner)):
+        method = inspect.getattr_static(owner, name, None)
+        if hasattr(method, _MARK):
+            yield procedure_of(getattr(owner, name))
+
+
+def sampler_of(owner: type, kind: str) -> Callable[[Random], bytes] | None:
+    """Return the function of a class that makes calls for tests, of the kind "command" or "query"; or None."""
+    for base in owner.__mro__:
+        for name, value in vars(base).items():
+            if getattr(getattr(value, "__func__", None), _SAMPLES, None) == kind:
+                return cast("Callable[[Random], bytes]", getattr(owner, name))
+    return None

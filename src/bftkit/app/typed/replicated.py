@@ -1,0 +1,315 @@
+"""`Replicated`, the base of typed applications, and its fields.
+
+It has no methods of its own, and the node looks for none by name. So every name is free for the user's commands,
+queries and fields. `bftkit.app.typed.machine` turns an object of such a class into a state machine.
+"""
+
+import inspect
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
+from threading import get_ident
+from types import NoneType
+from typing import Annotated, Any, ClassVar, Self, get_args, get_origin
+
+import msgspec
+
+from bftkit.app.typed.keys import KeyCodec, field_key
+from bftkit.app.typed.schema import FieldSchema
+from bftkit.app.typed.shapes import FORMER_NAME, RETIRED, shape_of
+from bftkit.app.typed.table import Table
+from bftkit.app.typed.transaction import MISSING, STATE, ObjectState
+from bftkit.app.typed.values import ValueCodec, type_hints
+from bftkit.errors import ConfigurationError
+
+_VALUES = (int, float, str, bytes, list, dict, tuple, set, NoneType)
+"""Types of values that are meant to be fields."""
+
+PART = "__bftkit_part__"
+"""Attribute of an object that is a field of another one: its `Part`."""
+
+_CLASS_VARIABLE = re.compile(r"(ForwardRef\(')?(\w+\.)?ClassVar\b")
+
+
+class Replicated:
+    """An application whose fields are the replicated state, and whose methods are commands and queries.
+
+    ::
+
+        class Bank(Replicated):
+            accounts: Table[str, int]
+            deposits: int = 0
+
+            @command
+            def deposit(self, name: str, amount: int) -> int:
+                self.deposits += 1
+                self.accounts[name] = self.accounts.get(name, 0) + amount
+                return self.accounts[name]
+
+            @query
+            def balance(self, name: str) -> int:
+                return self.accounts.get(name, 0)
+
+    Every replica has one object of the class, and clients call it with ``await node.call(Bank.deposit, "eve", 5)``.
+    Fields, arguments and results need annotations of types that msgspec supports: numbers, texts, bytes, lists, dicts,
+    dates, enums, dataclasses, Structs. Dictionaries keep their order. Sets are refused, as each replica would iterate
+    over them in another order.
+
+    A `Table` holds what grows. Any other field is one row with a default, which costs its size when a command touches
+    it. Values are stored, not shared, and must fit their annotations. A command that raises has changed nothing, and a
+    query cannot change anything. The same holds where a test calls the methods of an object directly.
+
+    A field whose type is another such class, ``locks: Locks``, is a *part*. Its rows lie under that field, and its
+    commands and queries are the application's too, so their names must differ from all others.
+
+    ``class Bank(Replicated, name="bank")`` declares the name by which the cluster and its backups know the application.
+    Subclasses inherit it. Without it, that is the name of the class.
+
+    ``class Bank(Replicated, events=[Paid])`` declares the classes that `emit` accepts. The events of base classes and
+    of parts are declared too.
+    """
+
+    __bftkit_name__: ClassVar[str | None] = None
+    __bftkit_events__: ClassVar[tuple[type, ...]] = ()
+
+    def __init_subclass__(cls, *, name: str | None = None, events: Iterable[type] = (), **options: Any) -> None:
+        super().__init_subclass__(**options)
+        inherited = (each for base in cls.__bases__ for each in getattr(base, "__bftkit_events__", ()))
+        cls.__bftkit_events__ = (*inherited, *events)
+        if name is not None:
+            if type(name) is not str or not name:
+                raise TypeError(f'the name of {cls.__name__} must be a text that is not empty, such as name="bank"')
+            cls.__bftkit_name__ = name
+        annotations = _own_annotations(cls)
+        for attribute, value in cls.__dict__.items():
+            if (
+                isinstance(value, _VALUES)
+                and not attribute.startswith(("__", "_abc_"))
+                and attribute not in annotations
+            ):
+                raise TypeError(
+                    f"{cls.__name__}.{attribute} needs an annotation: write `{attribute}: {type(value).__name__} = ...`"
+                )
+        for attribute, annotation in annotations.items():
+            if not _CLASS_VARIABLE.match(str(annotation)):
+                setattr(cls, attribute, StateField(cls, attribute, cls.__dict__.get(attribute, MISSING)))
+
+    def __new__(cls, /, *arguments: Any, **options: Any) -> Self:
+        """Return an object with an empty state, also if its class has an `__init__` of its own."""
+        application = super().__new__(cls)
+        application.__dict__[STATE] = ObjectState()
+        return application
+
+    def __init__(self, /, **fields: Any) -> None:
+        """Give fields other values than their defaults. A new cluster starts from them, equal on all members."""
+        for name, value in fields.items():
+            setattr(self, name, value)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        field = getattr(type(self), name, None)
+        if not hasattr(field, "__set__"):
+            if isinstance(field, _PartOfClass):
+                raise TypeError(f"{type(self).__name__}.{name} is a part: set its fields one by one")
+            raise AttributeError(f"{type(self).__name__} has no field {name}: only annotated fields are replicated")
+        super().__setattr__(name, value)
+
+
+def _own_annotations(owner: type) -> dict[str, Any]:
+    """Return the annotations in the body of a class, which may name types that are defined later."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.get_annotations(owner, format=Format.FORWARDREF)
+    return inspect.get_annotations(owner)
+
+
+class StateField:
+    """A field of a typed class: `Bank.accounts` is this descriptor, and `bank.accounts` the table or the value.
+
+    Its type is looked at on first use. All attributes then raise ConfigurationError if it is not usable.
+    """
+
+    def __init__(self, owner: type, attribute: str, default: Any, within: "Part | None" = None) -> None:
+        self._attribute = attribute
+        self._owner = owner
+        self._title = f"{owner.__name__}.{attribute}"
+        self._default = default
+        self._within = within
+
+    @cached_property
+    def name(self) -> str:
+        """Return the name of its rows: "accounts", or "bank.accounts" in a part."""
+        return ("" if self._within is None else self._within.prefix) + str(
+            self._declaration[1].get(FORMER_NAME, self._attribute)
+        )
+
+    @cached_property
+    def row(self) -> bytes:
+        """Return the key of its own row."""
+        return field_key(self.name)
+
+    @cached_property
+    def schema(self) -> FieldSchema:
+        """Return its entry in the schema."""
+        keys = None if self.keys is None else shape_of(get_args(self.annotation)[0])
+        return FieldSchema(self.values.layout.shape, keys, self.default, RETIRED in self._declaration[1])
+
+    def placed(self, within: "Part") -> "StateField":
+        """Return this field with the rows that it has in a part."""
+        return StateField(self._owner, self._attribute, self._default, within)
+
+    @cached_property
+    def annotation(self) -> Any:
+        """Return its type."""
+        return self._declaration[0]
+
+    @cached_property
+    def _declaration(self) -> tuple[Any, dict[str, Any]]:
+        """Return its type, and the metadata of `renamed_from` and `retired`."""
+        # Without methods and fields, so that a command named `list` does not hide that type.
+        members = (member for base in reversed(self._owner.__mro__) for member in vars(base).items())
+        names = {name: value for name, value in members if not hasattr(type(value), "__get__")}
+        hint = type_hints(self._owner, self._owner.__name__, names)[self._attribute]
+        kind, *metadata = get_args(hint) if get_origin(hint) is Annotated else (hint,)
+        marks = [getattr(each, "extra_json_schema", None) or {} for each in metadata]
+        is_bare = all(FORMER_NAME in each or RETIRED in each for each in marks)
+        return kind if is_bare else hint, {key: value for each in marks for key, value in each.items()}
+
+    @cached_property
+    def part(self) -> "Part | None":
+        """Return the part that this field is; None if it holds rows itself."""
+        kind = self.annotation
+        if not (isinstance(kind, type) and Replicated in kind.__mro__):
+            return None
+        outer = (self._owner,) if self._within is None else self._within.classes
+        if kind in outer:
+            raise ConfigurationError(f"{self._title} makes {kind.__name__} a part of itself")
+        if RETIRED in self._declaration[1]:
+            raise ConfigurationError(f"{self._title} is a part: retire its fields and methods one by one")
+        advice = "set its fields in the `__init__` of the application"
+        if self._default is not MISSING:
+            raise ConfigurationError(f"{self._title} is a part, which takes no default: {advice}")
+        if inspect.getattr_static(kind, "__init__") is not Replicated.__init__:
+            raise ConfigurationError(f"{self._title} is a part, so {kind.__name__}.__init__ would never run: {advice}")
+        return Part(kind, f"{self.name}.", outer)
+
+    @cached_property
+    def keys(self) -> KeyCodec | None:
+        """Return the codec of the keys of a table; None for a plain field."""
+        if self.annotation is Table:
+            raise ConfigurationError(f"{self._title} needs the types of keys and rows: write `Table[str, int]`")
+        if get_origin(self.annotation) is not Table:
+            return None
+        if self._default is not MISSING and self._default != {}:
+            raise ConfigurationError(f"{self._title} is a Table, which starts empty: give it no default")
+        return KeyCodec(self.name, get_args(self.annotation)[0], self._title)
+
+    @cached_property
+    def values(self) -> ValueCodec:
+        """Return the codec of the value, or of the rows of a table."""
+        return ValueCodec(self.annotation if self.keys is None else get_args(self.annotation)[1], self._title)
+
+    @cached_property
+    def default(self) -> bytes | None:
+        """Return the encoded default; None for a table."""
+        if self.keys is not None:
+            return None
+        values, default = self.values, self._default
+        factory = getattr(default, "default_factory", None)
+        if type(default).__name__ == "Field":  # of msgspec or of dataclasses
+            default = default.default
+        if not callable(factory) and (default is MISSING or default is msgspec.NODEFAULT):
+            raise ConfigurationError(f"{self._title} needs a default, or the type Table if it grows")
+        try:
+            first, second = (values.encode(factory() if callable(factory) else default) for _ in range(2))
+        except TypeError as error:
+            raise ConfigurationError(f"the default of {error}") from None
+        if first != second:
+            raise ConfigurationError(f"{self._title} has a default that differs from call to call")
+        return first
+
+    def row_of(self, key: Any) -> bytes:
+        """Return the encoded key of a row of this table; TypeError if it is none, or the key has another type."""
+        if self.keys is None:
+            raise TypeError(f"{self._title} is no Table")
+        return self.keys.encode(key)
+
+    def __get__(self, application: Replicated | None, owner: type | None = None) -> Any:
+        if application is None:
+            return self if self.part is None else _PartOfClass(self.part)
+        own = application.__dict__
+        state: ObjectState = own[STATE]
+        field: StateField = own[PART].fields[self._attribute] if PART in own else self
+        if field.keys is not None:
+            return Table(state, field.name, field.keys, field.values)
+        if field.part is not None:
+            return field.part.of(application)
+        if state.thread != get_ident():
+            return state.run_outside(self.__get__, application)
+        return state.load(field.row, field.values, field.default)
+
+    def __set__(self, application: Replicated, value: Any) -> None:
+        own = application.__dict__
+        state: ObjectState = own[STATE]
+        field: StateField = own[PART].fields[self._attribute] if PART in own else self
+        if state.thread != get_ident():
+            state.run_outside(self.__set__, application, value)
+        elif field.keys is None:
+            state.store(field.row, field.values, value, field.default)
+        elif isinstance(value, Mapping):
+            rows, table = list(value.items()), self.__get__(application)
+            table.clear()
+            table.update(rows)
+        else:
+            raise TypeError(f"{self._title} is a Table, and cannot hold {type(value).__name__}")
+
+    def __repr__(self) -> str:
+        return f"<field {self._title}>"
+
+
+class Part:
+    """A typed class at its place in an application: as one of its fields, or as the application itself."""
+
+    def __init__(self, owner: type, prefix: str = "", outer: tuple[type, ...] = ()) -> None:
+        self.owner = owner
+        self.prefix = prefix
+        """Begins the names of its fields: "locks.", or nothing for the application itself."""
+        self.classes: tuple[type, ...] = (*outer, owner)
+        """The classes from the application down to this one."""
+        attributes = ((name, inspect.getattr_static(owner, name, None)) for name in dir(owner))
+        self.fields: dict[str, StateField] = {
+            name: each.placed(self) if prefix else each for name, each in attributes if isinstance(each, StateField)
+        }
+        """Its fields by attribute, also those that are parts."""
+
+    def walk(self) -> Iterator["Part"]:
+        """Yield this part and then all within it, by the names of their fields; raises as `StateField`."""
+        yield self
+        for field in sorted(self.fields.values(), key=lambda field: field.name):
+            if field.part is not None:
+                yield from field.part.walk()
+
+    def of(self, application: Replicated) -> Replicated:
+        """Return the object of this part, which shares the rows and the transaction of an application."""
+        if not self.prefix:
+            return application
+        part: Replicated = object.__new__(self.owner)
+        part.__dict__.update({STATE: application.__dict__[STATE], PART: self})
+        return part
+
+
+class _PartOfClass:
+    """What `App.locks` is. It has no names of its own, so that `App.locks.leases` can be any field of the part."""
+
+    def __init__(self, part: Part) -> None:
+        self.__part = part
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        field = self.__part.fields.get(name)
+        return getattr(self.__part.owner, name) if field is None else field.__get__(None)
+
+    def __repr__(self) -> str:
+        return f"<part {self.__part.prefix[:-1]}>"

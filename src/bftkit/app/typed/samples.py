@@ -1,0 +1,159 @@
+"""Calls of a typed class from random values, for tests, and from words that a user has typed."""
+
+from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from random import Random
+from typing import Any, get_args, get_origin
+from uuid import UUID
+
+import msgspec
+from msgspec import inspect as types
+
+from bftkit.app.typed.json_values import call_from_json, parse_word
+from bftkit.app.typed.procedures import Procedure
+from bftkit.app.typed.shapes import Attribute
+from bftkit.core.ids import DECODE_ERRORS
+from bftkit.errors import Rejected
+
+NAMES = ("eve", "bob", "ann", "")
+"""Texts in random calls: few, so that calls meet the same entries."""
+LARGEST = 3
+"""Most items in a random list or dictionary."""
+
+
+def random_call(procedure: Procedure, random: Random) -> bytes:
+    """Return a call with random arguments of the right types."""
+    described: Any = types.type_info(procedure.arguments)
+    return procedure.layout.encode([procedure.name, *(random_value(field.type, random) for field in described.fields)])
+
+
+_SIMPLE: dict[type[types.Type], Callable[[Random], Any]] = {
+    types.AnyType: lambda random: random.choice((None, 5, "eve", [1], {"a": 1})),
+    types.BoolType: lambda random: random.random() < 0.5,
+    types.BytesType: lambda random: random.randbytes(random.randrange(4)),
+    types.DateType: lambda random: date(2026, random.randint(1, 12), random.randint(1, 28)),
+    types.DateTimeType: lambda random: datetime(2026, 1, random.randint(1, 28), random.randrange(24), tzinfo=UTC),
+    types.DecimalType: lambda random: Decimal(random.randint(-300, 2_000)) / 100,
+    types.FloatType: lambda random: random.choice((random.randint(-3, 20) / 4, 0.1, 1e300)),
+    types.StrType: lambda random: random.choice(NAMES),
+    types.TimeDeltaType: lambda random: timedelta(minutes=random.randint(-100, 100)),
+    types.TimeType: lambda random: time(random.randrange(24)),
+    types.UUIDType: lambda random: UUID(int=random.randrange(4)),
+}
+"""Makes a random value of each type that needs no further description."""
+
+
+def random_value(kind: types.Type, random: Random) -> Any:
+    """Return a random value of a type, in a form that msgpack holds."""
+    if type(kind) in _SIMPLE:
+        return _SIMPLE[type(kind)](random)
+    match kind:
+        case types.Metadata():
+            return random_value(kind.type, random)
+        case types.IntType():
+            value = random.choice((random.randint(-3, 20), random.randint(0, 5), random.randint(-(1 << 63), 1 << 62)))
+            return max(kind.ge or value, min(kind.le or value, value))
+        case types.ListType() | types.VarTupleType():
+            return [random_value(kind.item_type, random) for _ in range(random.randint(0, LARGEST))]
+        case types.TupleType():
+            return [random_value(item, random) for item in kind.item_types]
+        case types.DictType():
+            pairs = range(random.randint(0, LARGEST))
+            return {random_value(kind.key_type, random): random_value(kind.value_type, random) for _ in pairs}
+        case types.UnionType():
+            return random_value(random.choice(kind.types), random)
+        case types.LiteralType():
+            return random.choice(kind.values)
+        case types.EnumType():
+            return random.choice(list(kind.cls)).value
+        case types.StructType() | types.DataclassType() | types.TypedDictType():
+            return _random_object(kind, random)
+    return None
+
+
+def _random_object(kind: Any, random: Random) -> Any:
+    values = {field.encode_name: random_value(field.type, random) for field in kind.fields}
+    if isinstance(kind, types.StructType):
+        tag = [] if kind.tag is None else [kind.tag]
+        if kind.array_like:
+            return [*tag, *values.values()]
+        if kind.tag_field is not None:
+            return {kind.tag_field: kind.tag, **values}
+    return values
+
+
+def call_from_words(procedures: Mapping[str, Procedure], words: Sequence[str]) -> tuple[Procedure, bytes]:
+    """Return the procedure that a user has typed, "deposit eve 5" for example, and the encoded call.
+
+    Words become numbers where the method takes numbers; lists and dictionaries are written as JSON, and None as
+    `null`. Raise Rejected, with the methods that there are, if the words fit none.
+    """
+    procedure = (
+        ({each.method.__name__: each for each in procedures.values()} | dict(procedures)).get(words[0])
+        if words
+        else None
+    )
+    if procedure is None:
+        raise Rejected(f"write one of: {', '.join(map(usage, procedures.values()))}")
+    parameters = list(procedure.signature.parameters.values())[1:]
+    if len(words) - 1 > len(parameters):
+        raise Rejected(f"write: {usage(procedure)}")
+    if any(each.default is each.empty for each in parameters[len(words) - 1 :]):
+        raise Rejected(f"write: {usage(procedure)}")
+    attributes = dict(zip(procedure.arguments.__struct_fields__, procedure.schema.arguments.attributes, strict=True))
+    given = zip((attributes[each.name] for each in parameters), words[1:], strict=False)
+    try:
+        arguments = {each.name: _argument(word, each) for each, word in given}
+        return procedure, call_from_json(procedure, arguments, in_hex=True)
+    except ValueError as error:
+        raise Rejected(f"{error}; write: {usage(procedure)}") from None
+
+
+def _argument(word: str, parameter: Attribute) -> Any:
+    """Return the JSON value that a word stands for."""
+    kinds = {each.kind for each in parameter.shape.alternatives}
+    if (value := parse_word(word, parameter.shape)) is None:
+        return None
+    if "bytes" in kinds:
+        return _value(word, bytes, parameter.name)
+    if kinds <= {"bool", "NoneType"}:
+        return _value(word, bool, parameter.name)
+    return value
+
+
+def key_from_words(annotation: Any, words: Sequence[str]) -> Any:
+    """Return the key of a table that a user has typed, with a word for each part of a tuple; Rejected if it is none."""
+    is_tuple, parts = get_origin(annotation) is tuple, get_args(annotation)
+    kinds = (annotation,) if not is_tuple else parts[:1] * len(words) if Ellipsis in parts else parts
+    if len(words) != len(kinds):
+        raise Rejected(f"write {len(kinds)} word{'s' * (len(kinds) != 1)} for a key of this table")
+    values = tuple(_value(word, kind, "key") for word, kind in zip(words, kinds, strict=True))
+    return values if is_tuple else values[0]
+
+
+def usage(procedure: Procedure) -> str:
+    """Return how to type a call: the name and its parameters in capitals, optional ones in brackets."""
+    parameters = list(procedure.signature.parameters.values())[1:]
+    return " ".join(
+        [procedure.name]
+        + [
+            parameter.name.upper() if parameter.default is parameter.empty else f"[{parameter.name.upper()}]"
+            for parameter in parameters
+        ]
+    )
+
+
+def _value(word: str, annotation: Any, name: str) -> Any:
+    try:
+        if annotation is bytes:
+            return bytes.fromhex(word)
+    except ValueError:
+        raise Rejected(f"{name.upper()}: write bytes in hexadecimal digits") from None
+    try:
+        return msgspec.convert(word, annotation, strict=False)
+    except msgspec.ValidationError as error:
+        try:
+            return msgspec.json.decode(word.encode(), type=annotation, strict=False)
+        except DECODE_ERRORS:
+            raise Rejected(f"{name.upper()}: {error}") from None

@@ -1,0 +1,231 @@
+"""The schema of a typed application, and the one comparison of two schemas (decision 0101).
+
+The schema in force is part of the replicated state. A program may run with that state if its own schema *extends* it:
+every value and every call of the old schema means the same in the new one.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from typing import Literal
+
+import msgspec
+
+from bftkit.app.typed.encoding import decode_plain
+from bftkit.app.typed.keys import field_key
+from bftkit.app.typed.shapes import Attribute, Shape, normalized
+
+SCHEMA_ROW = field_key("bftkit.schema")
+"""Key of the row with the schema in force."""
+
+_WAY_OUT = "retire it first, or declare `renamed_from`"
+
+
+class FieldSchema(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A table, which has `keys`, or a plain field, which has an encoded `default`."""
+
+    values: Shape
+    keys: Shape | None = None
+    default: bytes | None = None
+    is_retired: bool = False
+    """The schema in force has a retired field only if it still held data at the last upgrade."""
+
+
+class MethodSchema(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A command or a query."""
+
+    kind: Literal["command", "query"]
+    arguments: Shape
+    result: Shape
+    since: int = 1
+    shard_by: str = ""
+    is_internal: bool = False
+    is_retired: bool = False
+    """The schema in force has a retired command only if it was still scheduled at the last upgrade."""
+
+
+class Schema(msgspec.Struct, frozen=True):
+    """All of a typed class that gives stored data and calls their meaning."""
+
+    fields: dict[str, FieldSchema]
+    methods: dict[str, MethodSchema]
+    parts: tuple[str, ...]
+    """The prefix of each part. Only these parts run their hooks."""
+    events: dict[str, Shape]
+    """The declared events, by the names of their classes."""
+
+    def without_retired(self, in_use: Collection[str] = (), scheduled: Collection[str] = ()) -> "Schema":
+        """Return the schema without what is retired, except the fields `in_use` and the `scheduled` commands."""
+        fields = {name: each for name, each in self.fields.items() if not each.is_retired or name in in_use}
+        methods = {name: each for name, each in self.methods.items() if not each.is_retired or name in scheduled}
+        return Schema(fields, methods, self.parts, self.events)
+
+
+decode_schema: Callable[[bytes], Schema] = msgspec.msgpack.Decoder(Schema).decode
+decode_field_schema: Callable[[bytes], FieldSchema] = msgspec.msgpack.Decoder(FieldSchema).decode
+
+
+def schema_row_of(row: bytes) -> bytes:
+    """Return the key under which the schema of a row's table is repeated, which keeps proofs short."""
+    return SCHEMA_ROW + b"." + row.partition(b"\x00")[0]
+
+
+def differences(old: Schema, new: Schema, *, is_sharded: bool = False) -> Iterator[str]:
+    """Yield each reason why a schema does not extend an old one.
+
+    Args:
+        old: The schema in force.
+        new: The schema of a program.
+        is_sharded: Whether `shard_by` has an effect.
+    """
+    for name, field in old.fields.items():
+        if name in new.fields:
+            yield from field_differences(name, field, new.fields[name])
+        else:
+            advice = "it still held data at the last upgrade" if field.is_retired else _WAY_OUT
+            yield f"the field {name} is missing ({advice})"
+    for name, method in old.methods.items():
+        title, present = f"the {method.kind} {name}", new.methods.get(name)
+        if present is None:
+            advice = "it was still scheduled at the last upgrade" if method.is_retired else _WAY_OUT
+            yield f"{title} is missing ({advice})"
+            continue
+        yield from method_differences(name, method, present)
+        if present.since > method.since:
+            yield f"{title} had since={method.since}, and has since={present.since}"
+        if is_sharded and present.shard_by != method.shard_by:
+            yield f"{title} had shard_by={method.shard_by!r}, and has shard_by={present.shard_by!r}"
+    for name, shape in old.events.items():
+        if name in new.events:
+            yield from event_differences(name, shape, new.events[name])
+        else:
+            yield f"the event {name} is missing (keep a class with this name in `events`)"
+
+
+def event_differences(name: str, old: Shape, new: Shape) -> list[str]:
+    """Return each reason why the class of an event does not extend an old one."""
+    return list(_shape_differences(f"the event {name}", old, new))
+
+
+def field_differences(name: str, old: FieldSchema, new: FieldSchema) -> list[str]:
+    """Return each reason why a field does not extend an old one."""
+    if old.keys != new.keys:
+        was, now = ("no table" if each is None else f"a table with {_text(each)} keys" for each in (old.keys, new.keys))
+        return [f"the field {name} was {was}, and is {now}"]
+    before, after = (Attribute(name, each.values, each.default) for each in (old, new))
+    return _attribute_differences(f"the field {name}", before, after)
+
+
+def method_differences(name: str, old: MethodSchema, new: MethodSchema) -> list[str]:
+    """Return each reason why the arguments and the result of a method do not extend the old ones."""
+    if old.kind != new.kind:
+        return [f"{name} was a {old.kind}, and is a {new.kind}"]
+    found = list(_object_differences(f"the argument {name}", old.arguments, new.arguments, is_call=True))
+    # No shape says which further values such an enum has, so a new program could not refuse as the old one does.
+    open_enums = Counter(each for each in new.arguments.walk() if each.is_open)
+    found += [
+        f"the arguments of {name} have a Flag or an enum with `_missing_`, whose members cannot change"
+        for _ in Counter(each for each in old.arguments.walk() if each.is_open) - open_enums
+    ]
+    return found + list(_shape_differences(f"the result of {name}", old.result, new.result))
+
+
+def method_conflicts(name: str, theirs: MethodSchema, own: MethodSchema) -> list[str]:
+    """Return the differences between two definitions of a method, unless one of them extends the other."""
+    return method_differences(name, theirs, own) if theirs != own and method_differences(name, own, theirs) else []
+
+
+def _shape_differences(place: str, old: Shape, new: Shape) -> Iterator[str]:
+    if old == new:
+        return
+    if any(each.kind in ("Raw", "Ext") for each in old.walk()):
+        yield f"{place} has changed, but a type that contains a Raw or an Ext cannot change"
+    elif "union" in (old.kind, new.kind):
+        yield from _union_differences(place, old, new)
+    elif _outline(old) != _outline(new):
+        yield f"{place} was {_text(old)}, and is {_text(new)}"
+    else:
+        for before, after in zip(old.items, new.items, strict=True):
+            yield from _shape_differences(place, before, after)
+        yield from _object_differences(place, old, new)
+        values = dict(new.members)
+        for name, value in old.members:
+            if name not in values:
+                yield f"in {place}, the member {name} is missing (after a rename, keep it as an alias)"
+            elif values[name] != value:
+                yield f"in {place}, the member {name} had the value {value!r}, and has {values[name]!r}"
+
+
+def _outline(shape: Shape) -> tuple[object, ...]:
+    return shape.kind, len(shape.items), shape.tag, shape.constraints, shape.is_open, shape.max_keys
+
+
+def _union_differences(place: str, old: Shape, new: Shape) -> Iterator[str]:
+    # A float or a Decimal also takes integers, and so on, unless another alternative takes them.
+    borrowed = {"float": {"int"}, "Decimal": {"int", "float"}, "UUID": {"bytes"}}
+    added = _kinds(new) - _kinds(old)
+    for before in old.alternatives:
+        similar = [each for each in new.alternatives if _outline(each) == _outline(before)]
+        if not similar or added & borrowed.get(before.kind, set()):
+            yield f"{place} was {_text(old)}, and is {_text(new)}"
+            return
+        yield from min((list(_shape_differences(place, before, each)) for each in similar), key=len)
+
+
+def _kinds(shape: Shape) -> set[str]:
+    of_enums = {type(value).__name__ for each in shape.alternatives for _, value in each.members}
+    return of_enums | {each.kind for each in shape.alternatives}
+
+
+def _object_differences(place: str, old: Shape, new: Shape, *, is_call: bool = False) -> Iterator[str]:
+    before, after = ({each.name: each for each in shape.attributes} for shape in (old, new))
+    for name, attribute in before.items():
+        if name not in after:
+            yield f"{place}.{name} is missing (after a rename, declare `renamed_from`)"
+        elif old.kind == "array" and (was := list(before).index(name)) != (now := list(after).index(name)):
+            yield f"{place}.{name} was at position {was + 1}, and is at position {now + 1}"
+        else:
+            yield from _attribute_differences(f"{place}.{name}", attribute, after[name])
+    for name, attribute in after.items():
+        if name not in before and old.kind == "array" and not is_call:
+            yield f"{place}.{name} is new, but a NamedTuple or an array-like Struct cannot grow"
+        elif name not in before and (attribute.default is None if is_call else attribute.is_required):
+            yield f"{place}.{name} is new, and has no constant default"
+
+
+def _attribute_differences(place: str, old: Attribute, new: Attribute) -> list[str]:
+    if found := list(_shape_differences(place, old.shape, new.shape)):
+        return found
+    if (old.default and normalized(old.default, new.shape), old.may_be_unset) != (new.default, new.may_be_unset):
+        return [f"{place} had {_default_text(old)}, and has {_default_text(new)}"]
+    return []
+
+
+def _default_text(attribute: Attribute) -> str:
+    if attribute.default is None:
+        return "no value if it is absent" if attribute.may_be_unset else "no constant default"
+    return f"the default {decode_plain(attribute.default)!r}"
+
+
+def _text(shape: Shape) -> str:
+    """Return a shape for messages, without the details of its objects."""
+    if shape.kind == "union":
+        return " | ".join(map(_text, shape.items))
+    options = [f"{name}={value!r}" for name, value in shape.constraints]
+    options += [f"{shape.tag[0] or 'tag'}={shape.tag[1]!r}"] if shape.tag else ["open"] * shape.is_open
+    details = ", ".join([*map(_text, shape.items), *options])
+    return shape.kind.removesuffix("Type") + (f"[{details}]" if details else "")
+
+
+def changes(old: Schema, new: Schema) -> list[str]:
+    """Return what an upgrade to a schema that extends the old one would change, for people."""
+    before, after = (
+        {f"the field {name}": each for name, each in schema.fields.items()}
+        | {f"the {each.kind} {name}": each for name, each in schema.methods.items()}
+        | {f"the event {name}": each for name, each in schema.events.items()}
+        for schema in (old.without_retired(), new.without_retired())
+    )
+    return [
+        f"{'adds' if name not in before else 'retires' if name not in after else 'extends the definition of'} {name}"
+        for name in before | after
+        if before.get(name) != after.get(name)
+    ]

@@ -1,0 +1,331 @@
+"""Encode rows, fields and results by their annotations, so that equal values have equal bytes on every replica.
+
+Msgspec does the work. A value is encoded and decoded again with its annotation, which shows whether it fits and brings
+it into one form. Attributes that have their default are left out, so that a program with a new attribute writes the
+same bytes as the program before it.
+"""
+
+import dataclasses
+import re
+import reprlib
+from collections.abc import Callable, Iterator
+from copy import copy as copy_of
+from datetime import UTC, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from types import UnionType
+from typing import Any, Union, get_args, get_origin, get_type_hints
+
+import msgspec
+from msgspec import inspect as types
+
+from bftkit.app.execution.user_code import is_local
+from bftkit.app.typed.encoding import MAX_DEPTH, decode_plain, decoder_for, dump, is_nested_too_deep, raised_by_user
+from bftkit.app.typed.shapes import Shape, contents_of, has_missing_hook, rename, shape_of, wire_type
+from bftkit.errors import ConfigurationError
+
+BELOW_A_MICROSECOND = re.compile(r"\.[0-9]{6}0*+[1-9]")
+"""Finds the digits that msgspec would round in the text of a time."""
+
+_SIMPLE = (bool, bytes, float, int, str, type(None))
+_RECURSION = types.NoneType()
+"""Stands for a type that contains itself."""
+_OBJECTS = types.StructType | types.DataclassType | types.TypedDictType
+_MUTABLE = _OBJECTS | types.DictType | types.ListType | types.ByteArrayType | types.AnyType
+
+
+class Layout:
+    """Translates between the classes of one annotation and the names in its encoded values."""
+
+    def __init__(self, annotation: Any, title: str, *, is_call: bool = False) -> None:
+        """Raise ConfigurationError, beginning with `title`, if the annotation is ambiguous."""
+        self.annotation = annotation
+        try:
+            self.shape: Shape = shape_of(annotation)
+            self.aliased: Shape = shape_of(annotation, with_aliases=True)
+            self.decode_wire: Callable[[bytes], Any] = decoder_for(wire_type(self.shape, is_call), is_call=is_call)
+            decode = decoder_for(annotation, is_call=is_call)
+        except (TypeError, ValueError) as error:
+            raise ConfigurationError(f"{title}: {error}") from None
+        self.has_objects: bool = any(each.kind in ("object", "array") for each in list(self.shape.walk())[is_call:])
+        self.has_aliases: bool = self.aliased != self.shape
+        if self.has_aliases and any(each.kind in ("Raw", "Ext") for each in self.shape.walk()):
+            raise ConfigurationError(f"{title} has `renamed_from` beside a Raw or an Ext, which a rename would decode")
+        self.encode: Callable[[Any], bytes] = dump
+        """Encodes a value without checking it."""
+        self.decode: Callable[[bytes], Any] = decode
+        if self.has_aliases:
+            self.encode = lambda value: dump(rename(decode_plain(dump(value)), self.aliased))
+            self.decode = lambda data: decode(dump(rename(decode_plain(data), self.aliased, to_aliases=True)))
+
+
+class ValueCodec:
+    """Encodes and decodes the values of one annotation."""
+
+    def __init__(self, annotation: Any, title: str, *, is_stored: bool = True) -> None:
+        """Raise ConfigurationError, beginning with `title`, if such values cannot be encoded.
+
+        A value that `is_stored` must come back with the same types. For a result, its annotation must only accept it.
+        """
+        require_encodable(annotation, title)
+        self._title = title
+        self._is_stored = is_stored
+        parts = list(_parts(annotation))
+        self.is_mutable: bool = any(isinstance(part, _MUTABLE) for part in parts)
+        """Whether a value can be changed in place."""
+        self._may_nest = any(isinstance(part, types.AnyType) for part in parts)
+        self._equality_is_whole = equality_is_whole(annotation)
+        self._has_post_init = any(hasattr(_class_of(part), "__post_init__") for part in parts)
+        self._has_open_enum = any(map(has_missing_hook, parts))
+        takes_text = get_origin(annotation) in (Union, UnionType) and str in get_args(annotation)
+        self._simple = annotation if annotation in _SIMPLE else str if takes_text else None
+        """A type whose values need no check."""
+        self.layout: Layout = Layout(annotation, title)
+        self.decode: Callable[[bytes], Any] = self.layout.decode
+        """Return a new copy of an encoded value; raises `DECODE_ERRORS` if it does not fit."""
+        self._decode_wire = self.layout.decode_wire if self.layout.has_objects else None
+
+    def restricted(self, shape: Shape) -> "ValueCodec":
+        """Return a codec that encodes as an earlier shape does: it drops new attributes, and refuses new values."""
+        if shape == self.layout.shape:
+            return self
+        codec = copy_of(self)
+        codec._simple, codec._decode_wire = None, decoder_for(wire_type(shape))
+        return codec
+
+    def decode_newer(self, data: bytes) -> Any:
+        """Decode a value that may have attributes which this program does not know; raises as `decode`."""
+        if self.layout.has_objects:
+            data = dump(self.layout.decode_wire(data))
+        return self.decode(data)
+
+    def encode(self, value: Any) -> bytes:
+        """Return the bytes of a value; raise TypeError if it does not fit the annotation."""
+        encode = self.layout.encode
+        try:
+            data = encode(value)
+            if type(value) is self._simple:
+                return data
+            if self._may_nest and is_nested_too_deep(data):
+                raise ValueError(f"it is nested more than {MAX_DEPTH} deep")
+            copy = self.decode(data)
+            if not (self._equality_is_whole and _is_equal(copy, value)):
+                _require_same_types(value, copy, is_strict=self._is_stored)
+                data = encode(copy)  # as `__post_init__` has left it
+                if self._is_stored and encode(self.decode(data)) != data:
+                    raise ValueError("its `__post_init__` would change it each time it is read")
+            if self._has_post_init and self._is_stored:
+                self.decode(data := encode(copy))  # `__post_init__` may have left another type, such as 1.0 for 1
+            return dump(copy if self._decode_wire is None else self._decode_wire(data))
+        except Exception as error:
+            if is_local(error):
+                raise
+            # One type for all causes: the depth at which msgspec raises RecursionError differs among machines.
+            raise TypeError(f"{self._title} cannot hold this value: {error}") from None
+
+    def user_error(self, error: Exception) -> BaseException | None:
+        """Return the exception of the application's code behind an error of `decode`; None if the bytes do not fit."""
+        # Msgspec discards what the `_missing_` of an enum raises.
+        raised = raised_by_user(error)
+        return error if raised is None and self._has_open_enum else raised
+
+
+def _is_equal(one: Any, other: Any) -> bool:
+    try:
+        return bool(one == other)
+    except ArithmeticError:  # a signaling NaN
+        return False
+
+
+def _class_of(part: types.Type) -> Any:
+    owner = getattr(part, "cls", None)
+    return get_origin(owner) or owner
+
+
+def _require_same_types(value: Any, copy: Any, *, is_strict: bool) -> None:
+    """Raise TypeError if a value has a set, or if it came back with other types and that is an error.
+
+    Equality alone would refuse too much: a tuple for a list, NaN, or an object without `__eq__`.
+    """
+    waiting = [(value, copy)]
+    while waiting:
+        one, other = waiting.pop()
+        if isinstance(one, set | frozenset):
+            raise TypeError("every replica iterates a set in another order")
+        if not is_strict and _is_object(one) and not _is_object(other):
+            # The schema would not describe the object, so a new attribute would change the result's bytes.
+            raise TypeError(f"its annotation does not name the class {type(one).__name__}")
+        inner, inner_copy = contents_of(one), contents_of(other)
+        is_alike = isinstance(one, type(other)) if not _is_object(one) else type(one) is type(other)
+        is_alike |= isinstance(one, list | tuple) and isinstance(other, list | tuple)
+        if is_strict and not is_alike and (type(one), type(other)) != (int, float):
+            raise TypeError(f"{type(one).__name__} would come back as {type(other).__name__}")
+        if is_strict and len(inner) != len(inner_copy):
+            raise TypeError("it has keys that its type does not know")
+        if _is_object(other) or (isinstance(one, dict) and isinstance(other, dict) and one.keys() == other.keys()):
+            # By name: the order and the number of attributes differ among compatible programs.
+            given, found = (_attributes_of(each) if _is_object(each) else each for each in (one, other))
+            if isinstance(given, dict):
+                keys = {key: key for key in found}
+                waiting += [
+                    pair for key in given if key in keys for pair in ((key, keys[key]), (given[key], found[key]))
+                ]
+                continue
+        waiting += zip(inner, inner_copy if len(inner) == len(inner_copy) else inner, strict=True)
+
+
+def require_unchanged(sent: Any, arrived: Any) -> None:
+    """Raise TypeError unless each part of an argument is found with the same value in its decoded copy.
+
+    Its annotation may convert plain values, such as a text to a UUID, a dict to an object, or a list to a tuple.
+    """
+    waiting = [(sent, arrived)]
+    while waiting:
+        one, other = waiting.pop()
+        if (pairs := _paired_contents(one, other)) is None:
+            raise TypeError(f"{reprlib.repr(one)} would arrive as {reprlib.repr(other)}")
+        waiting += pairs
+
+
+def _paired_contents(sent: Any, arrived: Any) -> list[tuple[Any, Any]] | None:
+    """Return each value directly within `sent` beside its copy; None if the two differ at this level."""
+    if _is_object(arrived) and (isinstance(sent, dict) or _is_object(sent)):
+        given, found = sent if isinstance(sent, dict) else _attributes_of(sent), _attributes_of(arrived)
+        return [(item, found[name]) for name, item in given.items()] if given.keys() <= found.keys() else None
+    if isinstance(sent, dict) and isinstance(arrived, dict) and sent.keys() == arrived.keys():
+        return [(item, arrived[key]) for key, item in sent.items()]
+    if hasattr(sent, "_fields") and sent._fields != getattr(arrived, "_fields", sent._fields):
+        return None
+    if isinstance(sent, dict | list | tuple):
+        items = contents_of(sent)
+        copies = list(_attributes_of(arrived).values()) if _is_object(arrived) else contents_of(arrived)
+        if _is_object(arrived) or hasattr(arrived, "_fields"):
+            del copies[len(items) :]  # defaults
+        return list(zip(items, copies, strict=True)) if len(items) == len(copies) else None
+    return [] if _is_same(sent, arrived) else None
+
+
+def _attributes_of(value: Any) -> dict[str, Any]:
+    """Return the tag and the attributes of an object, by the names that msgspec gives them."""
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name, msgspec.UNSET) for field in dataclasses.fields(value)}
+    config = value.__struct_config__
+    tag = {} if config.tag is None else {config.tag_field: config.tag}
+    return tag | dict(zip(value.__struct_encode_fields__, contents_of(value), strict=True))
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    if type(one) is str and type(other) is not str:
+        return not (isinstance(other, datetime | time | timedelta) and BELOW_A_MICROSECOND.search(one))
+    if type(one) is int and isinstance(other, Enum):
+        return bool(one == other.value)
+    if isinstance(one, Enum) and isinstance(other, Enum):
+        return one is other or type(other).__members__.get(one.name) is other
+    if isinstance(one, time) and one.tzinfo is not None and one.utcoffset() is None:
+        return False  # its zone has no offset without a date
+    if isinstance(one, datetime) and one.tzinfo is not None:
+        one = one.astimezone(UTC)  # an hour that its zone repeats equals no time of another zone
+    return repr(one) == repr(other) or bool(one == other)  # NaN equals nothing
+
+
+def refuse_decimal_nan(value: Any) -> None:
+    """Raise TypeError if a value contains a Decimal NaN. Comparing one can raise, and it can repeat as a key."""
+    if isinstance(value, Decimal) and value.is_nan():
+        raise TypeError("a Decimal argument cannot be NaN")
+    for item in contents_of(value):
+        refuse_decimal_nan(item)
+
+
+def equality_is_whole(annotation: Any) -> bool:
+    """Return whether `==` compares all attributes of all objects in the values of a type."""
+    return not any(map(_may_ignore_attributes, _parts(annotation)))
+
+
+def _may_ignore_attributes(part: types.Type) -> bool:
+    """Return whether a type is a class whose objects may be equal although their attributes differ."""
+    if not isinstance(part, types.StructType | types.DataclassType):
+        return False
+    owner = _class_of(part)
+    code = getattr(owner.__eq__, "__code__", None)
+    is_handwritten = code is not None and code.co_filename != "<string>"
+    return is_handwritten or not all(field.compare for field in getattr(owner, "__dataclass_fields__", {}).values())
+
+
+def _is_object(value: Any) -> bool:
+    return isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value)
+
+
+# -- defaults -------------------------------------------------------------------------------------
+
+
+def with_defaults(value: Any) -> Any:
+    """Set the attributes that the dataclasses in a decoded value take from their class, and return the value.
+
+    Msgspec does not set such an attribute when it decodes, and so leaves it out when it encodes the object again.
+    """
+    waiting = [value]
+    while waiting:
+        part = waiting.pop()
+        if dataclasses.is_dataclass(part):
+            for field in dataclasses.fields(part):
+                object.__setattr__(part, field.name, getattr(part, field.name))  # it may be frozen
+        waiting += [inner for inner in contents_of(part) if type(inner) not in _SIMPLE]
+    return value
+
+
+# -- which types can be encoded -------------------------------------------------------------------
+
+
+def type_hints(owner: Any, title: str, names: dict[str, Any] | None = None) -> dict[str, Any]:
+    """Return the annotations of a class or a method; raise ConfigurationError if a name in them is unknown.
+
+    Names are looked up in the module, and in `names` instead of the body of the class.
+    """
+    try:
+        return get_type_hints(owner, localns=names, include_extras=True)
+    except NameError as error:
+        raise ConfigurationError(f"{title}: {error}; types in annotations must be defined in the module") from None
+
+
+def require_encodable(annotation: Any, title: str) -> None:
+    """Raise ConfigurationError, beginning with `title`, if values of a type cannot travel, or have no fixed order."""
+    try:
+        for part in _parts(annotation):
+            if isinstance(part, types.SetType | types.FrozenSetType):
+                raise ConfigurationError(
+                    f"{title} has a set, which every replica iterates in another order: use a dict with the values "
+                    "as keys, or a sorted list"
+                )
+            if part is _RECURSION:
+                raise ConfigurationError(
+                    f"{title} has a type that contains itself, but the state keeps no references: use keys of a Table"
+                )
+            if isinstance(part, types.DictType) and isinstance(
+                part.key_type, _OBJECTS | types.DictType | types.ListType
+            ):
+                raise ConfigurationError(f"{title} has a dict whose keys are objects: use texts, numbers or tuples")
+            if isinstance(part, types.CustomType):
+                kind = _class_of(part).__name__
+                advice = ": a Table is a field of its own, whose keys may be tuples" if kind == "Table" else ""
+                raise ConfigurationError(f"{title} has the type {kind}, which msgpack cannot hold{advice}")
+    except (TypeError, NameError) as error:
+        raise ConfigurationError(f"{title}: {error}") from None
+
+
+def _parts(annotation: Any) -> Iterator[types.Type]:
+    """Yield the description of a type and of all types in it."""
+    waiting: list[Any] = [(types.type_info(annotation), ())]
+    while waiting:
+        part, around = waiting.pop()
+        if isinstance(part, types.Type):
+            yield part
+            owner = getattr(part, "cls", None)
+            if owner is not None and owner in around:
+                yield _RECURSION
+                continue
+            around = (*around, owner)
+            waiting += [(getattr(part, name), around) for name in part.__struct_fields__]
+        elif isinstance(part, types.Field):
+            waiting.append((part.type, around))
+        elif isinstance(part, tuple):
+            waiting += [(item, around) for item in part]

@@ -1,0 +1,86 @@
+"""The addresses of a node and their defaults: where it is reached and where it listens, for members and clients."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from bftkit.core.membership import name_problem
+from bftkit.host.config.genesis_schema import GenesisConfig
+from bftkit.host.config.group_checks import check_ports
+from bftkit.host.config.hosts import address_key
+from bftkit.host.config.node_schema import NodeSection
+from bftkit.host.config.schema import address_rule, is_wildcard, reachable_address_rule
+from bftkit.host.config.toml_file import ConfigFile
+
+
+class OwnAddresses(msgspec.Struct, frozen=True, kw_only=True):
+    """The addresses of one node, each "host:port"; empty if no setting gives it."""
+
+    address: str
+    """Where other members reach it."""
+    listen: str
+    client_address: str
+    """Where clients reach it."""
+    client_listen: str
+
+
+def own_addresses(node: NodeSection, genesis: GenesisConfig) -> OwnAddresses:
+    """Return the addresses of a node: those of its own file, else those that the genesis file has for it."""
+    hint, client_hint = address_hints(genesis).get(node.name, ("", ""))
+    address = node.address or hint or ("" if is_wildcard(node.listen) else node.listen)
+    # A node with an address of its own has moved, so the client address in the genesis file is out of date as well.
+    has_moved = address_key(address) != address_key(hint)
+    client_address = node.client_address or (next_port(address) if has_moved else client_hint)
+    return OwnAddresses(
+        address=address,
+        listen=node.listen or address,
+        client_address=client_address,
+        client_listen=node.client_listen or next_port(node.listen) or client_address,
+    )
+
+
+def check_addresses(file: ConfigFile, node: NodeSection, peers: Mapping[str, Any], genesis: GenesisConfig) -> None:
+    """Report the problems of the addresses in a node's file."""
+    names = [member.name for member in genesis.members]
+    for name, address in peers.items():
+        if (problem := peer_problem(name, address)) is not None:
+            file.note(("peers", name), problem)
+    own = own_addresses(node, genesis)
+    # An unknown name and a malformed address are reported already.
+    if not own.listen and (node.name in names or genesis.groups) and not file.content["node"].get("address"):
+        hint = 'write address = "HOST:PORT" into [node]'
+        file.note(("node",), f"{node.name} has no address, here or in the genesis file", hint, at_key=True)
+    elif own.listen and address_key(own.client_listen) in ("", address_key(own.listen)):
+        hint = "set client_listen or client_address to another port"
+        file.note(
+            ("node",), f"members connect at {own.listen}, and clients need a port of their own", hint, at_key=True
+        )
+    elif genesis.groups:
+        check_ports(file, {("node",): (own.listen, own.client_listen)}, len(genesis.groups))
+
+
+def peer_problem(name: str, address: object) -> str | None:
+    """Return why an entry of `[peers]` is not valid, or None.
+
+    The name may be that of a member that joins later, or that of the node itself: all files can have the same table.
+    """
+    if not isinstance(address, str):
+        return 'an entry of [peers] is name = "host:port"; a name with a dot stands in quotes'
+    return name_problem(name) or address_rule(address) or reachable_address_rule(address)
+
+
+def address_hints(genesis: GenesisConfig) -> dict[str, tuple[str, str]]:
+    """Return the peer address and the client address that the genesis file has for each member; either may be empty."""
+    return {
+        member.name: (member.peer_address, member.client_address or next_port(member.peer_address))
+        for member in genesis.machines()
+    }
+
+
+def next_port(address: str) -> str:
+    """Return "host:port" with the next port; empty for an empty address and for the last port."""
+    host, _, port = address.rpartition(":")
+    if port == "0":
+        return address  # the system chooses both ports
+    return f"{host}:{int(port) + 1}" if port.isdecimal() and int(port) < 65_535 else ""

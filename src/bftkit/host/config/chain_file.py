@@ -1,0 +1,215 @@
+"""Write, read and verify the chain of epochs as a JSON file, without a node or an engine.
+
+The file holds the first genesis and all signed epoch transitions since. Any cluster's chain verifies by itself, so the
+first genesis is also compared with the `genesis.toml` of the cluster that is meant.
+"""
+
+import tomllib
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Final, Literal
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from bftkit.core.bounds import Name, Text
+from bftkit.core.epoch import Genesis
+from bftkit.core.membership import sorted_by_name
+from bftkit.errors import ConfigurationError
+from bftkit.host.config.file_format import has_kind, read_json_file, toml_format_problem
+from bftkit.host.config.genesis_schema import GenesisConfig
+from bftkit.host.config.groups import group_genesis
+from bftkit.host.storage.plain_file import decoding_file, locked_directory, write_json
+from bftkit.protocol.reconfig.epoch_chain import (
+    MAX_EPOCHS,
+    BrokenChain,
+    EpochTransition,
+    WholeChain,
+    verify_epoch_chain,
+    weakest_fault_model,
+)
+from bftkit.protocol.reconfig.trust import TrustAnchor
+from bftkit.protocol.wire.auth import verify
+
+GENESIS_FILE = "genesis.toml"
+"""The configuration of the group, the same for all members."""
+
+CHAIN_FILE = "chain.json"
+"""Name of an exported chain in the folder of a node or client."""
+CHAIN_FORMAT: Final = "bftkit chain 1"
+
+AddressHints = Annotated[dict[Name, tuple[Text, Text]], Meta(max_length=MAX_EPOCHS)]
+"""The peer address and the client address of present and former members, by name."""
+
+
+class ChainFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The content of the file. In JSON, bytes are in base64."""
+
+    genesis: Genesis
+    """The genesis of the first epoch."""
+    links: WholeChain
+    format: Literal["bftkit chain 1"] = CHAIN_FORMAT
+    addresses: AddressHints = {}
+    """Where members and clients reached each member when the file was written; hints, which no signature covers."""
+
+
+class ChainVerdict(msgspec.Struct, frozen=True):
+    """The result of verifying a chain."""
+
+    ok: bool
+    problem: str | None
+    """The first thing that is wrong, or None."""
+    epoch: int
+    """The newest epoch that the valid links lead to."""
+    engine: str
+    height: int
+    """The last height before that epoch."""
+    links: int
+    """Number of valid epoch transitions."""
+    weakest_link: str
+    """The weakest fault model of all epochs. With "crash", a single faulty member of one could have forged the
+    chain."""
+    genesis: str
+    """Digest of the first genesis, in hexadecimal digits."""
+    anchored: bool
+    """Whether the first genesis was compared with a genesis file. If not, the user has to compare the digest."""
+
+
+def write_chain(
+    path: Path,
+    genesis: Genesis,
+    links: Sequence[EpochTransition],
+    addresses: Mapping[str, tuple[str, str]] | None = None,
+) -> None:
+    """Write a chain to a file; ConfigurationError if that fails."""
+    write_json(path, ChainFile(genesis, tuple(links), addresses=dict(addresses or {})))
+
+
+def advance_chain(path: Path, chain: ChainFile) -> None:
+    """Write a verified chain unless the file already has a later epoch. Many processes may do so at the same time.
+
+    Raises:
+        ConfigurationError: The file cannot be read or written, or it holds a different chain.
+    """
+    with locked_directory(path.parent):
+        if path.is_file():
+            stored = read_chain(path)
+            common = min(len(stored.links), len(chain.links))
+            if len({TrustAnchor.of(each.genesis, each.links[:common]) for each in (stored, chain)}) > 1:
+                raise ConfigurationError(f"{path} has another epoch {common} than the cluster")
+            chain = replace(chain, addresses=stored.addresses | chain.addresses)
+            if len(stored.links) > common or (len(chain.links) == common and chain.addresses == stored.addresses):
+                return
+        write_json(path, chain)
+
+
+def read_anchor(path: Path, first: Genesis) -> tuple[TrustAnchor, str | None]:
+    """Read the trust anchor for a proof.
+
+    Args:
+        path: A chain file, a genesis file, or the directory of a client or a cluster. The chain in a directory takes
+            precedence over its genesis.
+        first: The first genesis that the proof claims.
+
+    Returns:
+        The anchor, and why `first` does not belong to the anchor's group, or None.
+
+    Raises:
+        ConfigurationError: The anchor cannot be read, or is not valid.
+    """
+    if path.is_dir():
+        name = f"group-{first.config.group}/{CHAIN_FILE}" if first.groups else CHAIN_FILE
+        files = [each for each in (path / name, path / "client" / name) if each.is_file()]
+        genesis_file = path / GENESIS_FILE if (path / GENESIS_FILE).is_file() or not files else None
+    else:
+        files, genesis_file = ([path], None) if has_kind(path, CHAIN_FORMAT) else ([], path)
+    if not files:
+        return TrustAnchor.of(first), first_genesis_problem(first, genesis_file)
+    chain = max((read_proved_chain(each, genesis_file) for each in files), key=lambda each: len(each.links))
+    problem = None if chain.genesis.digest() == first.digest() else "the proof is of another cluster or group"
+    return TrustAnchor.of(chain.genesis, chain.links), problem
+
+
+def read_chain(path: Path) -> ChainFile:
+    """Read a chain without verifying it; ConfigurationError if the file does not hold one."""
+    with decoding_file(path, "chain of epochs"):
+        return msgspec.json.decode(read_json_file(path, CHAIN_FORMAT), type=ChainFile)
+
+
+def read_proved_links(path: Path, genesis_file: Path, group: int | None = None) -> tuple[EpochTransition, ...]:
+    """Return the verified epoch transitions in a file, none if there is no file; raises as `read_proved_chain`."""
+    return read_proved_chain(path, genesis_file, group).links if path.is_file() else ()
+
+
+def read_proved_chain(path: Path, genesis_file: Path | None, group: int | None = None) -> ChainFile:
+    """Read a chain and verify it against a genesis file; ConfigurationError if it is not valid, or not of `group`."""
+    chain = read_chain(path)
+    verdict = verify_chain_file(chain, genesis_file, group)
+    if not verdict.ok:
+        raise ConfigurationError(f"{path}: {verdict.problem}")
+    return chain
+
+
+def verify_chain_file(chain: ChainFile, genesis_file: Path | None, group: int | None = None) -> ChainVerdict:
+    """Verify every link and its signatures, and that the chain starts from a genesis file if one is given."""
+    reached, valid, problem = chain.genesis, 0, first_genesis_problem(chain.genesis, genesis_file, group)
+    for link in chain.links if problem is None else ():
+        try:
+            reached = verify_epoch_chain(reached, (link,), verify)
+        except BrokenChain as broken:
+            problem = str(broken)
+            break
+        valid += 1
+    return ChainVerdict(
+        ok=problem is None,
+        problem=problem,
+        epoch=reached.config.epoch,
+        engine=reached.config.engine,
+        height=reached.start.height,
+        links=valid,
+        weakest_link=weakest_fault_model(chain.genesis, chain.links[:valid]).value,
+        genesis=chain.genesis.digest().hex(),
+        anchored=genesis_file is not None,
+    )
+
+
+def first_genesis_problem(genesis: Genesis, path: Path | None, group: int | None = None) -> str | None:
+    """Return why a genesis is not the first one of the cluster that a `genesis.toml` describes, or None.
+
+    Without a path, only check that it can be the first genesis of some cluster. ConfigurationError if the file cannot
+    be read. Without `group`, that of any group of a sharded cluster will do.
+    """
+    if group not in (None, genesis.config.group):
+        return f"the chain is that of group {genesis.config.group}, not of group {group}"
+    problem = genesis.first_epoch_problem()
+    if problem is not None or path is None:
+        return problem
+    try:
+        # `load_genesis` would require the cluster's engine to be installed here.
+        content = tomllib.loads(path.read_text(encoding="utf-8"))
+        if unreadable := toml_format_problem(content):
+            raise ConfigurationError(f"{path}: {unreadable}")
+        file = msgspec.convert(content, GenesisConfig)
+        groups = len(file.groups)
+        if 0 <= genesis.config.group < groups:
+            file = group_genesis(file, genesis.config.group)
+        # The engine is left out: an operator may have written the next one into the file. That is safe, because members
+        # sign nothing under a genesis with another engine than theirs.
+        described = {
+            "cluster": file.cluster.id,
+            "group": file.cluster.group,
+            "members": sorted_by_name(tuple(member.member() for member in file.members)),
+            "limits": file.limits.limits(),
+            "operators": file.operators.operators(),
+        }
+    except (OSError, ValueError) as error:
+        raise ConfigurationError(f"{path} cannot be used: {error}") from error
+    config = genesis.config
+    first = {name: getattr(config, name) for name in described} | {"members": sorted_by_name(config.members)}
+    differing = [name for name, value in first.items() if described[name] != value]
+    if (genesis.start, genesis.parent.hex()) != (file.start.checkpoint(), file.start.origin):
+        differing.append("start")
+    if groups != len(genesis.groups or ()):
+        differing.append("groups")
+    return f"the chain begins with another genesis than {path}: {', '.join(differing)}" if differing else None

@@ -1,0 +1,52 @@
+"""Compare the genesis files of a group's members: members with different settings refuse each other."""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from bftkit.host.config.errors import Problem
+from bftkit.host.config.genesis_schema import GenesisConfig
+from bftkit.host.config.render import consensus_settings
+from bftkit.host.config.toml_file import ConfigFile
+from bftkit.host.config.toml_positions import KeyPath
+from bftkit.protocol.wire.shared_settings import differing_keys
+
+KEPT_SETTINGS = (
+    "A member keeps the shared settings of its first start; only before that can its genesis file be corrected. "
+    "If it started with the wrong ones, replace it (`bftkit cluster replace`), or create a new cluster."
+)
+"""The way out for a member whose genesis file differs from that of the others."""
+
+
+def differing_settings(files: Mapping[str, tuple[str, GenesisConfig]]) -> list[Problem]:
+    """Return a problem for each setting of a member that differs from what most members have.
+
+    `files` maps the members' names to the path and the content of their genesis file.
+    """
+    settings = {name: dict(consensus_settings(genesis)) for name, (_, genesis) in files.items()}
+    problems: list[Problem] = []
+    for key in differing_keys(*settings.values()):
+        for name, message in unusual_values(
+            key, {name: values.get(key, "nothing") for name, values in settings.items()}
+        ):
+            file = ConfigFile(Path(files[name][0]), problems)
+            file.note(_place(key, files[name][1]), message, "members with different settings refuse each other")
+    return problems
+
+
+def unusual_values(key: str, values: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield each member whose value of a setting is not that of most members, with a message that has both values."""
+    for usual, _ in Counter(values.values()).most_common(1):
+        others = ", ".join(name for name, value in values.items() if value == usual)
+        for name, value in values.items():
+            if value != usual:
+                yield name, f"{key}: {name} has {value}, and {others} {usual}"
+
+
+def _place(key: str, genesis: GenesisConfig) -> KeyPath:
+    """Return where a genesis file has a setting, given its name in `consensus_settings`."""
+    table, _, field = key.rpartition(".")
+    for number, member in enumerate(genesis.members):
+        if table == f"members.{member.name}":
+            return ("members", number, field)
+    return tuple(key.split("."))

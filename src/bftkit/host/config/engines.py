@@ -1,0 +1,134 @@
+"""Check the engines that configuration files name: the first one, scheduled ones, and the policy that proposes them."""
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from bftkit.core.engine import EngineSpec
+from bftkit.core.quorum import FaultModel, Quorum, members_needed
+from bftkit.errors import EngineError
+from bftkit.host.config.errors import did_you_mean
+from bftkit.host.config.genesis_schema import ClusterSection, SlotsSection
+from bftkit.host.config.toml_file import ConfigFile, Values
+from bftkit.host.config.toml_positions import KeyPath
+from bftkit.plugins import load_policy
+
+Engines = Mapping[str, EngineSpec]
+"""The installed engines by name."""
+
+DEFAULT_ENGINE = ClusterSection(id="x").engine
+
+
+def check_engine(file: ConfigFile, cluster: Values, engines: Engines) -> Values:
+    """Check name and options of the first engine; return all its options, defaults included."""
+    name = cluster.get("engine", DEFAULT_ENGINE)
+    if name not in engines:
+        hint = did_you_mean(name, engines) or "no engine is installed"
+        file.note(("cluster", "engine"), f'the engine "{name}" is not installed', hint)
+        return {}
+    return _check_options(file, ("engine_options",), file.content.get("engine_options", {}), engines[name].options_type)
+
+
+def _check_options(
+    file: ConfigFile, place: KeyPath, raw: Any, options_type: type[msgspec.Struct], owner: str = "engine"
+) -> Values:
+    """Check the options of an engine, or of a policy; return all of them, defaults included."""
+    before = len(file.problems)
+    found = file.table(place, raw, options_type)
+    if len(file.problems) > before:
+        return {}
+    try:
+        options: Values = msgspec.to_builtins(msgspec.convert(found, options_type))
+    except msgspec.ValidationError as error:
+        reason = str(error).removesuffix(" - at `$`")
+        # The message comes from the engine's own `__post_init__`. If it names an option, put the caret there.
+        named = [key for key in found if re.search(rf"\b{re.escape(key)}\b", reason)]
+        file.note((*place, named[0]) if named else place, f"the {owner} refuses its options: {reason}")
+        return {}
+    # `render_genesis` writes these options, and TOML has no null.
+    return {key: value for key, value in options.items() if value is not None}
+
+
+def check_schedule(file: ConfigFile, values: Values, engines: Engines, first: EngineSpec | None, members: int) -> None:
+    """Check the engines in `[[epochs]]`, each against the one before it."""
+    before = first
+    slots = msgspec.convert(values.get("slots", {}), SlotsSection)
+    last: Values = {"height": 1}
+    for number, entry in enumerate(values.get("epochs", [])):
+        place: KeyPath = ("epochs", number)
+        moment, name = _check_moment(file, place, entry, slots, last), entry.get("engine")
+        engine = engines.get(name) if name is not None else None
+        if engine is not None:
+            _check_options(file, (*place, "engine_options"), entry.get("engine_options", {}), engine.options_type)
+            if before is not None and members:
+                _check_successor(file, place, entry, (before, engine), members)
+        elif name is not None:
+            # Only a warning: the engine may be installed before its epoch begins.
+            message = f'the engine "{name}" is not installed: without it this member stops at {moment}'
+            file.note((*place, "engine"), message, did_you_mean(name, engines), severity="warning")
+        # If the engine is not installed, this is None, and the next entry is not compared with it.
+        before = engine
+
+
+MOMENTS = ("from_height", "from_time", "from_slot")
+"""Keys that say when an engine takes over."""
+
+
+def _check_moment(file: ConfigFile, place: KeyPath, entry: Values, slots: SlotsSection, last: Values) -> str:
+    """Check that an entry takes over at one moment, after the entries before it; return the moment in words.
+
+    `last` holds the last height and the last time so far, and is updated.
+    """
+    written = [key for key in MOMENTS if key in file.content["epochs"][place[-1]]]
+    if len(written) != 1:
+        several = f"an entry has one of from_height, from_time and from_slot, not {' and '.join(written)}"
+        file.note(place, several if written else "the entry lacks from_height, from_time or from_slot", at_key=True)
+        return "there"
+    (key,) = written
+    value = entry.get(key)
+    if value is None:
+        return "there"  # its problem was reported when the table was read
+    moment = value
+    if key == "from_slot":
+        try:
+            moment = slots.start_of(value)
+        except ValueError as error:
+            file.note((*place, key), str(error))
+            return f"slot {value}"
+    kind = "height" if key == "from_height" else "time"
+    if kind in last and moment <= last[kind]:
+        message = f"{moment} does not follow {last[kind]}: entries are in the order of heights and times"
+        file.note((*place, key), message)
+    last[kind] = moment
+    return f"{kind} {moment}" if kind == "height" else str(moment)
+
+
+def _check_successor(
+    file: ConfigFile, place: KeyPath, entry: Values, engines: tuple[EngineSpec, EngineSpec], members: int
+) -> None:
+    """Report a change that the group would reject because it would tolerate fewer faults afterwards."""
+    before, after = engines
+    model = after.fault_model
+    if (before.fault_model, model) == (FaultModel.BYZANTINE, FaultModel.CRASH) and not entry.get("allow_downgrade"):
+        message = f"{entry['engine']} tolerates only crashes, and the engine before it Byzantine faults"
+        file.note((*place, "engine"), message, "set allow_downgrade = true to change nevertheless")
+    elif Quorum.of(before.fault_model, members).faults and not Quorum.of(model, members).faults:
+        message = f"{members} members survive no {model.value} fault: that takes {members_needed(model, 1)} by then"
+        file.note((*place, "engine"), message, severity="warning")
+
+
+def check_policy(file: ConfigFile, policy: Values, *, has_key: bool) -> None:
+    """Check the policy of a node and its options, and that the node has the operator's key which the policy needs."""
+    if not policy.get("use"):
+        return
+    place: KeyPath = ("policy", "use")
+    try:
+        spec = load_policy(policy["use"])
+    except EngineError as error:
+        file.note(place, str(error))
+        return
+    _check_options(file, ("policy", "options"), policy.get("options", {}), spec.options_type, "policy")
+    if not has_key:
+        file.note(place, "a policy signs its proposals with an operator's key, and keys.operator is empty")

@@ -1,0 +1,53 @@
+"""The version in a TOML or JSON file. It is read first: the keys of another format would only look like mistakes."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from bftkit.core.ids import DECODE_ERRORS
+from bftkit.errors import ConfigurationError
+from bftkit.host.config.schema import CONFIGURATION_FORMAT
+from bftkit.host.storage.file_header import other_format
+
+FORMAT_KEY: Final = "format"
+FORMAT_LINES: Final = ("# Version of this file's keys; 1 if it is missing.", f"{FORMAT_KEY} = {CONFIGURATION_FORMAT}")
+"""What a written TOML file has before its first table."""
+
+
+class _Head(msgspec.Struct):
+    format: str = ""
+
+
+def toml_format_problem(content: Mapping[str, Any]) -> str | None:
+    """Return why this release cannot read a TOML file of this version, or None."""
+    found = content.get(FORMAT_KEY, 1)
+    if type(found) is not int:
+        return f"{FORMAT_KEY} must be a whole number; this bftkit reads {CONFIGURATION_FORMAT}"
+    if found == CONFIGURATION_FORMAT:
+        return None
+    return f"the file {other_format('the configuration', found, CONFIGURATION_FORMAT)}"
+
+
+def has_kind(path: Path, own: str) -> bool:
+    """Return whether a file is JSON of the same kind as the format `own`, in any version."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=_Head).format.rpartition(" ")[0] == own.rpartition(" ")[0]
+    except (OSError, *DECODE_ERRORS):
+        return False
+
+
+def read_json_file(path: Path, own: str) -> bytes:
+    """Return the content of a JSON file whose key `format` should be `own`, such as "bftkit chain 1".
+
+    Raises:
+        ConfigurationError: it is another version of that kind of file.
+        OSError, `DECODE_ERRORS`: it cannot be read, or holds no JSON object.
+    """
+    data = path.read_bytes()
+    kind, _, version = own.rpartition(" ")
+    found_kind, _, found = msgspec.json.decode(data, type=_Head).format.rpartition(" ")
+    if found_kind == kind and found != version and found.isdecimal() and len(found) < 10:
+        raise ConfigurationError(f"{path} {other_format(f'a {kind}', int(found), int(version))}")
+    return data

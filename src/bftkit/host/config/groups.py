@@ -1,0 +1,78 @@
+"""The settings of one group of a sharded cluster, derived from the files that describe all its groups.
+
+Below this module a group is a cluster like any other: it has its own members, ports, data folder and chain of epochs.
+"""
+
+import re
+from pathlib import Path
+
+from msgspec.structs import asdict, replace
+
+from bftkit.errors import ConfigurationError
+from bftkit.host.config.genesis_schema import GenesisConfig, MemberSection
+
+PORTS_OF_A_GROUP = 2
+"""One for members and one for clients."""
+
+
+class GroupGenesis(GenesisConfig, frozen=True, kw_only=True):
+    """The genesis of one group of a sharded cluster."""
+
+    whole: GenesisConfig
+    """The file, with all groups."""
+
+    def machines(self) -> tuple[MemberSection, ...]:
+        """Return all machines of the file with their addresses in this group: the group may move to any of them."""
+        return tuple(_in_group(member, self.cluster.group) for member in self.whole.members)
+
+
+def group_genesis(genesis: GenesisConfig, group: int | None) -> GenesisConfig:
+    """Return the genesis of one group; a cluster of one group has its own for None.
+
+    Raises ConfigurationError if the cluster has no such group, or several groups and `group` is None.
+    """
+    count = len(genesis.groups)
+    if not count:
+        if group not in (None, genesis.cluster.group):
+            raise ConfigurationError(f"there is no group {group}: this cluster is not sharded")
+        return genesis
+    if group is None:
+        raise ConfigurationError(f"this cluster has {count} groups: name one, with --group or `group=`")
+    if not 0 <= group < count:
+        raise ConfigurationError(f"there is no group {group}: this cluster has the groups 0 to {count - 1}")
+    section = genesis.groups[group]
+    own = {
+        "cluster": replace(genesis.cluster, group=group),
+        "members": tuple(_in_group(member, group) for member in genesis.members if member.name in section.members),
+        "start": section.start,
+        "groups": (),
+    }
+    return GroupGenesis(whole=genesis, **asdict(genesis) | own)
+
+
+def _in_group(member: MemberSection, group: int) -> MemberSection:
+    peers, clients = group_address(member.peer_address, group), group_address(member.client_address, group)
+    return replace(member, peer_address=peers, client_address=clients)
+
+
+def group_address(address: str, group: int) -> str:
+    """Return where a machine serves a group, given its "host:port" for group 0; an empty address stays empty."""
+    host, _, port = address.rpartition(":")
+    return f"{host}:{int(port) + PORTS_OF_A_GROUP * group}" if address else ""
+
+
+def group_of_folder(folder: Path) -> int | None:
+    """Return the group that `group_folder` has given this name, or None."""
+    found = re.fullmatch("group-([0-9]+)", folder.name)
+    return int(found[1]) if found else None
+
+
+def group_folders(folder: Path) -> dict[int, Path]:
+    """Return the folders of groups that exist in a data folder or a client's folder, by ascending number."""
+    found = ((group_of_folder(path), path) for path in folder.glob("group-*/"))
+    return dict(sorted((group, path) for group, path in found if group is not None))
+
+
+def group_folder(folder: Path, genesis: GenesisConfig) -> Path:
+    """Return the folder of a group in a data folder or a client's folder; the folder itself without sharding."""
+    return folder / f"group-{genesis.cluster.group}" if isinstance(genesis, GroupGenesis) else folder

@@ -1,0 +1,457 @@
+"""Load and check `bftkit.toml` and `genesis.toml`.
+
+All errors are reported together, each with file, line, caret and a suggestion.
+"""
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from bftkit.core.engine import EngineContext, EngineSpec
+from bftkit.core.epoch import EpochConfig, Genesis, Governed, Limits
+from bftkit.core.genesis_arguments import encode_arguments
+from bftkit.core.ids import canonical
+from bftkit.core.limits import limits_problems
+from bftkit.core.membership import Membership
+from bftkit.core.quorum import FaultModel, Quorum, members_needed
+from bftkit.errors import ConfigurationError, UnsupportedFormat
+from bftkit.host.config.addresses import OwnAddresses, check_addresses
+from bftkit.host.config.chain_file import CHAIN_FILE, GENESIS_FILE
+from bftkit.host.config.comparison import differing_settings
+from bftkit.host.config.engines import (
+    DEFAULT_ENGINE,
+    Engines,
+    check_engine,
+    check_policy,
+    check_schedule,
+)
+from bftkit.host.config.errors import Problem, did_you_mean, render
+from bftkit.host.config.genesis_schema import (
+    ClusterSection,
+    EpochSection,
+    GenesisConfig,
+    LimitsSection,
+    MemberSection,
+    OperatorsSection,
+    SlotsSection,
+)
+from bftkit.host.config.group_checks import check_groups, check_node
+from bftkit.host.config.groups import GroupGenesis, group_address, group_folder, group_genesis
+from bftkit.host.config.hosts import address_key
+from bftkit.host.config.node_schema import (
+    DATA_FOLDER,
+    AuditSection,
+    HistorySection,
+    KeysSection,
+    MetricsSection,
+    NodeFile,
+    NodeSection,
+    PolicySection,
+    RuntimeSection,
+    SignerSection,
+    StorageSection,
+    signer_address_in,
+)
+from bftkit.host.config.render import consensus_settings, render_genesis, render_node
+from bftkit.host.config.schema import split_address
+from bftkit.host.config.toml_file import ConfigFile, Values, dotted
+from bftkit.host.config.toml_positions import KeyPath
+from bftkit.host.storage.existing import check_folder
+from bftkit.host.storage.plain_file import private_file_problem, reading_files
+
+__all__ = [
+    "AuditSection",
+    "ClusterSection",
+    "EpochSection",
+    "GenesisConfig",
+    "HistorySection",
+    "KeysSection",
+    "LimitsSection",
+    "MemberSection",
+    "MetricsSection",
+    "NodeConfig",
+    "NodeFile",
+    "NodeSection",
+    "OperatorsSection",
+    "PolicySection",
+    "Problem",
+    "RuntimeSection",
+    "SlotsSection",
+    "StorageSection",
+    "check_files",
+    "consensus_settings",
+    "engine_options",
+    "epoch_config",
+    "first_genesis",
+    "group_config",
+    "load_genesis",
+    "load_node_config",
+    "render",
+    "render_genesis",
+    "render_node",
+    "split_address",
+]
+
+NODE_FILE = "bftkit.toml"
+"""The configuration of one node, in its folder."""
+RETIRED_FILE = f"{NODE_FILE}.removed"
+"""The name of that file once the node has left its cluster."""
+
+
+class NodeConfig(NodeFile, frozen=True, kw_only=True):
+    """The checked settings of one node with those of its group. All paths are absolute."""
+
+    path: str
+    """The node's file."""
+    genesis: GenesisConfig
+    warnings: tuple[Problem, ...] = ()
+    """Problems that do not keep the node from starting."""
+
+
+@reading_files()
+def load_node_config(path: str | Path, engines: Engines, *, check_keys: bool = True) -> NodeConfig:
+    """Return the settings of a node from its file and the genesis file that it names; `path` may be the node's folder.
+
+    Without `check_keys`, the key files may be missing or open to other users.
+
+    Raises:
+        ConfigurationError: a file has errors. `problems` lists all problems, and the message shows them.
+        UnsupportedFormat: a file has errors, and another release has written the node's data folder.
+    """
+    problems: list[Problem] = []
+    file = Path(path) / NODE_FILE if Path(path).is_dir() else Path(path)
+    refuse_retired(file.parent)
+    config = _read_node(file, engines, problems, check_keys=check_keys)
+    if config is None:
+        raise ConfigurationError(render(problems), problems)
+    return msgspec.structs.replace(config, warnings=tuple(problems))
+
+
+def group_config(config: NodeConfig, group: int | None) -> NodeConfig:
+    """Return the settings of a machine's node in one group; raises as `group_genesis`."""
+    genesis, replace = group_genesis(config.genesis, group), msgspec.structs.replace
+    if genesis is config.genesis:
+        return config
+    number, data = genesis.cluster.group, group_folder(Path(config.node.data), genesis)
+    addresses = {name: group_address(getattr(config.node, name), number) for name in OwnAddresses.__struct_fields__}
+    chain = str(data / CHAIN_FILE) if (data / CHAIN_FILE).is_file() else ""
+    skip = ", ".join(config.node.skipped_by_group().get(number, ()))
+    return replace(
+        config,
+        genesis=genesis,
+        node=replace(config.node, data=str(data), chain=chain, skip=skip, **addresses),
+        peers={name: group_address(address, number) for name, address in config.peers.items()},
+        # Both belong to the machine: its workers run the groups, and it has one page of metrics for all of them.
+        runtime=replace(config.runtime, workers=0),
+        metrics=MetricsSection(),
+    )
+
+
+def load_genesis(path: str | Path, engines: Engines) -> GenesisConfig:
+    """Return the settings of a genesis file.
+
+    Raises:
+        ConfigurationError: the file has errors. `problems` lists all problems, and the message shows them.
+    """
+    problems: list[Problem] = []
+    genesis = _read_genesis(Path(path), engines, problems)
+    if genesis is None:
+        raise ConfigurationError(render(problems), problems)
+    return genesis
+
+
+def _differing_members(nodes: Sequence[NodeConfig]) -> list[Problem]:
+    # The settings of a member that joined later are in its chain of epochs.
+    return differing_settings(
+        {node.node.name: (node.node.genesis, node.genesis) for node in nodes if not node.node.chain}
+    )
+
+
+def check_files(
+    paths: Sequence[str | Path],
+    engines: Engines,
+    compare: Callable[[Sequence[NodeConfig]], list[Problem]] = _differing_members,
+) -> list[Problem]:
+    """Return the problems in these files. A folder stands for the configuration files in it and in its subfolders.
+
+    `compare` gets the valid nodes in the subfolders of each folder, and then those that `paths` names one by one.
+    """
+    problems: list[Problem] = []
+    named: dict[str, NodeConfig] = {}
+    for path in map(Path, paths):
+        own = [file for file in (path / GENESIS_FILE, path / NODE_FILE) if file.is_file()] if path.is_dir() else [path]
+        below = sorted(path.glob(f"*/{NODE_FILE}"))
+        named |= {node.path: node for file in own if (node := _check_file(file, engines, problems))}
+        if nodes := [node for file in below if (node := _check_file(file, engines, problems))]:
+            problems += compare(nodes)
+        if not own and not below:
+            message = f"there is no {NODE_FILE} and no {GENESIS_FILE} in this folder"
+            problems.append(Problem(file=str(path), message=message))
+    if named:
+        problems += compare(list(named.values()))
+    # Every node's file leads to the same genesis file, by its absolute path, and so to the same problems.
+    distinct: dict[Problem, Problem] = {}
+    for problem in problems:
+        distinct.setdefault(msgspec.structs.replace(problem, file=str(Path(problem.file).absolute())), problem)
+    return list(distinct.values())
+
+
+def refuse_retired(folder: Path) -> None:
+    """Raise ConfigurationError if this is the folder of a member that has left its cluster."""
+    if (folder / RETIRED_FILE).is_file() and not (folder / NODE_FILE).is_file():
+        raise ConfigurationError(f"{folder} is retired: its member has left the cluster, and does not start again")
+
+
+def engine_options(genesis: GenesisConfig, engine: EngineSpec) -> Any:
+    """Return the options of the engine as its own Struct.
+
+    Raises:
+        ConfigurationError: the engine does not accept these options.
+    """
+    try:
+        return msgspec.convert(genesis.engine_options, engine.options_type)
+    except msgspec.ValidationError as error:
+        raise ConfigurationError(f"engine options: {error}") from error
+
+
+def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> EpochConfig:
+    """Return the configuration of an epoch with the members and settings of this genesis file."""
+    config = EpochConfig(
+        cluster=genesis.cluster.id,
+        group=genesis.cluster.group,
+        epoch=epoch,
+        engine=genesis.cluster.engine,
+        engine_version=engine.version,
+        fault_model=engine.fault_model,
+        options=canonical(engine_options(genesis, engine)),
+        members=tuple(member.member() for member in genesis.members),
+        limits=genesis.limits.limits(),
+        operators=genesis.operators.operators(),
+        application=genesis.cluster.required_application(),
+        application_version=genesis.start.application_version,
+        governed=Governed(genesis.cluster.min_faults or 0) if genesis.cluster.application_governs else msgspec.UNSET,
+    )
+    return config.led_by(genesis.whole.groups[config.group].members[0]) if isinstance(genesis, GroupGenesis) else config
+
+
+def first_genesis(genesis: GenesisConfig, engine: EngineSpec) -> Genesis:
+    """Return the genesis of the first epoch, as this genesis file describes it; raises as `group_genesis`."""
+    first = _first_alone(group_genesis(genesis, None), engine)
+    if not isinstance(genesis, GroupGenesis):
+        return first
+    # An operator may have written the next engine into the file, whose options this one would refuse.
+    whole = msgspec.structs.replace(genesis.whole, engine_options=genesis.engine_options)
+    groups = (_first_alone(group_genesis(whole, group), engine) for group in range(len(whole.groups)))
+    return msgspec.structs.replace(first, groups=tuple(each.cluster_digest() for each in groups))
+
+
+def _first_alone(genesis: GenesisConfig, engine: EngineSpec) -> Genesis:
+    start, arguments = genesis.start, encode_arguments(genesis.genesis_arguments)
+    return Genesis(epoch_config(genesis, engine, 0), start.checkpoint(), bytes.fromhex(start.origin), arguments)
+
+
+def _errors(problems: Sequence[Problem]) -> int:
+    return sum(problem.severity == "error" for problem in problems)
+
+
+def _check_file(path: Path, engines: Engines, problems: list[Problem]) -> NodeConfig | None:
+    """Add the problems of a file to the list; return the settings if it is a node's file without errors."""
+    # The file may have any name, so its tables show which of the two it is.
+    content = ConfigFile(path, []).content
+    if "members" in content or "cluster" in content or (not content and path.name == GENESIS_FILE):
+        _read_genesis(path, engines, problems)
+        return None
+    found: list[Problem] = []
+    try:
+        if config := _read_node(path, engines, found):
+            check_folder(config.node.data)
+    except UnsupportedFormat as error:
+        config, found = None, [Problem(file=str(path), message=str(error))]
+    problems += found
+    return config
+
+
+def _read_genesis(path: Path, engines: Engines, problems: list[Problem]) -> GenesisConfig | None:
+    """Return the settings of a genesis file, or None if it has errors; add all problems to the list."""
+    # The list may hold errors of other files, which must not count for this one.
+    before = _errors(problems)
+    file = ConfigFile(path, problems)
+    if not file.is_readable:
+        return None
+    values = file.table((), file.content, GenesisConfig)
+    # `values` lacks each invalid key, so the defaults take its place and the checks below can still run.
+    cluster, limits = values.get("cluster", {}), msgspec.convert(values.get("limits", {}), LimitsSection).limits()
+    values["engine_options"] = check_engine(file, cluster, engines)
+    members = values.get("members", [])
+    _check_duplicates(file, members)
+    _check_operators(file, values.get("operators", {}))
+    engine = engines.get(cluster.get("engine", DEFAULT_ENGINE))
+    groups = [members]
+    if values.get("groups"):
+        check_groups(file, values)
+        groups = [[one for one in members if one.get("name") in each.get("members", ())] for each in values["groups"]]
+    if engine is not None and "members" in values:
+        smallest = min(map(len, groups))
+        _check_quorum(file, smallest, engine.fault_model, cluster.get("min_faults"))
+        for group in groups:
+            if _errors(problems) == before:
+                # Only valid members and options can be converted to what the engine expects.
+                _check_membership(file, group, engine, values["engine_options"], limits)
+        check_schedule(file, values, engines, engine, smallest)
+    for name, message in limits_problems(limits):
+        file.note(("limits", name), message)
+    try:
+        encode_arguments(values.get("genesis_arguments"))
+    except ConfigurationError as error:
+        file.note(("genesis_arguments",), str(error), at_key=True)
+    return msgspec.convert(values, GenesisConfig) if _errors(problems) == before else None
+
+
+def _check_duplicates(file: ConfigFile, members: Sequence[Values]) -> None:
+    """Report members that share a name, a public key or an address."""
+    for words, keys, normal in _UNIQUE:
+        seen: dict[str, KeyPath] = {}
+        for path, value in _member_values(members, keys):
+            first = seen.setdefault(normal(value), path)
+            if first != path:
+                line = file.positions.value(first).line
+                file.note(path, f'{words} "{value}" is used twice', f"it is already {dotted(first)} on line {line}")
+
+
+_UNIQUE: tuple[tuple[str, tuple[str, ...], Callable[[str], str]], ...] = (
+    ("the name", ("name",), str),
+    ("the public key", ("public_key",), str.lower),
+    ("the address", ("peer_address", "client_address"), address_key),
+)
+
+
+def _member_values(members: Sequence[Values], keys: Sequence[str]) -> Iterator[tuple[KeyPath, str]]:
+    for number, member in enumerate(members):
+        for name in keys:
+            if member.get(name):
+                yield ("members", number, name), member[name]
+
+
+def _check_operators(file: ConfigFile, operators: Values) -> None:
+    """Report a key that is listed twice, and a threshold above the number of operators."""
+    keys, threshold = [key.lower() for key in operators.get("keys", ())], operators.get("threshold", 1)
+    twice = next((key for key in keys if keys.count(key) > 1), None)
+    if twice is not None:
+        file.note(("operators", "keys"), f'the operator\'s key "{twice}" is used twice')
+    elif threshold > max(1, len(keys)):
+        place: KeyPath = ("operators", "threshold")
+        file.note(place, f"{threshold} operators must sign, and there are {len(keys)}")
+
+
+def _check_quorum(file: ConfigFile, members: int, fault_model: FaultModel, min_faults: int | None) -> None:
+    """Report a group that is too small for the faults it must tolerate, and warn of a member without benefit."""
+    place: KeyPath = ("cluster", "min_faults") if min_faults is not None else ("members",)
+    if members < 1:
+        file.note(("members",), "a group needs at least one member")
+        return
+    wanted = min_faults if min_faults is not None else int(fault_model is FaultModel.BYZANTINE)
+    needed = members_needed(fault_model, wanted)
+    if members < needed:
+        hint = f"add {needed - members} members" if needed - members > 1 else "add 1 member"
+        if min_faults is None:
+            hint += ", or set min_faults = 0 in [cluster] if the group need not tolerate a fault"
+        message = f"{members} members cannot survive {wanted} {fault_model.value} faults: that takes {needed}"
+        file.note(place, message.replace(" 1 byzantine faults", " 1 byzantine fault"), hint, at_key=min_faults is None)
+        return
+    faults = Quorum.of(fault_model, members).faults
+    if fault_model is FaultModel.BYZANTINE and not faults:
+        message = f"{members} members survive no byzantine fault"
+        file.note(place, message, f"use {members_needed(fault_model, 1)} or more", severity="warning", at_key=True)
+    elif fault_model is FaultModel.CRASH and members % 2 == 0:
+        message = f"{members} members survive no more crashes than {members - 1} would"
+        file.note(place, message, "use an odd number of members", severity="warning", at_key=True)
+
+
+def _check_membership(
+    file: ConfigFile, members: Sequence[Values], engine: EngineSpec, options: Values, limits: Limits
+) -> None:
+    """Report weights and a checkpoint interval with which the engine could stop deciding for good."""
+    sections = msgspec.convert(members, tuple[MemberSection, ...])
+    membership = Membership(tuple(section.member() for section in sections), engine.fault_model)
+    chosen = msgspec.convert(options, engine.options_type)
+    problem = engine.leaders_problem(membership, chosen)
+    if problem is not None:
+        heaviest = max(sections, key=lambda section: section.weight).name
+        file.note(("members", [each["name"] for each in file.content["members"]].index(heaviest), "weight"), problem)
+    problem = engine.window_problem(EngineContext(0, membership, chosen, limits))
+    if problem is not None:
+        file.note(("limits", "checkpoint_interval"), problem)
+
+
+def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_keys: bool = True) -> NodeConfig | None:
+    """Return the settings of a node, or None if one of its files has errors; add all problems to the list."""
+    before = _errors(problems)
+    file = ConfigFile(path, problems)
+    if not file.is_readable:
+        return None
+    values = file.with_environment(NodeFile)
+    folder = path.absolute().parent
+    node = values.get("node", {})
+    genesis = None
+    genesis_path = folder / node.get("genesis", GENESIS_FILE)
+    if genesis_path.is_file():
+        genesis = _read_genesis(genesis_path, engines, problems)
+    else:
+        file.note(("node", "genesis"), f"there is no genesis file at {genesis_path}")
+    names = [member.name for member in genesis.members] if genesis else []
+    chain = str(folder / node["chain"]) if node.get("chain") else ""
+    if chain and not Path(chain).is_file():
+        file.note(
+            ("node", "chain"), f"there is no chain of epochs at {chain}", "`bftkit engine history --export` makes it"
+        )
+    # A member that joined later is not in the genesis file, but in the chain of epochs.
+    if genesis and not (chain or genesis.groups) and "name" in node and node["name"] not in names:
+        file.note(("node", "name"), f'the genesis has no member "{node["name"]}"', did_you_mean(node["name"], names))
+    if genesis and "name" in node:
+        check_addresses(file, msgspec.convert(node, NodeSection), values.get("peers", {}), genesis)
+        check_node(file, msgspec.convert(node, NodeSection), len(genesis.groups))
+    written = msgspec.structs.asdict(msgspec.convert(values.get("keys", {}), KeysSection))
+    keys = {name: str(folder / value) if value else "" for name, value in written.items()}
+    signer = msgspec.convert(values.get("signer", {}), SignerSection)
+    if signer.address and not re.fullmatch("[0-9a-fA-F]{64}", signer.public_key):
+        file.note(("signer", "public_key"), "a node with a signer needs signer.public_key, as 64 hex digits")
+    if check_keys:
+        needed = keys | {"consensus": ""} if signer.address else keys
+        _check_key_files(file, needed, insecure=values.get("runtime", {}).get("insecure", False))
+    check_policy(file, values.get("policy", {}), has_key=bool(keys["operator"]))
+    if genesis is None or _errors(problems) > before:
+        # The keys of another release only look like mistakes, and correcting them would not let the node start.
+        check_folder(folder / node.get("data", DATA_FOLDER))
+        return None
+    settings = msgspec.convert(values, NodeFile)
+    data = str(folder / settings.node.data)
+    sections = {field: getattr(settings, field) for field in NodeFile.__struct_fields__}
+    sections["node"] = msgspec.structs.replace(settings.node, genesis=str(genesis_path), chain=chain, data=data)
+    sections["keys"] = KeysSection(**keys)
+    sections["signer"] = msgspec.structs.replace(
+        signer, address=signer_address_in(folder, signer.address), certificates=str(folder / signer.certificates)
+    )
+    return NodeConfig(path=str(path.absolute()), genesis=genesis, **sections)
+
+
+_PRIVATE_KEYS = ("consensus", "tls_key", "operator")
+
+
+def _check_key_files(file: ConfigFile, keys: Mapping[str, str], *, insecure: bool) -> None:
+    """Report key files that are missing, and private ones that other users may read.
+
+    Without TLS its files are not needed.
+    """
+    for name, value in keys.items():
+        target = Path(value)
+        place: KeyPath = ("keys", name)
+        if not value:
+            continue  # `operator`, or a key that is with a signer
+        if not target.is_file():
+            if name in ("consensus", "operator") or not insecure:
+                file.note(place, f"keys.{name}: there is no file {value}")
+        elif name in _PRIVATE_KEYS and (problem := private_file_problem(target, target.stat())):
+            file.note(place, f"keys.{name}: {problem[0]}", problem[1])

@@ -1,0 +1,105 @@
+"""`observer.toml`, the file of an observer: its keys, and how it is loaded."""
+
+import os
+from pathlib import Path
+from typing import Annotated, Literal
+
+import msgspec
+
+from bftkit.core.membership import name_problem
+from bftkit.errors import ConfigurationError
+from bftkit.host.config.chain_file import GENESIS_FILE
+from bftkit.host.config.errors import Problem, render
+from bftkit.host.config.loader import NODE_FILE, RETIRED_FILE
+from bftkit.host.config.node_schema import MAX_CLIENTS, HistorySection, MetricsSection, file_rule, skip_rule
+from bftkit.host.config.schema import RELOAD, RESTART, address_rule, key, optional_address_rule, reachable_address_rule
+from bftkit.host.config.toml_file import ConfigFile
+from bftkit.host.storage.plain_file import reading_files
+
+OBSERVER_FILE = "observer.toml"
+
+
+def dialled_address_rule(value: str) -> str | None:
+    """Return why no other machine can dial an address, or None."""
+    return address_rule(value) or reachable_address_rule(value)
+
+
+def _seeds_rule(values: tuple[str, ...]) -> str | None:
+    return next(filter(None, map(dialled_address_rule, values)), None) if values else "an observer needs a seed"
+
+
+class ObserverSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[observer]`: where this observer is, which nodes it follows, and where its files are."""
+
+    name: Annotated[str, key("The name in its certificate.", RESTART, name_problem)]
+    address: Annotated[
+        str, key("Where clients and other observers reach it, host:port.", RESTART, dialled_address_rule)
+    ]
+    listen: Annotated[
+        str,
+        key(
+            "Where it listens, host:port; host 0.0.0.0 is all interfaces. Empty: address.",
+            RESTART,
+            optional_address_rule,
+        ),
+    ] = ""
+    seeds: Annotated[
+        tuple[str, ...],
+        key(
+            "Addresses of observers or members, host:port. One that answers leads to the others.", RESTART, _seeds_rule
+        ),
+    ]
+    seeds_only: Annotated[bool, key("Dial no other node than the seeds.", RESTART)] = False
+    group: Annotated[int | None, key("The group that it follows, in a sharded cluster.", RESTART)] = None
+    max_observers: Annotated[int, key("Other observers that it serves at a time.", RESTART, ge=1, le=64)] = 8
+    max_clients: Annotated[int, key("Connections of clients.", RESTART, ge=1, le=100_000)] = MAX_CLIENTS
+    genesis: Annotated[str, key("Path of the genesis file.", RESTART, file_rule)] = GENESIS_FILE
+    data: Annotated[str, key("Folder for the state and the history.", RESTART, file_rule)] = "data/observer"
+    signing_key: Annotated[
+        str, key("Private key for its address, and for its votes if it becomes a member.", RESTART, file_rule)
+    ] = "keys/consensus.key"
+    certificates: Annotated[str, key("Folder with the files for TLS.", RESTART, file_rule)] = "keys/observer"
+    insecure: Annotated[bool, key("Connect without TLS, for tests on one machine only.", RESTART)] = False
+    skip: Annotated[str, key("The value of node.skip that the members have.", RESTART, skip_rule)] = ""
+    log_level: Annotated[
+        Literal["debug", "info", "warning", "error"], key("Least severe events that are logged.", RELOAD)
+    ] = "info"
+
+
+class ObserverFile(msgspec.Struct, frozen=True, kw_only=True):
+    """`observer.toml`; paths are relative to the file."""
+
+    observer: ObserverSection
+    metrics: MetricsSection = MetricsSection()
+    history: HistorySection = HistorySection()
+
+
+def is_observer(path: Path) -> bool:
+    """Return whether a path is the file of an observer, or the folder of one that has not become a member."""
+    has_joined = os.path.lexists(path / NODE_FILE) or os.path.lexists(path / RETIRED_FILE)
+    return path.name == OBSERVER_FILE or (os.path.lexists(path / OBSERVER_FILE) and not has_joined)
+
+
+def refuse_observer(path: Path) -> None:
+    """Raise ConfigurationError if a tool that knows members only is given an observer."""
+    if is_observer(path):
+        raise ConfigurationError(
+            f"{path} is an observer, and this command knows members only: `bftkit node run {path}` runs it until "
+            f"SIGTERM or Ctrl-C, and `bftkit config check {path}` checks its files"
+        )
+
+
+@reading_files()
+def load_observer_file(path: Path) -> ObserverFile:
+    """Return the settings in a file or its folder, with absolute paths; raises ConfigurationError with all problems."""
+    path = path / OBSERVER_FILE if path.is_dir() else path
+    problems: list[Problem] = []
+    file = ConfigFile(path, problems)
+    values = file.with_environment(ObserverFile) if file.is_readable else {}
+    if any(problem.severity == "error" for problem in problems):
+        raise ConfigurationError(render(problems), problems)
+    found, folder = msgspec.convert(values, ObserverFile), path.absolute().parent
+    paths = {
+        name: str(folder / getattr(found.observer, name)) for name in ("genesis", "data", "signing_key", "certificates")
+    }
+    return msgspec.structs.replace(found, observer=msgspec.structs.replace(found.observer, **paths))

@@ -1,0 +1,47 @@
+"""`signer.toml`, the file of a signer, and the other names in its folder."""
+
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from bftkit.core.membership import name_problem
+from bftkit.errors import ConfigurationError
+from bftkit.host.config.errors import Problem, render
+from bftkit.host.config.node_schema import signer_address_in, signer_address_rule
+from bftkit.host.config.schema import RESTART, key
+from bftkit.host.config.toml_file import ConfigFile
+from bftkit.host.storage.plain_file import reading_files
+
+SIGNER_FILE = "signer.toml"
+FIRST_KEY_FILE = "keys/consensus.key"
+TLS_FOLDER = "keys/tls"
+
+
+class ServiceSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[service]`: whose keys this signer holds, and where that member's node reaches it."""
+
+    member: Annotated[str, key("Name of the member. The guard is bound to it.", RESTART, name_problem)]
+    groups: Annotated[tuple[int, ...], key("The groups that it signs for; each has a guard.", RESTART)]
+    listen: Annotated[
+        str,
+        key("unix:PATH, or host:port for mutual TLS; host 0.0.0.0 is all interfaces.", RESTART, signer_address_rule),
+    ]
+
+
+class SignerFile(msgspec.Struct, frozen=True, kw_only=True):
+    """`signer.toml`; paths are relative to the file."""
+
+    service: ServiceSection
+
+
+@reading_files()
+def load_signer_file(folder: Path) -> ServiceSection:
+    """Return the settings in a signer's folder; raises ConfigurationError with all problems."""
+    problems: list[Problem] = []
+    file = ConfigFile(folder / SIGNER_FILE, problems)
+    values = file.table((), file.content, SignerFile) if file.is_readable else {}
+    if problems:
+        raise ConfigurationError(render(problems), problems)
+    found = msgspec.convert(values, SignerFile).service
+    return msgspec.structs.replace(found, listen=signer_address_in(folder, found.listen))

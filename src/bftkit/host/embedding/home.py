@@ -1,0 +1,51 @@
+"""The event loop that a node or client belongs to."""
+
+import threading
+
+from bftkit.errors import NotReady
+from bftkit.host.embedding.background import asyncio_loop, running_loop
+from bftkit.host.embedding.forks import fork_count
+
+
+class Home:
+    """The process, thread and event loop in which an object was opened."""
+
+    __slots__ = ("_forks", "_loop", "_name", "_thread")
+
+    def __init__(self, name: str) -> None:
+        """Remember the running event loop; `name` names the object in messages, "this client" for example."""
+        self._name = name
+        self._forks = fork_count()
+        self._thread = threading.get_ident()
+        self._loop = running_loop()
+
+    @property
+    def is_this_process(self) -> bool:
+        """Return whether the caller runs in this process, and not in a forked child."""
+        return fork_count() == self._forks
+
+    def require_process(self) -> None:
+        """Raise NotReady, which says what to do, in a forked child."""
+        if not self.is_this_process:
+            raise NotReady(
+                f"{self._name} belongs to the parent process; open another one in this process", is_final=True
+            )
+
+    def require(self) -> None:
+        """Raise NotReady, which says what to do, unless the caller runs in this event loop."""
+        # Clients call this for each command. In asyncio one comparison is enough: a loop runs in one thread only, and a
+        # forked child has no running loop at first.
+        if self._loop is not None and asyncio_loop() is self._loop:
+            return
+        self.require_process()
+        if threading.get_ident() != self._thread:
+            raise NotReady(
+                f"{self._name} belongs to the event loop of another thread; use bftkit.blocking in threads",
+                is_final=True,
+            )
+        if self._loop is not running_loop():
+            raise NotReady(
+                f"{self._name} belongs to another event loop; use it in the one that has opened it, or open another "
+                "one here (in pytest, the fixture and its tests need the same loop scope)",
+                is_final=True,
+            )

@@ -1,0 +1,99 @@
+"""Call a plain function soon, or after a delay, without waking a task where the event loop has callbacks."""
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NoReturn
+
+import anyio
+
+from bftkit.host.embedding.background import asyncio_loop, callback_context, is_trio
+
+
+class ScheduledCall:
+    """One function that is called once after each `schedule`, while `run` runs.
+
+    Under asyncio and uvloop the event loop calls it, outside any task; under trio the task of `run` does.
+    """
+
+    def __init__(self, function: Callable[[], None], delay_s: float = 0.0) -> None:
+        """Prepare; without a delay, the function is called after what is ready to run already."""
+        self._function = function
+        self._delay_s = delay_s
+        self._is_scheduled = False
+        self._woken = anyio.Event()
+        self._start: Callable[[], Any] = self._wake
+        self._handle: Any = None
+        self._failure: BaseException | None = None
+        self._call_later: Callable[[float], Any] | None = None
+        self._timer: Any = None
+        self._deadline = math.inf
+        """That of `schedule_after`, unless the event loop has a timer for it."""
+        self._waiting: anyio.CancelScope | None = None
+        self.is_delayed: bool = False
+        """Whether the delay of `schedule_after` has yet to pass."""
+
+    def schedule(self) -> None:
+        """Have the function called, unless that is arranged already."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._handle = self._start()
+
+    def schedule_after(self, seconds: float) -> None:
+        """Call `schedule` after a delay, in place of an earlier delay that has not passed."""
+        self.is_delayed = True
+        if self._call_later is None:
+            self._deadline = anyio.current_time() + seconds
+            if self._waiting is not None:
+                self._waiting.deadline = self._deadline
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._call_later(seconds)
+
+    async def run(self) -> NoReturn:
+        """Make the calls until cancelled, also one that was scheduled before; raises what the function raises."""
+        loop = None if is_trio() else asyncio_loop()
+        if loop is not None:
+            call = partial(loop.call_later, self._delay_s) if self._delay_s else loop.call_soon
+            self._start, self._woken = partial(call, self._call, context=callback_context()), anyio.Event()
+            context = callback_context()
+            self._call_later = lambda seconds: loop.call_later(seconds, self._end_delay, context=context)
+            if self._is_scheduled:
+                self._handle = self._start()
+        try:
+            while True:
+                with anyio.CancelScope(deadline=self._deadline) as self._waiting:
+                    await self._woken.wait()
+                if self._deadline <= anyio.current_time():
+                    self._deadline = math.inf
+                    self._end_delay()
+                if not self._woken.is_set():
+                    continue
+                if self._failure is not None:
+                    raise self._failure
+                if self._delay_s:
+                    await anyio.sleep(self._delay_s)
+                self._woken = anyio.Event()
+                self._call()
+        finally:
+            self._start, self._call_later = self._wake, None
+            for handle in (self._handle, self._timer):
+                if handle is not None:
+                    handle.cancel()
+
+    def _end_delay(self) -> None:
+        self.is_delayed = False
+        self.schedule()
+
+    def _wake(self) -> None:
+        self._woken.set()
+
+    def _call(self) -> None:
+        self._is_scheduled = False
+        try:
+            self._function()
+        except BaseException as error:
+            # The event loop would only log it.
+            self._failure, self._start = error, self._wake
+            self._woken.set()

@@ -1,0 +1,184 @@
+"""A node's part in spreading addresses: it signs its own record, passes all records on, and keeps them on its disk.
+
+A node sends all records that it has to each member and client that connects, and again to all when one has changed.
+"""
+
+import logging
+from collections.abc import Mapping
+from typing import Final
+from weakref import WeakSet
+
+import anyio
+import anyio.to_thread
+import msgspec
+
+from bftkit.core.statement import PrivateKey
+from bftkit.errors import StorageError
+from bftkit.host.config.schema import reachable_address_rule
+from bftkit.host.log_lines import log_event
+from bftkit.host.network.addresses.book import AddressBook
+from bftkit.host.network.addresses.record import LAST_COUNTER, AddressRecord, addresses_frame
+from bftkit.host.network.connection import FramedConnection
+from bftkit.host.storage.atomic_write import replace_file
+from bftkit.host.storage.interface import Storage
+
+_LOGGER = logging.getLogger("bftkit.node")
+
+ADDRESSES_FILE: Final = "addresses.json"
+"""Name of the file with the records, in the node's data folder."""
+ROUND_S: Final = 0.25
+"""Least time between two rounds of verifying and sending: a member that keeps moving costs the others little."""
+SAVE_S: Final = 1.0
+"""Least time between two writes of the file."""
+_DISK: Final = ""
+"""The source of the records in the file; no member has this name."""
+
+
+class _Saved(msgspec.Struct, frozen=True):
+    """The content of the file."""
+
+    records: tuple[AddressRecord, ...] = ()
+    worked: dict[str, str] = {}
+
+
+class AddressExchange:
+    """Keeps the `AddressBook` of one node up to date, and those of its members and clients."""
+
+    def __init__(
+        self, book: AddressBook, name: str, key: PrivateKey, addresses: tuple[str, str], storage: Storage
+    ) -> None:
+        """Prepare; `addresses` are where members and clients reach this node, and `storage` is its data folder."""
+        self.book = book
+        self.name = name
+        # With port 0 the system chooses one: there is nothing to announce.
+        self.address: str
+        self.client_address: str
+        self.address, self.client_address = ("" if reachable_address_rule(each) else each for each in addresses)
+        self._key = key
+        self._storage = storage
+        self._members: Mapping[str, bytes] = {}
+        self._records: tuple[AddressRecord, ...] = ()
+        """The records that were sent last."""
+        self._frame = addresses_frame(())
+        self._saved = _Saved()
+        self._connections: WeakSet[FramedConnection] = WeakSet()
+        self._has_news: anyio.Event | None = None
+        self._has_unsaved: anyio.Event | None = None
+
+    def use_key(self, key: PrivateKey) -> None:
+        """Sign with the key that this node has in a new epoch."""
+        self._key = key
+        self._wake()
+
+    def change_members(self, members: Mapping[str, bytes]) -> None:
+        """Accept and pass on the records of these members; `members` maps their names to public keys."""
+        self._members = members
+        self.book.keep_only(members)
+        self._wake()
+
+    def known(self) -> dict[str, str]:
+        """Return the newest address of each other member, by name."""
+        newest = self.book.newest(self._members)
+        return {name: address for name, (address, _) in newest.items() if address and name != self.name}
+
+    @property
+    def records(self) -> tuple[AddressRecord, ...]:
+        """The newest records of this node and the other members."""
+        return self._records
+
+    def greet(self, connection: FramedConnection) -> None:
+        """Send the records to a member or client that has just connected, and later changes while it stays."""
+        # Not as control messages: `Outbox.drop_backlog` would drop them, and they are not repeated.
+        self._connections.add(connection)
+        connection.send((self._frame,))
+
+    def on_records(self, peer: str, records: tuple[AddressRecord, ...]) -> None:
+        """Store the records that a member has sent; the next round verifies them."""
+        self.book.offer(peer, records)
+        self._wake()
+
+    def on_answered(self, peer: str, address: str) -> None:
+        """Record that a member has answered at an address."""
+        self.book.worked[peer] = address
+        self._wake()
+
+    def open(self) -> None:
+        """Read the file, and sign this node's record if its addresses have changed; call it before any `greet`."""
+        try:
+            if self._storage.exists(ADDRESSES_FILE):
+                content = self._storage.read(ADDRESSES_FILE, 0, self._storage.size(ADDRESSES_FILE))
+                self._saved = msgspec.json.decode(content, type=_Saved)
+        except (StorageError, ValueError, RecursionError) as error:
+            self._log(logging.WARNING, "addresses_lost", f"{ADDRESSES_FILE} cannot be read, and is replaced: {error}")
+        self.book.offer(_DISK, self._saved.records)
+        self.book.worked.update(self._saved.worked)
+        self._publish()
+
+    async def run(self) -> None:
+        """Verify, send and save new records until cancelled."""
+        async with anyio.create_task_group() as tasks:
+            # In a task of its own: a disk that hangs must not keep the members from finding each other.
+            tasks.start_soon(self._keep_saved)
+            while True:
+                self._has_news = anyio.Event()
+                self._publish()
+                if self._has_unsaved is not None:
+                    self._has_unsaved.set()
+                await anyio.sleep(ROUND_S)
+                await self._has_news.wait()
+
+    def _wake(self) -> None:
+        if self._has_news is not None:
+            self._has_news.set()
+
+    def _publish(self) -> None:
+        """Send all records to all connections if one of them is new."""
+        others = (self.book.record(name, key) for name, key in self._members.items() if name != self.name)
+        records = (self._own_record(), *filter(None, others))
+        if records == self._records:
+            return
+        before = {record.name: record.address for record in self._records}
+        for record in records[1:]:
+            if before.get(record.name, record.address) != record.address:
+                self._log(logging.INFO, "peer_moved", f"{record.name} has moved to {record.address or 'no address'}")
+        self._records, self._frame = records, addresses_frame(records)
+        for connection in list(self._connections):
+            if connection.reason is None:
+                connection.send((self._frame,))
+
+    def _own_record(self) -> AddressRecord:
+        """Return the record of this node; sign a new one if the newest has other addresses.
+
+        The newest may come from a member, if this node's disk was restored or lost. So the counter need not be durable
+        before the record is sent.
+        """
+        newest = self.book.record(self.name, self._key.public_key)
+        if newest is not None and (newest.address, newest.client_address) == (self.address, self.client_address):
+            return newest
+        counter = 0 if newest is None else min(newest.counter + 1, LAST_COUNTER)
+        record = AddressRecord(self.name, self._key.public_key, counter, self.address, self.client_address)
+        record = record.signed(self.book.cluster, self._key)
+        self.book.add_own(record)
+        return record
+
+    async def _keep_saved(self) -> None:
+        has_failed = False
+        while True:
+            self._has_unsaved = anyio.Event()
+            current = _Saved(self._records, dict(self.book.worked))
+            if current == self._saved:
+                await self._has_unsaved.wait()
+                continue
+            try:
+                content = msgspec.json.encode(current)
+                await anyio.to_thread.run_sync(replace_file, self._storage, ADDRESSES_FILE, [content])
+                self._saved, has_failed = current, False
+            except StorageError as error:
+                # The node works without the file; only after a restart it would know less.
+                if not has_failed:
+                    self._log(logging.WARNING, "addresses_unsaved", f"{ADDRESSES_FILE} cannot be written: {error}")
+                has_failed = True
+            await anyio.sleep(SAVE_S)
+
+    def _log(self, level: int, event: str, text: str) -> None:
+        log_event(_LOGGER, level, self.name, event, text)

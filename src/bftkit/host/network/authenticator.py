@@ -1,0 +1,309 @@
+"""Authenticate a new stream: set up TLS, run the handshake, and return a connection to a known peer.
+
+`bftkit.protocol.wire.handshake` decides who the peer is: it matches the peer's certificate and signing key to a member.
+"""
+
+import math
+import secrets
+import ssl
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from itertools import pairwise
+from typing import Final
+
+import anyio
+import msgspec
+from anyio.abc import SocketAttribute, SocketStream
+
+from bftkit.core.statement import PrivateKey
+from bftkit.errors import HandshakeRefused, WireError
+from bftkit.host.clock import Clock, SystemClock
+from bftkit.host.network.claim import NO_ROOM, server_name
+from bftkit.host.network.connection import FramedConnection, NetworkTuning, close_stream, loss_reason
+from bftkit.host.network.credentials import (
+    SERVER_ROLES,
+    CredentialFiles,
+    certificate_file_digest,
+    client_context,
+    fingerprint,
+    peer_identity,
+    server_context,
+    tls_refusal,
+)
+from bftkit.host.network.socket_stream import DirectStream
+from bftkit.host.network.tls_stream import CONNECTION_ERRORS, RECEIVE_BYTES, ByteStream, TlsStream, linger
+from bftkit.protocol.wire.framing import (
+    ADMIN_FRAMES,
+    CLIENT_FRAMES,
+    HANDSHAKE_FRAMES,
+    NEIGHBOUR_FRAMES,
+    PEER_FRAMES,
+    REPLY_FRAMES,
+    FrameDecoder,
+    FrameType,
+)
+from bftkit.protocol.wire.handshake import NONCE_BYTES, ChannelIdentity, Handshake, LocalIdentity, refuse_frame
+
+HelloFactory = Callable[[], LocalIdentity]
+"""Returns the identity of this side in its *current* epoch. `Authenticator` fills in the nonce and certificate
+digest."""
+
+_FRAMES_OF_ROLE: Final[Mapping[str, frozenset[FrameType]]] = {
+    "peer": PEER_FRAMES,
+    "observer": NEIGHBOUR_FRAMES,
+    "client": CLIENT_FRAMES,
+    "admin": ADMIN_FRAMES,
+}
+"""The frames that a replica accepts from each role."""
+_REPLICAS: Final = frozenset({"peer", "observer"})
+ADDRESSES_KEPT: Final = 1_024
+"""Number of addresses that a port knows, and of those whose failed handshakes it counts."""
+HANDSHAKE_BYTES: Final = 64 * 1024
+"""Most bytes that are read before the other side is authenticated."""
+
+
+class NoHandshake(HandshakeRefused):
+    """The connection failed before either side had accepted or refused the other."""
+
+
+class NotDialled(NoHandshake):
+    """Not even a TCP connection could be made."""
+
+
+class Authenticator:
+    """The identity of this side on one port, and the peers that it accepts there."""
+
+    def __init__(
+        self,
+        hello: HelloFactory,
+        members: Mapping[str, bytes],
+        *,
+        credentials: CredentialFiles | None,
+        accepted_roles: frozenset[str] = frozenset({"peer"}),
+        tuning: NetworkTuning | None = None,
+        clock: Clock | None = None,
+        checks_members: bool = True,
+    ) -> None:
+        """Prepare; `members` maps names to public keys. Without credentials there is no TLS: for tests only.
+
+        `checks_members` is that of `Handshake`.
+        """
+        self.hello = hello
+        """Returns the current identity of this side."""
+        self.members = members
+        """The members that may connect as peers: name to public key. Assign a new mapping when the epoch changes."""
+        self.tuning: NetworkTuning = tuning or NetworkTuning()
+        """Limits and deadlines."""
+        self.clock: Clock | SystemClock = clock or SystemClock()
+        """The clock for the deadlines of connections."""
+        self.known_hosts: frozenset[str] = frozenset()
+        """Where each member was dialled and has dialled from last, and the addresses of the latest clients."""
+        self._hosts: dict[tuple[str, str], str] = {}
+        """The same, each under its reason; the latest comes last."""
+        self._accepted_roles = accepted_roles
+        self._checks_members = checks_members
+        self._newest_runs: dict[bytes, int] = {}
+        self._refused_keys: dict[str, bytes] = {}
+        """The own public key that each member has refused last; under "" for members whose name was not known yet."""
+        self._paused_until: dict[str, float] = {}
+        """For each member that has dialled this side, when its next handshakes may continue; in the loop's time."""
+        self._server: ssl.SSLContext | None = None
+        self._client: ssl.SSLContext | None = None
+        self._digest = b""
+        self._own_certificate = ""
+        """Added to the reason for a failure of TLS, which does not show the certificate that it has refused."""
+        if credentials is not None:
+            self.use_credentials(credentials)
+
+    @property
+    def is_secure(self) -> bool:
+        """Return whether connections use TLS."""
+        return self._client is not None
+
+    def use_credentials(self, credentials: CredentialFiles) -> None:
+        """Use what these files hold now, from the next connection on; a ConfigurationError changes nothing."""
+        client = client_context(credentials)
+        # TLS accepts only a node's certificate at the listening end (extended key usage).
+        server = server_context(credentials) if credentials.role in SERVER_ROLES else None
+        # Not `credentials.digest`: a client dials with the same paths after its files were renewed.
+        digest = certificate_file_digest(credentials.certificate)
+        self._client, self._server, self._digest = client, server, digest
+        trusted = ", ".join(map(fingerprint, self._client.get_ca_certs(binary_form=True)))
+        until = f"{credentials.expires_at:%Y-%m-%d %H:%M} UTC"
+        self._own_certificate = f" ({credentials.name} trusts authority {trusted}; its certificate lasts until {until})"
+
+    async def authenticate(
+        self,
+        stream: SocketStream,
+        address: str,
+        *,
+        initiator: bool,
+        expected_name: str | None = None,
+        on_failed: Callable[[], None] = lambda: None,
+    ) -> FramedConnection:
+        """Authenticate the other side and return the connection; `initiator` is true on the side that dialled.
+
+        `on_failed` is called if the handshake fails or is cancelled after the other side has sent something.
+
+        Raises:
+            HandshakeRefused: one side refuses the other, or the handshake took too long; the stream is closed.
+        """
+        # If `DirectStream` cannot be created, the anyio stream itself has to be closed.
+        opened: SocketStream | DirectStream = stream
+        try:
+            opened = DirectStream(stream, HANDSHAKE_BYTES)
+            host = stream.extra(SocketAttribute.remote_address, ("?", 0))[0]
+            # Before the handshake: two members whose ports are both flooded must admit each other.
+            if expected_name is not None:
+                self._add_host(("dialled", expected_name), host)
+            with anyio.fail_after(self.tuning.handshake_timeout_ms / 1_000):
+                connection = await self._establish(opened, address, initiator, expected_name)
+        except BaseException as error:
+            # This includes cancellation: the listener cancels the oldest attempt to make room for a new connection.
+            if isinstance(opened, DirectStream) and opened.allowance < HANDSHAKE_BYTES:
+                on_failed()
+            await close_stream(opened)
+            if isinstance(error, HandshakeRefused) or not isinstance(error, (WireError, *CONNECTION_ERRORS)):
+                raise
+            raise self._refusal(error) from error
+        opened.allowance = math.inf
+        if not initiator:
+            # One address for each member, so that a Byzantine one cannot displace the others. Clients may share a name.
+            peer = connection.peer
+            self._add_host((peer.role, peer.name if peer.role in _REPLICAS else host), host)
+        return connection
+
+    def _add_host(self, reason: tuple[str, str], host: str) -> None:
+        self._hosts.pop(reason, None)
+        self._hosts[reason] = host
+        if len(self._hosts) > ADDRESSES_KEPT:
+            del self._hosts[next(iter(self._hosts))]
+        self.known_hosts = frozenset(self._hosts.values())
+
+    def _refusal(self, error: Exception) -> HandshakeRefused:
+        match error:
+            case TimeoutError():
+                return NoHandshake(f"no handshake within {self.tuning.handshake_timeout_ms} ms")
+            case ssl.SSLError(reason="TLSV1_ALERT_INTERNAL_ERROR"):
+                return NoHandshake("it has no room for another handshake now", NO_ROOM)
+            case ssl.SSLError():
+                return HandshakeRefused(f"{tls_refusal(error).reason}{self._own_certificate}")
+            case WireError():
+                return HandshakeRefused(str(error))
+        hint = "" if self.is_secure else " (does it demand TLS?)"
+        return NoHandshake(f"{loss_reason(error)} during the handshake{hint}")
+
+    async def _establish(
+        self, stream: ByteStream, address: str, initiator: bool, expected_name: str | None
+    ) -> FramedConnection:
+        local = self.hello()
+        digest = self._digest  # the certificate may be renewed during the TLS handshake
+        channel: ChannelIdentity | None = None
+        if self.is_secure:
+            stream, channel = await self._secure(stream, local, initiator=initiator)
+        peer = channel.name if channel is not None else expected_name or ""
+        if not initiator:
+            await self._wait_for_turn(peer)
+        key = self._key_for(peer, local)
+        handshake = Handshake(
+            msgspec.structs.replace(local, key=key, nonce=secrets.token_bytes(NONCE_BYTES), certificate_digest=digest),
+            initiator=initiator,
+            members=self.members,
+            channel=channel,
+            accepted_roles=self._accepted_roles,
+            expected_name=expected_name,
+            checks_members=self._checks_members,
+            newest_runs=self._newest_runs,
+        )
+        # Until the other side is authenticated, this side decodes only the frames of the handshake.
+        decoder = FrameDecoder(HANDSHAKE_FRAMES)
+        try:
+            await _shake_hands(stream, handshake, decoder)
+        finally:
+            # Clients always get the current key: they do without a node that lags.
+            if handshake.is_key_refused and "peer" in self._accepted_roles and (not peer or peer in self.members):
+                self._refused_keys[peer] = key.public_key
+        # Only after the proof: no other party can start a pause. Clients may share a name, and are not delayed.
+        if not initiator and handshake.result.role == "peer":
+            self._pause(handshake.result.name)
+        connection = FramedConnection(stream, decoder, handshake, address, self.tuning, self.clock)
+        accepted = _FRAMES_OF_ROLE[handshake.result.role] if local.role in _REPLICAS else REPLY_FRAMES
+        if local.role == "observer" and initiator:
+            accepted = NEIGHBOUR_FRAMES
+        # The other side may send its first messages right behind its proof, so they may be in the decoder already.
+        connection.push_back(decoder.accept(accepted))
+        return connection
+
+    async def _wait_for_turn(self, peer: str) -> None:
+        """Let the handshakes of a member that was accepted lately continue one at a time, each after a pause.
+
+        A waiting handshake keeps its place in the listener, which so limits how often a member can reconnect. Only TLS
+        has named the member so far, so a thief of its TLS key can take turns with it.
+        """
+        has_waited = False
+        while anyio.current_time() < self._paused_until.get(peer, -math.inf):
+            has_waited = True
+            await anyio.sleep_until(self._paused_until[peer])
+        if has_waited:
+            self._pause(peer)
+
+    def _pause(self, peer: str) -> None:
+        self._paused_until[peer] = anyio.current_time() + self.tuning.reconnect_pause_ms / 1_000
+
+    def _key_for(self, peer: str, local: LocalIdentity) -> PrivateKey:
+        """Return the current key, or the one that follows the key that a member has refused last.
+
+        All newer keys get their turn, as the newest may belong to a reconfiguration that was cancelled.
+        """
+        keys, refused = (local.key, *local.newer_keys), self._refused_keys.get(peer)
+        return next((following for key, following in pairwise(keys) if key.public_key == refused), local.key)
+
+    async def _secure(
+        self, stream: ByteStream, local: LocalIdentity, *, initiator: bool
+    ) -> tuple[TlsStream, ChannelIdentity]:
+        context = self._client if initiator else self._server
+        if context is None:
+            raise HandshakeRefused("this side has no certificate for this end of a connection")
+        claim = server_name(local, self._digest + self._own_certificate.encode()) if initiator else None
+        tls = TlsStream(stream, context, server_side=not initiator, server_name=claim)
+        try:
+            await tls.handshake()
+        except ssl.SSLError as error:
+            # A side without TLS cannot read an alert, and some versions of OpenSSL send none.
+            if not initiator and error.reason == "WRONG_VERSION_NUMBER":
+                await _refuse(stream, "it demands TLS: the setting `insecure` differs")
+            raise
+        try:
+            return tls, peer_identity(tls, local.cluster)
+        except HandshakeRefused as refusal:
+            await _refuse(tls, refusal.reason)
+            raise
+
+
+async def _shake_hands(stream: ByteStream, handshake: Handshake, decoder: FrameDecoder) -> None:
+    """Exchange handshake frames until both sides are authenticated; raise the reason if one refuses."""
+    answers = handshake.start()
+    while True:
+        if answers:
+            await stream.send(b"".join(answers))
+        if handshake.finished:
+            break
+        data = await stream.receive(RECEIVE_BYTES)
+        try:
+            frames = decoder.feed(data)
+        except WireError as error:
+            await _refuse(stream, str(error))
+            raise
+        answers = [answer for frame in frames for answer in handshake.receive(frame)]
+    if handshake.failure is not None:
+        # This side has refused and sent the reason. Closing at once could reset the connection before it is read.
+        if answers:
+            await linger(stream)
+        raise handshake.failure
+
+
+async def _refuse(stream: ByteStream, reason: str) -> None:
+    """Send the reason for closing; ignore that the other side may be gone."""
+    with suppress(*CONNECTION_ERRORS):
+        await stream.send(refuse_frame(reason))
+        await linger(stream)

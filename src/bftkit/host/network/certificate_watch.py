@@ -1,0 +1,125 @@
+"""Watch the certificate files of a running node: take renewed ones, and warn before the one in use expires."""
+
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from hashlib import sha256
+from pathlib import Path
+from typing import Final
+
+import anyio
+import anyio.to_thread
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+
+from bftkit.errors import ConfigurationError
+from bftkit.host.clock import Clock
+from bftkit.host.embedding.ticks import to_next_tick_s
+from bftkit.host.network.credentials import CredentialFiles, credential_files, server_context
+
+WARNED_DAYS: Final = 30
+"""Number of days before the expiry from which the node warns."""
+DAY_S: Final = 86_400
+LOOK_S: Final = 1.0
+"""Pause between two looks at the files. Notifications would miss mounts that swap a link to a folder."""
+
+
+class CertificateWatch:
+    """The certificate that one node uses, and the files that it came from."""
+
+    def __init__(
+        self, files: CredentialFiles, users: Sequence[Callable[[CredentialFiles], None]], clock: Clock
+    ) -> None:
+        """`files` are in use now; each of `users` is called with renewed ones."""
+        self.files: CredentialFiles = files
+        """The credentials in use."""
+        self._users = users
+        self._clock = clock
+        self._contents = _contents(files)
+
+    def days_left(self) -> int:
+        """Return the number of whole days until the certificate in use expires; negative afterwards."""
+        return (self.files.expires_at - self._clock.wall_time()).days
+
+    async def warn(self, report: Callable[[datetime], None]) -> None:
+        """Call `report` with the date of the expiry when it is near, at once and then daily, until cancelled."""
+        while True:
+            if self.days_left() < WARNED_DAYS:
+                report(self.files.expires_at)
+            await anyio.sleep(DAY_S)
+
+    async def follow(self, renewed: Callable[[datetime], None], refused: Callable[[str], None]) -> None:
+        """Take changed files until cancelled; call `renewed` with their expiry, or `refused` once with their fault."""
+        last = reported = ""
+        while True:
+            await anyio.sleep(to_next_tick_s(LOOK_S))
+            problem = ""
+            try:
+                # In a thread, because a mount may hang.
+                found = await anyio.to_thread.run_sync(self._read_changed, abandon_on_cancel=True)
+                if found is not None:
+                    self._use(*found)
+                    renewed(self.files.expires_at)
+            except ConfigurationError as error:
+                problem = str(error)
+            # Key and certificate are replaced one after the other, so only a fault that lasts is reported.
+            if problem and problem == last and problem != reported:
+                refused(problem)
+                reported = problem
+            elif not problem:
+                reported = ""
+            last = problem
+
+    def _use(self, files: CredentialFiles, contents: tuple[bytes, ...]) -> None:
+        for use in self._users:
+            use(files)
+        self.files, self._contents = files, contents
+
+    def _read_changed(self) -> tuple[CredentialFiles, tuple[bytes, ...]] | None:
+        """Return the files and their contents, or None if they are those in use; ConfigurationError if unusable."""
+        old, contents = self.files, _contents(self.files)
+        if contents == self._contents:
+            return None
+        new = credential_files(old.certificate, old.key, old.authority, now=self._clock.wall_time())
+        if (new.cluster_id, new.role, new.name) != (old.cluster_id, old.role, old.name):
+            raise ConfigurationError(
+                f"{new.certificate} is for {new.role} {new.name} of cluster {new.cluster_id}, "
+                f"not for {old.role} {old.name} of {old.cluster_id}"
+            )
+        certificate, _, authority = contents
+        if not is_issued_by(certificate, authority):
+            raise ConfigurationError(f"{new.certificate} was not issued by the authority in {new.authority}")
+        if not is_issued_by(certificate, self._contents[-1]):
+            raise ConfigurationError(f"{new.certificate} is of another authority than the one that the node trusts")
+        server_context(new)  # raises if the key is incomplete, or of another certificate
+        return new, contents
+
+
+def is_issued_by(certificate_pem: bytes, authorities_pem: bytes) -> bool:
+    """Return whether one of some authorities has signed a certificate; False if either cannot be read."""
+    try:
+        certificate = x509.load_pem_x509_certificate(certificate_pem)
+        authorities = x509.load_pem_x509_certificates(authorities_pem)
+    except ValueError:
+        return False
+    return any(has_issued(authority, certificate) for authority in authorities)
+
+
+def has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
+    """Return whether an authority has signed a certificate."""
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
+
+
+def _contents(files: CredentialFiles) -> tuple[bytes, ...]:
+    """Return the certificate, a digest of the key, and the authority; raises ConfigurationError."""
+    return _read(files.certificate), sha256(_read(files.key)).digest(), _read(files.authority)
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error

@@ -1,0 +1,200 @@
+"""Ed25519 keys that stay in a hardware security module, through PKCS#11 (extra `hsm`, decision 0090).
+
+An RFC 7512 URI names a key: ``pkcs11:token=LABEL;object=LABEL?module-path=LIBRARY&pin-source=FILE``. No error repeats
+a URI that was refused, as it may hold a PIN.
+"""
+
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import unquote_to_bytes
+
+from bftkit.core.ids import PUBLIC_KEY_BYTES
+from bftkit.errors import ConfigurationError, KeyUnavailable
+from bftkit.extras import needs
+from bftkit.host.storage.plain_file import read_private_file
+from bftkit.protocol.wire.auth import SigningKey, verify
+
+PIN_VARIABLE: Final = "BFTKIT_PKCS11_PIN"
+"""Holds the PIN for a URI without `pin-source`."""
+
+_OF_TOKEN: Final = {"token": "label", "serial": "serial", "model": "model", "manufacturer": "manufacturer_id"}
+"""The attributes of a URI that select a token, and their names in the library."""
+_IN_PATH: Final = (*_OF_TOKEN, "object", "id", "type")
+_IN_QUERY: Final = ("module-path", "pin-source")
+_ED25519: Final = bytes.fromhex("06032b6570")
+"""The object identifier 1.3.101.112 in DER."""
+_POINT_HEAD: Final = b"\x04\x20"
+"""DER for an octet string of 32 bytes. Some tokens return a public key without it."""
+
+# PKCS#11 keeps modules and logins for the whole process, and the library sets a module up for one thread at a time.
+_lock: Final = threading.Lock()
+_sessions: Final[dict[str, dict[int, Any]]] = {}
+"""For each module, the session of each slot."""
+_handles: Final[dict[str, Any]] = {}
+"""The private key of each URI, in its session."""
+_wrong_pins: Final[set[tuple[str, bytes, str]]] = set()
+"""Module, serial number of the token, and PIN."""
+
+
+class TokenKey:
+    """A `PrivateKey` in a token. Any thread may use it; its calls block for as long as the token takes."""
+
+    def __init__(self, uri: str, public_key: bytes = b"") -> None:
+        """Raise ConfigurationError for an invalid URI. The token is used now only if `public_key` is not given."""
+        self._address = _Address(uri)
+        self.uri: str = uri
+        if not public_key:
+            with self._address.using() as pkcs11:
+                point = self._address.find(pkcs11, pkcs11.ObjectClass.PUBLIC_KEY)[pkcs11.Attribute.EC_POINT]
+            public_key = point[-PUBLIC_KEY_BYTES:]
+        self.public_key: bytes = public_key
+
+    def sign(self, statement: bytes, /) -> bytes:
+        """Return the 64-byte signature of some bytes; raise KeyUnavailable if the token does not give it now."""
+        try:
+            signature = self._sign(statement)
+        except KeyUnavailable:
+            signature = self._sign(statement)  # in a new session: tokens end idle ones
+        # A label may name another key by now, and a faulty signature of Ed25519 can reveal the secret.
+        if not verify(self.public_key, statement, signature):
+            _handles.pop(self.uri, None)
+            name, key = self._address.name, self.public_key.hex()[:16]
+            raise KeyUnavailable(f"{name} does not sign as the key {key}: another key may have that name")
+        return signature
+
+    def _sign(self, statement: bytes) -> bytes:
+        with self._address.using() as pkcs11:
+            if (handle := _handles.get(self.uri)) is None:
+                handle = self._address.find(pkcs11, pkcs11.ObjectClass.PRIVATE_KEY)
+                if not isinstance(handle, pkcs11.SignMixin):
+                    raise KeyUnavailable(f"{self._address.name} may not sign: its attribute CKA_SIGN is false")
+                _handles[self.uri] = handle
+            return bytes(handle.sign(statement, mechanism=pkcs11.Mechanism.EDDSA))
+
+
+def create_token_key(uri: str, seed: bytes | None = None) -> TokenKey:
+    """Generate a key inside a token, or store this seed there. The token never gives the secret out.
+
+    The key has signed once when this returns. Raises ConfigurationError if the URI names another key already.
+    """
+    address, public_key = _Address(uri), b"" if seed is None else SigningKey(seed).public_key
+    with address.using() as pkcs11:
+        attribute, classes, edwards = pkcs11.Attribute, pkcs11.ObjectClass, pkcs11.KeyType.EC_EDWARDS
+        names = address.key_attributes(pkcs11)
+        public = {**names, attribute.TOKEN: True, attribute.VERIFY: True, attribute.EC_PARAMS: _ED25519}
+        private = {**names, attribute.TOKEN: True, attribute.SIGN: True, attribute.PRIVATE: True}
+        private |= {attribute.SENSITIVE: True, attribute.EXTRACTABLE: False}
+        with address.session(pkcs11).token.open(rw=True) as session:
+            if list(session.get_objects(names)):
+                # With a seed this may be an import that was interrupted. The signature below decides.
+                if seed is None:
+                    raise ConfigurationError(f"{address.name} exists and is not replaced")
+            elif seed is None:
+                session.generate_keypair(edwards, store=True, public_template=public, private_template=private)
+            else:
+                private |= {attribute.CLASS: classes.PRIVATE_KEY, attribute.VALUE: seed}
+                public |= {attribute.CLASS: classes.PUBLIC_KEY, attribute.EC_POINT: _POINT_HEAD + public_key}
+                for half in (private, public):
+                    session.create_object({**half, attribute.KEY_TYPE: edwards, attribute.EC_PARAMS: _ED25519})
+    key = TokenKey(uri, public_key)
+    key.sign(b"bftkit/probe\x00")
+    return key
+
+
+class _Address:
+    """What a URI says, and the way to its token."""
+
+    def __init__(self, uri: str) -> None:
+        self.name, _, query = uri.partition("?")
+        if not uri.startswith("pkcs11:") or not all("!" <= each <= "~" for each in uri):
+            raise ConfigurationError('a PKCS#11 URI begins with "pkcs11:", and writes a space as %20')
+        self._path = _attributes(self.name.removeprefix("pkcs11:").split(";"), _IN_PATH, "before")
+        files = _attributes(query.split("&"), _IN_QUERY, "behind")
+        self._module = os.fsdecode(files.get("module-path", b""))
+        self._pin_file = os.fsdecode(files.get("pin-source", b"")).removeprefix("file:")
+        if not (self._path.get("object") or self._path.get("id")):
+            raise ConfigurationError("a PKCS#11 URI must name its key by object or id")
+        if not Path(self._module).is_absolute() or not Path(self._pin_file or "/").is_absolute():
+            raise ConfigurationError("a PKCS#11 URI needs a module-path; it and pin-source are absolute paths")
+        self._module = os.path.realpath(self._module)  # a module cannot be loaded twice, under two names
+
+    @contextmanager
+    def using(self) -> Iterator[Any]:
+        """Yield the library to one thread. Its errors become KeyUnavailable, and the next use starts afresh."""
+        try:
+            import pkcs11
+        except ImportError as error:
+            raise KeyUnavailable(needs(self.name, "pkcs11")) from error
+        with _lock:
+            try:
+                yield pkcs11
+            except pkcs11.PKCS11Error as error:
+                # Many modules look for their tokens only when they are initialized.
+                _handles.clear()
+                _sessions.pop(self._module, None)
+                with suppress(pkcs11.PKCS11Error):  # the first error is the reason
+                    pkcs11.lib(self._module).finalize()
+                raise KeyUnavailable(f"{self.name} cannot be used: {str(error) or type(error).__name__}") from None
+
+    def key_attributes(self, pkcs11: Any) -> dict[Any, Any]:
+        """Return the attributes that both halves of the key have."""
+        label, identity = self._path.get("object", b"").decode(errors="replace"), self._path.get("id")
+        return {name: of for name, of in ((pkcs11.Attribute.LABEL, label), (pkcs11.Attribute.ID, identity)) if of}
+
+    def find(self, pkcs11: Any, half: int) -> Any:
+        """Return the private or the public half of the key."""
+        wanted = {pkcs11.Attribute.CLASS: half, pkcs11.Attribute.KEY_TYPE: pkcs11.KeyType.EC_EDWARDS}
+        found = list(self.session(pkcs11).get_objects(wanted | self.key_attributes(pkcs11)))
+        if len(found) != 1:
+            raise pkcs11.NoSuchKey(f"{len(found)} Ed25519 keys match, not one")
+        return found[0]
+
+    def session(self, pkcs11: Any) -> Any:
+        """Return the session in which this process is logged in to the token."""
+        wanted = [(field, self._path[name]) for name, field in _OF_TOKEN.items() if name in self._path]
+        present = list(pkcs11.lib(self._module).get_tokens(token_flags=pkcs11.TokenFlag.TOKEN_INITIALIZED))
+        tokens = [each for each in present if all(os.fsencode(getattr(each, field)) == of for field, of in wanted)]
+        if len(tokens) != 1:
+            labels = ", ".join(sorted(repr(each.label) for each in present)) or "none: check its configuration"
+            raise pkcs11.NoSuchToken(f"{len(tokens)} tokens match, not one; the module shows {labels}")
+        token, sessions = tokens[0], _sessions.setdefault(self._module, {})
+        if token.slot.slot_id not in sessions:
+            pin = self._pin()
+            # A token locks itself after a few wrong PINs, and a signer is asked several times a second.
+            if (attempt := (self._module, token.serial, pin)) in _wrong_pins:
+                raise KeyUnavailable(f"{self.name} cannot be used: the PIN is wrong, and is not tried again")
+            try:
+                sessions[token.slot.slot_id] = token.open(user_pin=pin)
+            except (pkcs11.PinIncorrect, pkcs11.PinInvalid, pkcs11.PinLenRange):
+                _wrong_pins.add(attempt)
+                raise pkcs11.PinIncorrect("the PIN is wrong") from None
+        return sessions[token.slot.slot_id]
+
+    def _pin(self) -> str:
+        try:
+            pin = (
+                read_private_file(Path(self._pin_file)) if self._pin_file else os.fsencode(os.getenv(PIN_VARIABLE, ""))
+            )
+        except ConfigurationError as error:
+            raise KeyUnavailable(f"{self.name} has no PIN: {error}") from error
+        if not pin.strip():
+            raise KeyUnavailable(f"{self.name} has no PIN: {self._pin_file or PIN_VARIABLE} is empty")
+        return pin.rstrip(b"\r\n").decode(errors="replace")
+
+
+def _attributes(parts: list[str], allowed: tuple[str, ...], side: str) -> dict[str, bytes]:
+    """Return the attributes on one side of a URI's question mark. To ignore an unknown one could select another key."""
+    found: dict[str, bytes] = {}
+    for name, equals, value in (part.partition("=") for part in parts if part):
+        if "pin-value" in name + value:
+            raise ConfigurationError(f"a PKCS#11 URI must not hold the PIN: use pin-source=FILE, or {PIN_VARIABLE}")
+        if not equals or name not in allowed or name in found or (side == "behind" and "%00" in value):
+            raise ConfigurationError(
+                f'{side} its "?", a PKCS#11 URI may have one value for each of {", ".join(allowed)}'
+            )
+        found[name] = unquote_to_bytes(value)
+    return found

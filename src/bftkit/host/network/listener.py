@@ -1,0 +1,488 @@
+"""Accept connections on a port, limit those that are not authenticated yet, and record why others were refused."""
+
+import errno
+import logging
+import socket
+from collections import Counter, OrderedDict
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+import anyio
+import msgspec
+from anyio.abc import SocketAttribute, SocketListener, SocketStream, TaskGroup
+
+from bftkit.errors import ConfigurationError, HandshakeRefused, TemporaryProblem
+from bftkit.host.clock import Clock, SystemClock
+from bftkit.host.config.hosts import for_resolver
+from bftkit.host.embedding.forks import close_in_children, forget
+from bftkit.host.log_lines import log_event
+from bftkit.host.network.authenticator import ADDRESSES_KEPT, HANDSHAKE_BYTES, Authenticator, NoHandshake
+from bftkit.host.network.claim import CLAIM_WITHIN_BYTES, NO_ROOM_ALERT, Claim, claim_in
+from bftkit.host.network.connection import FramedConnection, NetworkTuning, loss_reason
+
+_LOGGER = logging.getLogger("bftkit.node")
+
+ADDRESS_POLL_S: Final = 0.5
+"""Pause before a port is opened again whose address this machine does not have yet."""
+REFUSALS_KEPT: Final = 64
+"""Number of different refusals that are kept."""
+FAILURE_PAUSE_MS: Final = 250
+"""Debt of an address for a failed handshake. The eight that may wait must fit into half of their timeout."""
+FREE_FAILURES: Final = 20
+"""Number of handshakes from one address that may fail at once before its connections wait."""
+SUSPECT_MS: Final = 10_000
+"""How long after its debt is paid an address still counts as one that has failed."""
+ATTEMPT_PAUSE_MS: Final = 50
+"""Debt of a rank for a connection that gets a place; it is cancelled if the connection authenticates."""
+FREE_ATTEMPTS: Final = 128
+"""Number of such debts at which the connections of a rank are refused; more than there are places."""
+REFUSED_CLAIM_MS: Final = 600_000
+"""How long a claim counts as refused, unless a connection with it authenticates."""
+REFUSED_CLAIMS_KEPT: Final = 4_096
+"""Number of refused claims that a port keeps."""
+ROUND_CONNECTIONS: Final = 128
+"""Most connections that are accepted in one round, while connections fail."""
+ROUND_PAUSE_S: Final = 0.02
+"""Pause before each round. Linux queues 4,096 connections, and the rounds take these in less than a second."""
+_THIS_MACHINE: Final = frozenset({"127.0.0.1", "::1", "::ffff:127.0.0.1"})
+_ACCEPT_PAUSE_S: Final = 0.1
+_LAST_PORT: Final = 65_535
+
+
+OnRefused = Callable[[str, str], None]
+"""Called with the address and the reason when either side has refused the other."""
+
+
+class AddressMissing(TemporaryProblem):
+    """A port cannot be opened, because its host name does not resolve or this machine does not have its address."""
+
+
+class ConnectionRefusal(msgspec.Struct):
+    """A failure to connect, in either direction."""
+
+    address: str
+    """The remote host, or the address that was dialled."""
+    reason: str
+    """Why it failed."""
+    count: int = 1
+    """Number of equal failures."""
+
+
+class Refusals:
+    """The latest failures to connect, for the status and the log; equal ones are counted together."""
+
+    def __init__(self) -> None:
+        self._kept: OrderedDict[tuple[str, str], ConnectionRefusal] = OrderedDict()
+        self.total: int = 0
+        """Number of all failures so far."""
+
+    def note(self, address: str, reason: str) -> None:
+        """Record a failure."""
+        self.total += 1
+        refusal = self._kept.get((address, reason))
+        if refusal is not None:
+            refusal.count += 1
+            self._kept.move_to_end((address, reason))
+            return
+        self._kept[address, reason] = ConnectionRefusal(address, reason)
+        if len(self._kept) > REFUSALS_KEPT:
+            self._kept.popitem(last=False)
+
+    def latest(self) -> list[ConnectionRefusal]:
+        """Return the kept failures, the latest last."""
+        return list(self._kept.values())
+
+
+class Rank(NamedTuple):
+    """What speaks for a connection before it is authenticated; the greater rank has precedence."""
+
+    is_known: bool
+    """Its address is that of a member, or has authenticated before."""
+    is_promising: bool
+    """It had sent something when it was accepted, and its address has not failed lately."""
+
+
+class Place(NamedTuple):
+    """The permission for one handshake."""
+
+    host: str
+    rank: Rank
+    turn: int
+    """When the handshake may begin."""
+    scope: anyio.CancelScope
+    """Cancelled if another connection takes the place."""
+
+
+class UnauthenticatedConnections:
+    """The connections at one entrance that are not authenticated yet: limited in total, for each rank and each address.
+
+    Each rank has one budget for connections that do not authenticate. That bounds the work for any number of
+    addresses, and a flood uses up only the budget of its own rank.
+
+    Failed handshakes put their address in debt, and a new connection waits until the debt before it is paid.
+    To refuse it would lock out correct members and clients at that address, because a flood tries again sooner.
+    A waiting connection keeps its place, so the number of places limits the debt.
+    """
+
+    def __init__(
+        self, tuning: NetworkTuning, clock: Clock | None = None, exempt: frozenset[str] = _THIS_MACHINE
+    ) -> None:
+        """Prepare; the `exempt` addresses may take all places."""
+        self._tuning = tuning
+        self._exempt = exempt
+        self._clock = clock or SystemClock()
+        self._places: list[Place] = []
+        self._paid_at: OrderedDict[str, int] = OrderedDict()
+        """When the failures of each address are paid for; the address that has failed last comes last."""
+        self._rank_paid_at = Counter[Rank]()
+        """When the attempts of each rank are paid for."""
+
+    def __len__(self) -> int:
+        return len(self._places)
+
+    def admit(self, host: str, *, is_known: bool = False, has_sent: bool = False) -> Place:
+        """Return a place for a new connection, which the caller must `release`.
+
+        If all places are taken, the oldest connection of the lowest rank is cancelled; one of the same rank only if it
+        had `unauthenticated_grace_ms` to authenticate. So an attacker that holds many connections open cannot lock out
+        the members. A connection that need not wait may also take the place of the last one that waits.
+
+        Raises:
+            HandshakeRefused: there is no room, or the budget of its rank is used up.
+        """
+        now = self._clock.now_ms()
+        rank = Rank(is_known, has_sent and not self._has_failed(host))
+        if self._rank_paid_at[rank] - now >= FREE_ATTEMPTS * ATTEMPT_PAUSE_MS:
+            raise HandshakeRefused("too many connections have not authenticated lately")
+        hosts = [place.host for place in self._places]
+        # All nodes and clients on one machine share a loopback address.
+        if host not in self._exempt and hosts.count(host) >= self._tuning.max_unauthenticated_per_address:
+            raise HandshakeRefused("too many unauthenticated connections from this address")
+        turn = max(now, self._paid_at.get(host, now) - FREE_FAILURES * FAILURE_PAUSE_MS)
+        if len(self._places) >= self._tuning.max_unauthenticated:
+            self._make_room(now, rank, must_wait=turn > now)
+        self._rank_paid_at[rank] = max(now, self._rank_paid_at[rank]) + ATTEMPT_PAUSE_MS
+        self._places.append(place := Place(host, rank, turn, anyio.CancelScope()))
+        return place
+
+    def _has_failed(self, host: str) -> bool:
+        return host in self._paid_at and self._clock.now_ms() < self._paid_at[host] + SUSPECT_MS
+
+    def _make_room(self, now: int, rank: Rank, *, must_wait: bool) -> None:
+        # The grace period begins with the turn, or a flood would push out each connection while it waits.
+        leaving = min(self._places, key=attrgetter("rank", "turn"))
+        if (leaving.rank, leaving.turn) > (rank, now - self._tuning.unauthenticated_grace_ms):
+            leaving = max(self._places, key=attrgetter("turn"))
+            if must_wait or leaving.turn <= now or leaving.rank > rank:
+                raise HandshakeRefused("too many unauthenticated connections")
+        # The cancelled task will call `release` later, but its place is needed now.
+        leaving.scope.cancel()
+        self._places.remove(leaving)
+
+    async def wait_for_turn(self, place: Place) -> None:
+        """Wait until the handshake of a connection may begin.
+
+        Raises:
+            HandshakeRefused: the turn would come so late that the other side might have given up.
+        """
+        wait_ms, longest_ms = place.turn - self._clock.now_ms(), self._tuning.handshake_timeout_ms // 2
+        if wait_ms > 0:
+            # Also before a refusal, or the other side would be back at once.
+            await anyio.sleep(min(wait_ms, longest_ms) / 1_000)
+        if wait_ms > longest_ms:
+            raise HandshakeRefused("too many failed handshakes from this address")
+
+    def charge(self, host: str) -> None:
+        """Add a failed handshake to the debt of an address."""
+        now = self._clock.now_ms()
+        self._paid_at[host] = max(now, self._paid_at.pop(host, now)) + FAILURE_PAUSE_MS
+        if len(self._paid_at) > ADDRESSES_KEPT:
+            self._paid_at.popitem(last=False)
+
+    def release(self, place: Place, *, is_authenticated: bool = False) -> None:
+        """Free the place of a connection that is authenticated or closed."""
+        if place in self._places:
+            self._places.remove(place)
+        if is_authenticated:
+            self._rank_paid_at[place.rank] -= ATTEMPT_PAUSE_MS
+        elif place.rank.is_promising and not self._has_failed(place.host):
+            # It was reset before its bytes were read. One address could use up the budget of its rank that way.
+            self.charge(place.host)
+
+
+class Entrances:
+    """Sorts the connections of a port by their claims into three entrances, each with its own places and debts.
+
+    Operators, workers, and workers that fail again and again may all share an address. So the first two have an
+    entrance each. A claim that was refused goes to the common entrance, with the connections that make none. A flood
+    may claim anything, and then has the budgets of three entrances.
+    """
+
+    def __init__(self, tuning: NetworkTuning, clock: Clock) -> None:
+        self.common: UnauthenticatedConnections = UnauthenticatedConnections(tuning, clock)
+        """The only entrance in use at the port for members."""
+        self._operators = UnauthenticatedConnections(tuning, clock)
+        # A fleet that took all places would cancel its own handshakes, and its address would pay for them.
+        self._workers = UnauthenticatedConnections(tuning, clock, exempt=frozenset())
+        self._clock = clock
+        self._refused_until: OrderedDict[tuple[str, Claim], int] = OrderedDict()
+        """By address, so that a copied claim harms no client elsewhere; the latest comes last."""
+
+    def choose(self, host: str, claim: Claim | None) -> UnauthenticatedConnections:
+        """Return the entrance for a new connection."""
+        now = self._clock.now_ms()
+        if claim is None or now < self._refused_until.get((host, claim), now):
+            return self.common
+        return self._operators if claim.is_operator else self._workers
+
+    def on_refused(self, host: str, claim: Claim | None) -> None:
+        """Record that one side has refused the other; a handshake that is merely late or lost does not count."""
+        if claim is not None:
+            self._refused_until.pop((host, claim), None)
+            self._refused_until[host, claim] = self._clock.now_ms() + REFUSED_CLAIM_MS
+            if len(self._refused_until) > REFUSED_CLAIMS_KEPT:
+                self._refused_until.popitem(last=False)
+
+    def on_authenticated(self, host: str, claim: Claim | None) -> None:
+        """Give a claim its own entrance back."""
+        if claim is not None:
+            self._refused_until.pop((host, claim), None)
+
+
+class _Arrival(NamedTuple):
+    """An accepted connection that has got a place."""
+
+    accepted: socket.socket
+    address: str
+    claim: Claim | None
+    entrance: UnauthenticatedConnections
+    place: Place
+
+
+class Listener:
+    """Listens on one port, and passes each authenticated connection to a function, in a task of its own."""
+
+    def __init__(
+        self, listen_address: str, endpoint: Authenticator, refusals: Refusals, *, reads_claims: bool = False
+    ) -> None:
+        """Prepare to listen at "host:port"; with port 0 the system chooses one, host "*" means all interfaces.
+
+        `reads_claims` is for the port for clients: see `Entrances`.
+        """
+        self._reads_claims = reads_claims
+        self._listen_address = listen_address
+        self._endpoint = endpoint
+        self._refusals = refusals
+        self._entrances = Entrances(endpoint.tuning, endpoint.clock)
+        self._port = AsyncExitStack()
+        self._listeners: Sequence[SocketListener] = ()
+        self.address: str = listen_address
+        """The listening address; with the real port once it listens."""
+
+    async def open(self) -> None:
+        """Start to listen; if this machine does not have the name or the address yet, `run` waits for it.
+
+        Raises:
+            ConfigurationError: the address cannot be used for another reason.
+        """
+        try:
+            await self._bind()
+        except AddressMissing as error:
+            self._refusals.note(self._listen_address, str(error))
+            text = (
+                f"{error}; the node keeps trying. If the machine has moved, correct `address`; behind NAT, set `listen`"
+            )
+            log_event(_LOGGER, logging.WARNING, self._endpoint.hello().name, "waits_for_address", text)
+
+    @property
+    def is_open(self) -> bool:
+        """Return whether the port listens."""
+        return bool(self._listeners)
+
+    async def _bind(self) -> None:
+        self._listeners = await self._port.enter_async_context(listening(self._listen_address))
+        self.address = _address_text(self._listeners[0].extra(SocketAttribute.local_address))
+        if self._reads_claims and hasattr(socket, "TCP_DEFER_ACCEPT"):
+            # Linux then holds a connection back until its claim has arrived, for about a second at most.
+            for listener in self._listeners:
+                listener.extra(SocketAttribute.raw_socket).setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
+
+    async def run(self, serve: Callable[[FramedConnection], Awaitable[None]], on_refused: OnRefused) -> None:
+        """Accept until cancelled, then stop to listen; `serve` owns the connection and returns when it has ended."""
+        try:
+            while not self.is_open:
+                await anyio.sleep(ADDRESS_POLL_S)
+                with suppress(AddressMissing):
+                    await self._bind()
+                    name = self._endpoint.hello().name
+                    log_event(_LOGGER, logging.INFO, name, "listening", f"listens at {self.address}")
+            async with anyio.create_task_group() as tasks:
+                take = partial(self._admit, tasks, partial(self._authenticate, serve, on_refused))
+                for listener in self._listeners:
+                    tasks.start_soon(accept_all, listener, take, self._refusals)
+        finally:
+            await self._port.aclose()
+
+    async def run_on_duplicates(self, serve: Callable[[FramedConnection], Awaitable[None]]) -> None:
+        """Accept on duplicates of the sockets until cancelled: for another thread, while that of `run` is blocked."""
+        twin = Listener(self._listen_address, self._endpoint, Refusals(), reads_claims=self._reads_claims)
+        for listener in self._listeners:
+            duplicate = await SocketListener.from_socket(listener.extra(SocketAttribute.raw_socket).dup())
+            twin._listeners = (*twin._listeners, await twin._port.enter_async_context(duplicate))
+        if twin.is_open:
+            await twin.run(serve, lambda address, reason: None)
+
+    def _admit(
+        self,
+        tasks: TaskGroup,
+        authenticate: Callable[[_Arrival], Coroutine[Any, Any, None]],
+        accepted: socket.socket,
+        address: tuple[str, int],
+    ) -> None:
+        """Start the handshake of a connection, or close it: that costs a small part of a task and a stream."""
+        host, sent = address[0], b""
+        with suppress(OSError):
+            sent = accepted.recv(CLAIM_WITHIN_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        claim = claim_in(sent) if self._reads_claims else None
+        entrance = self._entrances.choose(host, claim)
+        try:
+            place = entrance.admit(host, is_known=host in self._endpoint.known_hosts, has_sent=bool(sent))
+        except HandshakeRefused as refusal:
+            self._refusals.note(host, str(refusal))
+            if claim is not None:
+                with suppress(OSError):  # the client has left
+                    # To close with unread bytes would reset the connection, and the alert might be lost.
+                    accepted.recv(HANDSHAKE_BYTES, socket.MSG_DONTWAIT)
+                    accepted.send(NO_ROOM_ALERT, socket.MSG_DONTWAIT)
+            accepted.close()
+        else:
+            tasks.start_soon(authenticate, _Arrival(accepted, _address_text(address), claim, entrance, place))
+
+    async def _authenticate(
+        self,
+        serve: Callable[[FramedConnection], Awaitable[None]],
+        on_refused: OnRefused,
+        arrival: _Arrival,
+    ) -> None:
+        accepted, address, claim, entrance, place = arrival
+        charge = partial(entrance.charge, place.host)
+        stream = connection = None
+        try:
+            with place.scope:
+                await entrance.wait_for_turn(place)
+                stream = await stream_of(accepted)
+                connection = await self._endpoint.authenticate(stream, address, initiator=False, on_failed=charge)
+            # `admit` has cancelled the scope for a newer connection, and the scope does not pass on its own
+            # cancellation.
+            if connection is None:
+                self._refusals.note(place.host, "closed unauthenticated, to make room for another")
+        except HandshakeRefused as refusal:
+            self._refusals.note(place.host, str(refusal))
+            if not isinstance(refusal, NoHandshake):
+                on_refused(place.host, str(refusal))
+                # Without a stream, the refusal was for the debt of the address, and says nothing about this claim.
+                if stream is not None:
+                    self._entrances.on_refused(place.host, claim)
+        finally:
+            entrance.release(place, is_authenticated=connection is not None)
+            if stream is None:
+                accepted.close()
+        if connection is not None:
+            self._entrances.on_authenticated(place.host, claim)
+            await serve(connection)
+
+
+@asynccontextmanager
+async def listening(address: str) -> AsyncIterator[Sequence[SocketListener]]:
+    """Listen at "host:port", with host "*" on all interfaces; forked children close the port.
+
+    Raises:
+        ConfigurationError: the address cannot be used; an `AddressMissing` if that may change by itself.
+    """
+    host, port = host_and_port(address)
+    try:
+        multi = await anyio.create_tcp_listener(local_host=None if host == "*" else host, local_port=port)
+    except OSError as error:
+        is_missing = isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL
+        kind = AddressMissing if is_missing else TemporaryProblem
+        raise kind(f"cannot listen at {address}: {error.strerror or error}") from error
+    except UnicodeError as error:
+        raise ConfigurationError(f"cannot listen at {address}: this is no host name") from error
+    listeners = [listener for listener in multi.listeners if isinstance(listener, SocketListener)]
+    files = [close_in_children(listener.extra(SocketAttribute.raw_socket).fileno()) for listener in listeners]
+    try:
+        yield listeners
+    finally:
+        # Where this task is cancelled, the first `await` would raise without the shield, and leave other ports open.
+        with anyio.CancelScope(shield=True):
+            for listener in listeners:
+                await listener.aclose()
+        for file in files:
+            forget(file)
+
+
+async def accept_all(
+    listener: SocketListener, take: Callable[[socket.socket, tuple[str, int]], object], refusals: Refusals
+) -> None:
+    """Accept connections until cancelled, and pass each with its address to `take`, which must close it.
+
+    While `refusals` grows, connections are accepted in rounds. The pause between them bounds the processor time. Their
+    size keeps the system's queue short, in which members wait behind a flood. Otherwise they are accepted one by one,
+    so that handshakes end meanwhile, and many clients that come together find places.
+
+    Errors do not end the loop: the client may have closed its connection already, or the process may be out of file
+    descriptors. They are added to `refusals`.
+    """
+    # Not the listener's own `accept`: it takes several passes of the event loop, and makes a stream of each connection.
+    port = socket.socket(fileno=listener.extra(SocketAttribute.raw_socket).fileno())
+    try:
+        port.setblocking(False)
+        failures = refusals.total
+        while True:
+            await anyio.wait_readable(port)
+            are_failing, failures = refusals.total > failures, refusals.total
+            await anyio.sleep(ROUND_PAUSE_S if are_failing else 0)
+            try:
+                for _ in range(ROUND_CONNECTIONS if are_failing else 1):
+                    take(*port.accept())
+            except (BlockingIOError, ConnectionAbortedError):
+                pass  # the queue is empty, or one client has left
+            except OSError as error:
+                refusals.note(_address_text(port.getsockname()), f"cannot accept: {error.strerror}")
+                # The connection stays in the system's queue, and without a pause the loop would try again without end.
+                await anyio.sleep(_ACCEPT_PAUSE_S)
+    finally:
+        port.detach()  # the listener closes the descriptor
+
+
+async def stream_of(accepted: socket.socket) -> SocketStream:
+    """Return a stream that owns an accepted socket; raises `NoHandshake` if the other side has reset it."""
+    try:
+        if accepted.family != socket.AF_UNIX:
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        # A cancellation would leave open whether the event loop or the caller has to close the socket.
+        with anyio.CancelScope(shield=True):
+            stream = await SocketStream.from_socket(accepted)
+    except (OSError, ValueError) as error:
+        accepted.close()
+        raise NoHandshake(f"{loss_reason(error)} during the handshake") from error
+    return stream
+
+
+def host_and_port(address: str) -> tuple[str, int]:
+    """Split "host:port" (an IPv6 host is in brackets); raises `ConfigurationError` if it has another form."""
+    host, _, port = address.rpartition(":")
+    if not host or not port.isdecimal() or int(port) > _LAST_PORT:
+        raise ConfigurationError(f"{address!r} is not host:port")
+    return for_resolver(host), int(port)
+
+
+def _address_text(address: object) -> str:
+    """Format the address of a socket as "host:port"."""
+    if not isinstance(address, tuple) or len(address) < 2:
+        return str(address)
+    host, port = address[:2]
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,0 +1,188 @@
+"""The bounded send queue of one connection: it orders messages by priority and combines them into few writes."""
+
+from collections import deque
+from collections.abc import Sequence
+from typing import Final
+
+import anyio
+import anyio.lowlevel
+
+from bftkit.core.channel import BULK, CONTROL, PROPOSALS
+from bftkit.errors import ConfigurationError
+from bftkit.host.network.transport import PRIORITIES, LinkStatistics
+
+OUTBOX_BYTES: Final = 32 * 1024 * 1024
+"""Default for the most bytes in the queue."""
+OUTBOX_MESSAGES: Final = 65_536
+"""Default for the most messages in the queue."""
+WRITE_BYTES: Final = 1024 * 1024
+"""Default for the most bytes of one write; a longer message is written alone."""
+FAIR_EVERY: Final = 4
+"""Every fourth full write includes the least urgent message, so that urgent ones cannot starve it."""
+
+
+class Outbox:
+    """Holds messages until the writer of a connection takes them; many senders, one writer, and senders never wait.
+
+    A full queue drops bulk messages to make room for others, the latest first, as the earliest are needed soonest. If
+    that does not free enough room, or the new message is bulk itself, the new message is dropped.
+    """
+
+    __slots__ = (
+        "_full_writes",
+        "_max_bytes",
+        "_max_messages",
+        "_queues",
+        "_write_bytes",
+        "closed",
+        "has_overflowed",
+        "idle_writer",
+        "statistics",
+        "waiting_bytes",
+        "waiting_messages",
+    )
+
+    def __init__(
+        self,
+        max_bytes: int = OUTBOX_BYTES,
+        max_messages: int = OUTBOX_MESSAGES,
+        write_bytes: int = WRITE_BYTES,
+        statistics: LinkStatistics | None = None,
+    ) -> None:
+        if min(max_bytes, max_messages, write_bytes) < 1:
+            raise ConfigurationError("an outbox holds at least one byte and one message")
+        self._max_bytes = max_bytes
+        self._max_messages = max_messages
+        self._write_bytes = write_bytes
+        self._queues: tuple[deque[tuple[int, Sequence[bytes | memoryview]]], ...] = tuple(
+            deque() for _ in range(PRIORITIES)
+        )
+        self.waiting_bytes: int = 0
+        """Number of queued bytes."""
+        self.waiting_messages: int = 0
+        """Number of queued messages."""
+        self._full_writes = 0
+        self.idle_writer: anyio.Event | None = None
+        """Exists while the writer waits for a first message, so that a sender may `take` and write itself."""
+        self.closed: bool = False
+        """Whether the connection has ended; further messages are dropped."""
+        self.has_overflowed: bool = False
+        """Whether the full queue has refused a message other than bulk, and the writer has not emptied it since."""
+        self.statistics: LinkStatistics = statistics if statistics is not None else LinkStatistics()
+        """Counters; all outboxes of one link may share them."""
+
+    def push(self, priority: int, buffers: Sequence[bytes | memoryview]) -> bool:
+        """Append a message; return False, and count it, if it is dropped. This does not wake the writer."""
+        if self.closed:
+            self.statistics.dropped_unconnected += 1
+            return False
+        size = sum(map(len, buffers))
+        full = self.waiting_bytes + size > self._max_bytes or self.waiting_messages >= self._max_messages
+        if full and (priority == BULK or not self._make_room(size)):
+            self.statistics.dropped_full += 1
+            self.has_overflowed |= priority != BULK
+            return False
+        self._queues[priority].append((size, buffers))
+        self.waiting_bytes += size
+        self.waiting_messages += 1
+        return True
+
+    def wake(self) -> None:
+        """Wake the writer if it has something to write."""
+        if self.waiting_messages:
+            self.wake_now()
+
+    def wake_now(self) -> None:
+        """Wake the writer in any case."""
+        # Clearing the event here limits the writer to one wake-up per write, however many messages arrive.
+        if self.idle_writer is not None:
+            self.idle_writer.set()
+            self.idle_writer = None
+
+    async def wait(self) -> None:
+        """Wait until there is a message and `wake` was called, or `wake_now` was called."""
+        if self.waiting_messages or self.closed:
+            # A writer that always finds messages must still let other tasks run.
+            await anyio.lowlevel.checkpoint()
+            return
+        self.idle_writer = wakeup = anyio.Event()
+        try:
+            await wakeup.wait()
+        finally:
+            self.idle_writer = None
+
+    def take(self) -> bytes:
+        """Remove and return the bytes of one write, the most urgent messages first; empty if none is queued."""
+        if not self.waiting_messages:
+            self.has_overflowed = False
+            return b""
+        taken: list[bytes | memoryview] = []
+        count, room = self.waiting_messages, self._write_bytes
+        if self.waiting_bytes <= room:
+            for queue in self._queues:
+                for _, buffers in queue:
+                    taken.extend(buffers)
+                queue.clear()
+            size, self.has_overflowed = self.waiting_bytes, False
+        else:
+            count, size = self._take_some(room, taken)
+        self.waiting_bytes -= size
+        self.waiting_messages -= count
+        self.statistics.messages_sent += count
+        self.statistics.bytes_sent += size
+        self.statistics.writes += count > 0
+        # Do not copy a single message, such as a long batch body.
+        first = taken[0] if len(taken) == 1 else None
+        return first if type(first) is bytes else b"".join(taken)
+
+    def drop_backlog(self) -> None:
+        """Drop the queued messages of the protocols, which survive that; clients' messages, addresses and bulk stay."""
+        for queue in (self._queues[CONTROL], self._queues[PROPOSALS]):
+            self.statistics.dropped_full += len(queue)
+            self.waiting_messages -= len(queue)
+            self.waiting_bytes -= sum(size for size, _ in queue)
+            queue.clear()
+
+    def close(self) -> None:
+        """Drop all messages, accept no more, and wake the writer so that it ends."""
+        self.closed = True
+        self.statistics.dropped_unsent += self.waiting_messages
+        self.waiting_messages = self.waiting_bytes = 0
+        for queue in self._queues:
+            queue.clear()
+        self.wake_now()
+
+    def _take_some(self, room: int, taken: list[bytes | memoryview]) -> tuple[int, int]:
+        """Fill one write from a queue that holds more; return the numbers of messages and bytes."""
+        count = size = 0
+        self._full_writes += 1
+        if self._full_writes % FAIR_EVERY == 0:
+            queue = next(queue for queue in reversed(self._queues) if queue)
+            size, buffers = queue.popleft()
+            taken.extend(buffers)
+            count = 1
+        for queue in self._queues:
+            # The first message is taken even if it is longer than a write: otherwise it would never be sent.
+            while queue and (not count or size + queue[0][0] <= room):
+                length, buffers = queue.popleft()
+                taken.extend(buffers)
+                size += length
+                count += 1
+            # A shorter message of a lower priority must not overtake the one that does not fit.
+            if queue:
+                break
+        return count, size
+
+    def _make_room(self, size: int) -> bool:
+        """Drop bulk messages until one more message fits; if all of them are not enough, drop none, return False."""
+        bulk = self._queues[BULK]
+        bulk_bytes = sum(length for length, _ in bulk)
+        other_bytes, others = self.waiting_bytes - bulk_bytes, self.waiting_messages - len(bulk)
+        if other_bytes + size > self._max_bytes or others >= self._max_messages:
+            return False
+        while self.waiting_bytes + size > self._max_bytes or self.waiting_messages >= self._max_messages:
+            length, _ = bulk.pop()
+            self.waiting_bytes -= length
+            self.waiting_messages -= 1
+            self.statistics.dropped_bulk += 1
+        return True

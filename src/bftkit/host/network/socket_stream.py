@@ -1,0 +1,124 @@
+"""A socket stream that writes and reads without a task switch.
+
+A short message costs less than a task switch, so it is written through a second descriptor of the same socket. The
+event loop writes only what the system's send buffer did not take at once. Under asyncio and uvloop, received bytes go
+from the loop's read event straight to a function.
+"""
+
+import errno
+import math
+import os
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NoReturn
+
+from anyio.abc import SocketAttribute, SocketStream
+
+from bftkit.host.embedding.background import callback_context
+from bftkit.host.embedding.forks import close_in_children, forget
+from bftkit.host.network.tls_stream import RECEIVE_BYTES
+
+LEAST_READ_BYTES: Final = 1_024
+"""What a shorter read counts against the allowance: a peer may send its bytes one by one."""
+
+
+class DirectStream:
+    """One end of a connection, which forked children close. One task may receive while others write."""
+
+    def __init__(self, stream: SocketStream, allowance: float = math.inf) -> None:
+        """Take ownership of an anyio stream; raises `OSError` if it is closed."""
+        self._stream = stream
+        # The event loop may close its own descriptor at any time, and the system may reuse the number at once.
+        try:
+            self._descriptor = os.dup(stream.extra(SocketAttribute.raw_socket).fileno())
+        except (AttributeError, ValueError):  # uvloop drops the socket of a closed connection, or sets it to -1.
+            raise OSError(errno.EBADF, os.strerror(errno.EBADF)) from None
+        self._file = close_in_children(self._descriptor)
+        self._left: deque[bytes] = deque()
+        # anyio has no public way to asyncio's transport and protocol. Without them, as under trio, a task reads.
+        self._transport: Any = getattr(stream, "_transport", None)
+        self._protocol: Any = getattr(stream, "_protocol", None)
+        self.allowance: float = allowance
+        """How many more bytes `receive` may return."""
+        # A new stream of anyio may read ahead without a limit.
+        self.stop_delivery()
+
+    def write(self, item: bytes) -> bool:
+        """Write what the system accepts at once; return False if `send` must write the rest.
+
+        Raises:
+            OSError: the connection is lost.
+        """
+        # Bytes of an earlier write may still wait. New ones must not overtake them.
+        if not self._left:
+            try:
+                written = os.write(self._descriptor, item)
+            except BlockingIOError:
+                written = 0
+            if written == len(item):
+                return True
+            item = item[written:]
+        self._left.append(item)
+        return False
+
+    async def send(self, item: bytes = b"") -> None:
+        """Write everything that is left, then the item; only one task at a time may call this."""
+        if item:
+            self.write(item)
+        while self._left:
+            # The item stays in the queue while it is sent, so that a `write` in the meantime appends to the queue.
+            await self._stream.send(self._left[0])
+            self._left.popleft()
+
+    async def receive(self, max_bytes: int = RECEIVE_BYTES) -> bytes:
+        """Wait for data and return it, at least one byte; raises `OSError` if the allowance is used up."""
+        data = await self._stream.receive(max_bytes)
+        self.allowance -= max(len(data), LEAST_READ_BYTES)
+        if self.allowance < 0:
+            raise OSError(errno.EMSGSIZE, os.strerror(errno.EMSGSIZE))
+        return data
+
+    decrypt: Callable[[bytes | memoryview], bytes] = staticmethod(bytes)
+    """Returns the bytes as they are."""
+
+    async def deliver(self, on_bytes: Callable[[bytes], None]) -> NoReturn:
+        """Pass all bytes to a function as they arrive, until cancelled; raises as `receive`. It must not raise."""
+        transport, protocol = self._transport, self._protocol
+        if transport is None or protocol is None:
+            while True:
+                on_bytes(await self._stream.receive(RECEIVE_BYTES))
+        # What the event loop has read ahead comes first.
+        self.stop_delivery()
+        while protocol.read_queue:
+            on_bytes(await self._stream.receive(RECEIVE_BYTES))
+        in_context: Callable[..., None] = callback_context().run
+        protocol.data_received = partial(in_context, on_bytes)
+        try:
+            transport.set_protocol(protocol)  # uvloop looks up the method only here
+            while True:
+                # This makes the event loop read. As anyio gets no bytes, it waits until the connection ends.
+                await self._stream.receive(RECEIVE_BYTES)
+        finally:
+            self.stop_delivery()
+            del protocol.data_received
+            if not transport.is_closing():
+                transport.set_protocol(protocol)
+
+    def stop_delivery(self) -> None:
+        """Stop the event loop's reading at once: a cancellation reaches `deliver` only some passes later."""
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.pause_reading()
+
+    async def aclose(self) -> None:
+        """Close at once."""
+        descriptor, self._descriptor = self._descriptor, -1
+        if descriptor >= 0:
+            os.close(descriptor)
+        try:
+            await self._stream.aclose()
+        finally:
+            forget(self._file)
+            # On asyncio, anyio keeps what was read ahead: megabytes, until the garbage collector finds this stream.
+            if self._protocol is not None:
+                self._protocol.read_queue.clear()

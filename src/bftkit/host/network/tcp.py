@@ -1,0 +1,288 @@
+"""The transport between replicas over TCP, with TLS unless it is switched off: one connection for each pair."""
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+import anyio
+from anyio import TASK_STATUS_IGNORED
+from anyio.abc import TaskGroup, TaskStatus
+
+from bftkit.errors import BftkitError, HandshakeRefused
+from bftkit.host.clock import Clock
+from bftkit.host.network.addresses.exchange import AddressExchange
+from bftkit.host.network.addresses.search import MemberSearch
+from bftkit.host.network.authenticator import Authenticator, HelloFactory, NoHandshake
+from bftkit.host.network.connection import FramedConnection, NetworkTuning
+from bftkit.host.network.credentials import CredentialFiles
+from bftkit.host.network.dialer import RedialDelays, keep_connected
+from bftkit.host.network.listener import Listener, Refusals, host_and_port
+from bftkit.host.network.transport import LinkStatistics, PeerHandler
+
+_REPLACED = "replaced by a newer connection"
+_STOPPED = "this side has stopped"
+_REMOVED = "no member any more"
+_REKEYED = "it is known by a new key"
+_DUPLICATE = "both sides have dialled, and the other connection stays"
+_SAME_MOMENT_MS = 2_000
+"""Two connections of a pair that are established within this time count as dialled at the same moment."""
+
+
+class TcpTransport:
+    """Keeps one connection to each other member; a `Transport`.
+
+    Both members of a pair dial while they are not connected, since only one may know where the other is, or be able to
+    reach it. The one with the smaller name has a head start, and its connection stays if both arrive together. Any
+    other second connection replaces the first: the peer has restarted before this side noticed the old one's end.
+    """
+
+    def __init__(
+        self,
+        hello: HelloFactory,
+        listen_address: str,
+        addresses: AddressExchange,
+        members: Mapping[str, bytes],
+        *,
+        credentials: CredentialFiles | None,
+        tuning: NetworkTuning | None = None,
+        redial: RedialDelays | None = None,
+        clock: Clock | None = None,
+    ) -> None:
+        """Prepare to listen at "host:port".
+
+        `addresses` knows where the others are, and `members` maps all names to public keys. Without
+        `credentials` there is no TLS: for tests, or on an explicit insecure setting.
+        """
+        self.name: str = hello().name
+        """Name of this member."""
+        self.refusals: Refusals = Refusals()
+        """Latest failures to connect, in both directions."""
+        self._endpoint = Authenticator(hello, members, credentials=credentials, tuning=tuning, clock=clock)
+        self._listener = Listener(listen_address, self._endpoint, self.refusals)
+        self._redial = redial or RedialDelays()
+        self._addresses = addresses
+        self._links = {name: _Link(name) for name in sorted(members) if name != self.name}
+        self._unflushed: dict[FramedConnection, None] = {}
+        """The connections that have got a message since the last flush."""
+        addresses.change_members(members)
+        self._handler: PeerHandler | None = None
+        self._tasks: TaskGroup | None = None
+
+    @property
+    def address(self) -> str:
+        """The listening address, "host:port"; with the real port once `run` has started."""
+        return self._listener.address
+
+    def send(self, peer: str, priority: int, buffers: Sequence[bytes | memoryview]) -> bool:
+        """Append whole frames to the peer's outbox; False if they were dropped."""
+        link = self._links.get(peer)
+        if link is None:
+            return False
+        if link.connection is None:
+            link.statistics.dropped_unconnected += 1
+            return False
+        self._unflushed[link.connection] = None
+        return link.connection.outbox.push(priority, buffers)
+
+    def flush(self) -> None:
+        """Write all queued messages, in one write per peer."""
+        for connection in self._unflushed:
+            connection.flush()
+        self._unflushed.clear()
+
+    def pause_reading(self, peer: str) -> None:
+        """Pass on no frames of a peer until `resume_reading`, or until it has a new connection."""
+        if (link := self._links.get(peer)) is not None and link.connection is not None:
+            link.connection.pause_reading()
+
+    def resume_reading(self, peer: str) -> None:
+        """End the pause of a peer, if there is one."""
+        if (link := self._links.get(peer)) is not None and link.connection is not None:
+            link.connection.resume_reading()
+
+    async def run(self, handler: PeerHandler, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
+        """Listen and dial until cancelled; `task_status.started()` says that peers can connect.
+
+        Raises:
+            ConfigurationError: the listening address cannot be used.
+        """
+        self._addresses.open()
+        await self._listener.open()
+        self._handler = handler
+        try:
+            async with anyio.create_task_group() as tasks:
+                self._tasks = tasks
+                tasks.start_soon(self._listener.run, self._serve_accepted, handler.on_refused)
+                tasks.start_soon(self._addresses.run)
+                for link in self._links.values():
+                    self._start_dialling(link)
+                task_status.started()
+        finally:
+            self._handler = self._tasks = None
+
+    def statistics(self) -> dict[str, LinkStatistics]:
+        """Return the counters of each link, by peer."""
+        for link in self._links.values():
+            outbox = link.connection.outbox if link.connection is not None else None
+            link.statistics.outbox_bytes = outbox.waiting_bytes if outbox is not None else 0
+            link.statistics.outbox_messages = outbox.waiting_messages if outbox is not None else 0
+        return {name: link.statistics for name, link in self._links.items()}
+
+    def change_members(self, members: Mapping[str, bytes]) -> None:
+        """Apply a change of members or keys; removed members and old keys are disconnected at once."""
+        before, self._endpoint.members = self._endpoint.members, members
+        for name, link in list(self._links.items()):
+            # With a new key, the old connection no longer proves the identity of the peer.
+            if before.get(name) != members.get(name):
+                link.end(reason := _REKEYED if name in members else _REMOVED)
+                # Not when `_serve` ends: the final frames take a while, and the peer may reconnect before that.
+                self._take_down(link, link.connection, reason)
+                del self._links[name]
+        self._addresses.change_members(members)
+        for name in sorted(members):
+            if name != self.name and name not in self._links:
+                self._links[name] = link = _Link(name)
+                self._start_dialling(link)
+
+    def use_credentials(self, credentials: CredentialFiles) -> None:
+        """Use renewed certificates from the next connection on."""
+        self._endpoint.use_credentials(credentials)
+
+    # -- Parts ----------------------------------------------------------------------------------------------------
+
+    async def _serve_accepted(self, connection: FramedConnection) -> None:
+        name = connection.peer.name
+        link = self._links.get(name)
+        if link is None:
+            await self._refuse(connection, f"{name!r} is not a peer of {self.name!r}")
+        elif connection.peer.public_key != self._endpoint.members.get(name):
+            # The members have changed since the handshake began.
+            await self._refuse(connection, f"{name!r} is known by a new key")
+        else:
+            await self._serve(link, connection, is_preferred=name < self.name)
+
+    async def _refuse(self, connection: FramedConnection, reason: str) -> None:
+        self._note_refusal(host_and_port(connection.address)[0], reason)
+        connection.close(reason, tell=True)
+        await connection.run()
+
+    def _note_refusal(self, address: str, reason: str) -> None:
+        self.refusals.note(address, reason)
+        if self._handler is not None:
+            self._handler.on_refused(address, reason)
+
+    def _start_dialling(self, link: "_Link") -> None:
+        if self._tasks is not None:
+            # Created here and not in the task, as the link may end before the task has started.
+            link.dialling = anyio.CancelScope()
+            self._tasks.start_soon(self._keep_dialled, link, link.dialling)
+
+    async def _keep_dialled(self, link: "_Link", dialling: anyio.CancelScope) -> None:
+        def on_failure(error: BftkitError | OSError) -> None:
+            if not isinstance(error, HandshakeRefused):
+                raise error  # This node is misconfigured, and dialling again would not help.
+
+        with dialling:
+            await keep_connected(
+                partial(self._dial, link),
+                partial(self._serve, link, is_preferred=self.name < link.name),
+                on_failure,
+                self._endpoint.clock,
+                self._redial,
+            )
+
+    async def _dial(self, link: "_Link") -> FramedConnection:
+        """Wait until a link needs a connection, and return one; raises as `MemberSearch.run`."""
+        while link.connection is not None or (self.name > link.name and not link.has_waited):
+            if link.connection is not None:
+                await link.down.wait()
+            else:
+                link.has_waited = True
+                await anyio.sleep(self._redial.head_start_ms / 1_000)
+        search = MemberSearch(self._endpoint, link.name, partial(self._candidates, link))
+        try:
+            connection = await search.run()
+        except HandshakeRefused as error:
+            # If the peer has dialled meanwhile, the failures have no consequence.
+            if link.connection is None:
+                self._note_failures(search.failures)
+                link.statistics.last_reason = str(error)
+                link.statistics.refused = not isinstance(error, NoHandshake)
+            raise
+        self._addresses.on_answered(link.name, connection.address)
+        return connection
+
+    def _candidates(self, link: "_Link") -> list[str]:
+        key = self._endpoint.members.get(link.name)
+        return [] if key is None or link.connection is not None else self._addresses.book.candidates(link.name, key)
+
+    def _note_failures(self, failures: Mapping[str, BftkitError]) -> None:
+        for address, error in failures.items():
+            if isinstance(error, NoHandshake):
+                self.refusals.note(address, str(error))
+            else:
+                self._note_refusal(address, str(error))
+
+    async def _serve(self, link: "_Link", connection: FramedConnection, *, is_preferred: bool) -> None:
+        """Pass the peer's frames to the node until the connection ends; `is_preferred` if the smaller name dialled."""
+        now = self._endpoint.clock.now_ms()
+        if link.connection is not None and not is_preferred and now < link.preferred_until_ms:
+            # If each side kept the connection that it got last, each might close the one that the other has kept.
+            connection.close(_DUPLICATE, tell=True)
+            await connection.run()
+            return
+        self._take_down(link, link.connection, _REPLACED)
+        link.preferred_until_ms = now + _SAME_MOMENT_MS if is_preferred else now
+        # The counters of a link cover all its connections.
+        connection.outbox.statistics = link.statistics
+        link.connection = connection
+        self._addresses.greet(connection)
+        self._mark_up(link)
+        try:
+            # The previous connection is closed, so the node gets the frames of a peer from one connection at a time.
+            await connection.run(
+                None if self._handler is None else partial(self._handler.on_frames, link.name),
+                partial(self._addresses.on_records, link.name),
+            )
+        finally:
+            self._take_down(link, connection, _STOPPED)
+
+    def _mark_up(self, link: "_Link") -> None:
+        link.down, link.has_waited = anyio.Event(), False
+        link.statistics.connected, link.statistics.refused = True, False
+        link.statistics.connects += 1
+        if self._handler is not None:
+            self._handler.on_peer_up(link.name)
+
+    def _take_down(self, link: "_Link", connection: FramedConnection | None, reason: str) -> None:
+        """Close the connection, and notify the node if it was the link's current one."""
+        if connection is None or link.connection is not connection:
+            return
+        connection.close(reason)
+        link.connection = None
+        link.down.set()
+        link.statistics.connected = False
+        link.statistics.last_reason = connection.reason or reason
+        if self._handler is not None:
+            self._handler.on_peer_down(link.name, link.statistics.last_reason)
+
+
+class _Link:
+    """One peer: its statistics and its current connection."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.statistics = LinkStatistics()
+        self.connection: FramedConnection | None = None
+        self.down = anyio.Event()
+        """Set when that connection ends."""
+        self.has_waited = False
+        """Whether the peer has had its head start since the last connection."""
+        self.preferred_until_ms = 0
+        self.dialling: anyio.CancelScope | None = None
+
+    def end(self, reason: str) -> None:
+        """Stop dialling, and close the connection after its queued messages: they may hold the end of the epoch."""
+        if self.connection is not None:
+            self.connection.close(reason, tell=True, finish=True)
+        if self.dialling is not None:
+            self.dialling.cancel()

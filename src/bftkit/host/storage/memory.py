@@ -1,0 +1,147 @@
+"""A storage in memory, for clusters within one program; its content is lost when the program ends."""
+
+import builtins
+import secrets
+from collections.abc import Sequence
+
+from bftkit.errors import StorageError, StorageLocked
+from bftkit.host.storage.atomic_write import parent
+from bftkit.host.storage.interface import Buffer
+from bftkit.protocol.state.database import Database, MemoryDatabase
+
+
+class MemoryStorage:
+    """Files as byte arrays. Everything that is written lasts as long as this object."""
+
+    def __init__(self) -> None:
+        self._files: dict[str, bytearray] = {}
+        self._directories: set[str] = {""}
+        self._locked: set[str] = set()
+        self._databases: dict[str, MemoryDatabase] = {}
+
+    def open_append(self, path: str) -> "MemoryFile":
+        """Open a file for appending, and create it if it is missing."""
+        self._require_parent(path)
+        return MemoryFile(path, self._files.setdefault(path, bytearray()))
+
+    def read(self, path: str, offset: int, length: int) -> bytes:
+        """Return up to `length` bytes from `offset`."""
+        return bytes(self._content(path)[offset : offset + length])
+
+    def size(self, path: str) -> int:
+        """Return the file's length in bytes."""
+        return len(self._content(path))
+
+    def _content(self, path: str) -> bytearray:
+        content = self._files.get(path)
+        if content is None:
+            raise StorageError(f"there is no file {path}", path)
+        return content
+
+    def list(self, directory: str) -> builtins.list[str]:
+        """Return the names in a directory, sorted."""
+        self._require_directory(directory, directory)
+        prefix = f"{directory}/" if directory else ""
+        paths = [*self._files, *self._directories]
+        inside = {path[len(prefix) :] for path in paths if path.startswith(prefix) and path != directory}
+        return sorted(name for name in inside if name and "/" not in name)
+
+    def exists(self, path: str) -> bool:
+        """Return whether there is a file or directory with this name."""
+        return path in self._files or path in self._directories
+
+    def rename(self, source: str, destination: str) -> None:
+        """Rename a file, replacing a file that has the new name."""
+        # The byte array moves to the new name. So a file that is open under the old name still writes to it, as on a
+        # disk.
+        self._files[destination] = self._content(source)
+        del self._files[source]
+
+    def remove(self, path: str) -> None:
+        """Remove a file."""
+        self._content(path)
+        del self._files[path]
+
+    def make_directory(self, path: str) -> None:
+        """Create a directory unless it exists."""
+        self._require_parent(path)
+        self._directories.add(path)
+
+    def sync_directory(self, path: str) -> None:
+        """Only check that the directory exists."""
+        self._require_directory(path, path)
+
+    def _require_parent(self, path: str) -> None:
+        self._require_directory(parent(path), path)
+
+    def _require_directory(self, directory: str, path: str) -> None:
+        if directory not in self._directories:
+            raise StorageError(f"cannot use {path!r}: there is no directory {directory!r}", path)
+
+    def lock(self, path: str) -> "MemoryLock":
+        """Lock a path; StorageLocked if it is locked already."""
+        self._require_parent(path)
+        if path in self._locked:
+            raise StorageLocked(f"{path} is in use", path)
+        self._locked.add(path)
+        return MemoryLock(self._locked, path)
+
+    def open_database(self, path: str) -> Database:
+        """Open a database in memory, and create it if it is missing."""
+        self._require_parent(path)
+        return self._databases.setdefault(path, MemoryDatabase())
+
+    def remove_database(self, path: str) -> None:
+        """Remove a database, if there is one."""
+        self._databases.pop(path, None)
+
+    def random_bytes(self, count: int) -> bytes:
+        """Return bytes from the random number generator of the system."""
+        return secrets.token_bytes(count)
+
+
+class MemoryFile:
+    """A file that is open for writing at its end."""
+
+    def __init__(self, path: str, content: bytearray) -> None:
+        self._path = path
+        self._content = content
+        self._closed = False
+
+    def write(self, buffers: Sequence[Buffer]) -> None:
+        """Append all buffers, in order."""
+        self._check()
+        for buffer in buffers:
+            self._content += buffer
+
+    def sync(self) -> None:
+        """Only check that the file is open: there is no disk."""
+        self._check()
+
+    def truncate(self, size: int) -> None:
+        """Cut the file to `size` bytes."""
+        self._check()
+        del self._content[size:]
+
+    def close(self) -> None:
+        """Close the file; the content stays in the storage."""
+        self._closed = True
+
+    def _check(self) -> None:
+        if self._closed:
+            raise StorageError(f"cannot use {self._path!r}: it is closed", self._path)
+
+
+class MemoryLock:
+    """An exclusive lock within one program."""
+
+    def __init__(self, locked: set[str], path: str) -> None:
+        self._locked = locked
+        self._path = path
+        self._released = False
+
+    def release(self) -> None:
+        """Release the lock. A second call has no effect, even if the path was locked again since."""
+        if not self._released:
+            self._released = True
+            self._locked.discard(self._path)

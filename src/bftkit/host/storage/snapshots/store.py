@@ -1,0 +1,308 @@
+"""Save, verify, serve and remove snapshots. Each is one file, in the format of `bftkit.host.storage.snapshots.file`.
+
+A file gets its name when all of it is durable, so a crash never leaves an incomplete snapshot. A snapshot is verified
+before its first use, and each chunk again when it is read.
+"""
+
+import hashlib
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
+
+import msgspec
+
+from bftkit.core.bounds import Payload
+from bftkit.core.merkle import ChunkPath, MerkleRoot, MerkleTree
+from bftkit.errors import StorageError, StorageFull
+from bftkit.host.storage.atomic_write import join, make_durable_directory, remove_leftovers, replace_file, settle_names
+from bftkit.host.storage.file_header import PREAMBLE_BYTES
+from bftkit.host.storage.interface import Buffer, Storage
+from bftkit.host.storage.snapshots.file import CHUNK_BYTES, SnapshotInfo, SnapshotWriter, encode_end, read_snapshot
+from bftkit.host.storage.snapshots.incoming import (
+    Arrived,
+    IncomingSnapshot,
+    arrived_before,
+    incoming_path,
+    list_incoming,
+    remove_if_there,
+)
+
+SUFFIX = ".snapshot"
+
+
+class DamagedSnapshot(msgspec.Struct, frozen=True):
+    """A damaged snapshot, for reports to the operator."""
+
+    height: int
+    path: str
+    reason: str
+
+
+class ServedChunk(NamedTuple):
+    """A chunk with the Merkle path that proves that it belongs to its snapshot."""
+
+    data: Payload
+    path: ChunkPath
+    """See `bftkit.core.merkle.MerkleTree.path`."""
+
+
+class SnapshotStore:
+    """The snapshots in one directory.
+
+    Only one thread at a time may write. Others may serve chunks, and receive those of another snapshot, at the same
+    time.
+    """
+
+    def __init__(self, storage: Storage, directory: str, chunk_bytes: int = CHUNK_BYTES) -> None:
+        """Open a directory and remove what a crash has left. All its files must have the same chunk length."""
+        self._storage = storage
+        self._directory = directory
+        self.chunk_bytes = chunk_bytes
+        self._verified: dict[int, SnapshotInfo] = {}
+        self._trees: dict[int, MerkleTree] = {}
+        self._incoming: IncomingSnapshot | None = None
+        self._adding = threading.Lock()
+        """Held while a snapshot is added."""
+        self._arriving = threading.Lock()
+        """Protects `_incoming`: chunks of a snapshot may arrive while an earlier one is being restored."""
+        self._handed_over = ""
+        """Path of the last completely received snapshot. It must stay, because it may be in use."""
+        self.damaged: dict[int, DamagedSnapshot] = {}
+        """Damaged snapshots by height. They are not used."""
+        make_durable_directory(storage, directory)
+        remove_leftovers(storage, directory)
+        settle_names(storage, directory)
+
+    def heights(self) -> list[int]:
+        """Return the heights of all snapshots in order, including damaged ones."""
+        names = [name.removesuffix(SUFFIX) for name in self._storage.list(self._directory) if name.endswith(SUFFIX)]
+        return sorted(int(name) for name in names if name.isdecimal())
+
+    def total_bytes(self) -> int:
+        """Return the length of all files here, also of incomplete ones; StorageError if one is removed meanwhile."""
+        return sum(self._storage.size(join(self._directory, name)) for name in self._storage.list(self._directory))
+
+    def save(self, height: int, parts: Iterable[Buffer], manifest: bytes) -> SnapshotInfo:
+        """Write a snapshot from data in parts, in place of one with the same height; durable when this returns.
+
+        Only one chunk at a time is in memory.
+
+        Raises:
+            StorageFull: the disk is full. Nothing is left of the snapshot.
+        """
+        writer = SnapshotWriter(height, manifest, self.chunk_bytes)
+        replace_file(self._storage, self._path(height), writer.content(parts))
+        return self._saved(writer.info())
+
+    def _saved(self, info: SnapshotInfo) -> SnapshotInfo:
+        # The snapshot may replace one of the same height, whose tree is then wrong.
+        self._trees.pop(info.height, None)
+        self._verified[info.height] = info
+        self.damaged.pop(info.height, None)
+        return info
+
+    def newest(self) -> SnapshotInfo | None:
+        """Return the newest intact snapshot, or None; newer damaged ones are added to `damaged`.
+
+        Raises:
+            UnsupportedFormat: another version of bftkit has written it.
+        """
+        for height in reversed(self.heights()):
+            info = self.get(height)
+            if info is not None:
+                return info
+        return None
+
+    def get(self, height: int) -> SnapshotInfo | None:
+        """Return the snapshot of a height, or None if it is missing or damaged."""
+        if height in self._verified:
+            return self._verified[height]
+        path = self._path(height)
+        if height in self.damaged or not self._storage.exists(path):
+            return None
+        found = read_snapshot(self._storage, path, height, self.chunk_bytes)
+        if isinstance(found, str):
+            self._report(height, found)
+            return None
+        self._verified[height] = found
+        return found
+
+    def tree(self, height: int) -> MerkleTree | None:
+        """Return the Merkle tree over the chunks of a snapshot, or None if it is missing or damaged."""
+        tree = self._trees.get(height)
+        if tree is None and (info := self.get(height)) is not None:
+            tree = self._trees[height] = MerkleTree(info.total_bytes, self.chunk_bytes, info.chunk_digests)
+        return tree
+
+    def serve(self, height: int, number: int) -> ServedChunk | None:
+        """Return a chunk with its proof, for a peer; None if it is missing or damaged."""
+        try:
+            info, tree = self.get(height), self.tree(height)
+            if info is None or tree is None or not 0 <= number < len(info.chunk_digests):
+                return None
+            data = self._chunk(info, number)
+        except StorageError:
+            if self._storage.exists(self._path(height)):
+                raise
+            return None  # another thread has removed the snapshot
+        return None if data is None else ServedChunk(data, tree.path(number))
+
+    def parts(self, height: int) -> Iterator[bytes]:
+        """Yield the data of a snapshot chunk by chunk, each verified.
+
+        Raises:
+            StorageError: the snapshot is missing or damaged. A damaged one is added to `damaged`.
+        """
+        info = self.get(height)
+        if info is None:
+            raise StorageError(f"there is no intact snapshot of height {height}", self._path(height))
+        for number in range(len(info.chunk_digests)):
+            data = self._chunk(info, number)
+            if data is None:
+                raise StorageError(f"chunk {number} of snapshot {self._path(height)} is damaged", self._path(height))
+            yield data
+
+    def prune(self, keep: int = 2) -> list[int]:
+        """Remove all but the `keep` newest intact snapshots, and return the heights of the removed ones.
+
+        Without an intact snapshot nothing is removed. Partly received snapshots are removed too if they are not newer
+        than the newest intact one.
+        """
+        kept: list[int] = []
+        removed: list[int] = []
+        for height in reversed(self.heights()):
+            # `get` verifies the snapshot: a damaged one must not take the place of an intact one.
+            if len(kept) < max(keep, 1) and self.get(height) is not None:
+                kept.append(height)
+            else:
+                removed.append(height)
+        if kept:
+            with self._arriving:
+                if self._incoming is not None and self._incoming.height <= kept[0]:
+                    self._incoming.close()  # the disk frees the space of a removed file only when it is closed
+                    self._incoming = None
+                self._remove_incoming(through=kept[0])
+        if not kept or not removed:
+            return []
+        for height in removed:
+            self._storage.remove(self._path(height))
+            for known in (self._verified, self._trees, self.damaged):
+                known.pop(height, None)
+        self._storage.sync_directory(self._directory)
+        return removed
+
+    @contextmanager
+    def adding(self, keep: int = 2) -> Iterator[None]:
+        """Hold the lock for adding a snapshot, and call `prune` before and after it.
+
+        Before, because the new snapshot may need the space; afterwards, because the log may need it. Btrfs and ZFS
+        need space to remove a file: if the disk is full afterwards, the next call removes the old snapshots.
+        """
+        with self._adding:
+            self.prune(keep)
+            yield
+            with suppress(StorageFull):
+                self.prune(keep)
+
+    # -- from peers -------------------------------------------------------------------------------
+
+    def arrived(self) -> Arrived | None:
+        """Return the newest snapshot that a previous run has received in part, or None."""
+        return arrived_before(self._storage, self._directory, self.chunk_bytes)
+
+    def receive(self, height: int, head: MerkleRoot, number: int, chunk: Buffer) -> bool:
+        """Write the next chunk of a snapshot; return False if one before it is missing, or the disk is full."""
+        with self._arriving:
+            incoming = self._incoming
+            with suppress(StorageFull):
+                if incoming is None or not incoming.is_of(height, head):
+                    incoming = self._begin(height, head)
+                if incoming.add(number, chunk):
+                    return True
+            incoming, self._incoming = self._incoming, None
+            if incoming is not None:
+                with suppress(StorageFull):  # Btrfs and ZFS need space to remove a file
+                    incoming.discard()
+            return False
+
+    def _begin(self, height: int, head: MerkleRoot) -> IncomingSnapshot:
+        """Begin or continue to receive a snapshot, and remove the received parts of all others."""
+        if self._incoming is not None:
+            self._incoming.close()
+            self._incoming = None
+        # Otherwise the parts of abandoned transfers would fill the disk.
+        self._remove_incoming(but=incoming_path(self._directory, height, head))
+        self._incoming = IncomingSnapshot(self._storage, self._directory, height, head)
+        return self._incoming
+
+    def _remove_incoming(self, *, through: int | None = None, but: str = "") -> None:
+        for height, path in list_incoming(self._storage, self._directory):
+            if path not in (but, self._handed_over) and (through is None or height <= through):
+                remove_if_there(self._storage, path)
+
+    def received(self, height: int, head: MerkleRoot) -> IncomingSnapshot | None:
+        """Return a snapshot for `adopt` or `refuse` if all its chunks have been received, or None."""
+        with self._arriving:
+            if self._incoming is not None and self._incoming.is_of(height, head):
+                self._incoming.close()
+                self._incoming = None
+            # Opened again from the file: after a restart the chunks are there although this process has received none.
+            incoming = IncomingSnapshot(self._storage, self._directory, height, head)
+            self._handed_over = incoming.path
+            if incoming.chunks == head.chunks:
+                return incoming
+            incoming.discard()
+            return None
+
+    def refuse(self, incoming: IncomingSnapshot) -> None:
+        """Remove a received snapshot that the replica cannot use."""
+        incoming.discard()
+        self._handed_over = ""
+
+    def adopt(self, incoming: IncomingSnapshot, manifest: bytes) -> SnapshotInfo:
+        """Turn a received snapshot into a saved one; durable when this returns. All its chunks must have been read.
+
+        Raises:
+            StorageFull: the disk is full. Call `received` again to try again.
+            StorageError: the disk has failed. If it was at the sync, the received file is removed: the page cache could
+                return its content although it is not on the disk.
+        """
+        digests = tuple(incoming.digests)
+        info = SnapshotInfo(incoming.height, manifest, incoming.head.size, incoming.digest.digest(), digests)
+        try:
+            # An earlier attempt may have written a part of the end before the disk was full.
+            incoming.file.truncate(PREAMBLE_BYTES + info.total_bytes)
+            incoming.file.write((encode_end(info),))
+            try:
+                incoming.file.sync()
+            except StorageError:
+                incoming.discard()
+                raise
+        finally:
+            incoming.close()
+        self._storage.rename(incoming.path, self._path(info.height))
+        self._handed_over = ""  # after the rename: until then `_begin` could remove the file
+        self._storage.sync_directory(self._directory)
+        return self._saved(info)
+
+    # ---------------------------------------------------------------------------------------------
+
+    def _path(self, height: int) -> str:
+        return join(self._directory, f"{height:020d}{SUFFIX}")
+
+    def _report(self, height: int, reason: str) -> None:
+        self._verified.pop(height, None)
+        self._trees.pop(height, None)
+        self.damaged[height] = DamagedSnapshot(height, self._path(height), reason)
+
+    def _chunk(self, info: SnapshotInfo, number: int) -> bytes | None:
+        """Return a chunk, or None and mark the snapshot as damaged."""
+        start = number * self.chunk_bytes
+        length = min(self.chunk_bytes, info.total_bytes - start)
+        data = self._storage.read(self._path(info.height), PREAMBLE_BYTES + start, length)
+        # The whole file was intact when it was verified, but the disk may have damaged it since.
+        if hashlib.sha256(data).digest() != info.chunk_digests[number]:
+            self._report(info.height, f"chunk {number} is damaged")
+            return None
+        return data

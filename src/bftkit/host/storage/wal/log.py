@@ -1,0 +1,460 @@
+"""The write-ahead log: records in segment files, made durable in groups.
+
+`Log.append` only queues a record and returns its index. `Log.flush_and_sync` writes all queued records with one write
+and one fdatasync (group commit), and may run in a thread while others append. After a crash the log holds all records
+of every successful flush, and possibly the first few of a later one; there are never gaps.
+
+What recovery does with damage:
+
+* Records that no successful sync covered may be torn, missing, zeroed or out of order. They are cut: no caller was told
+  that they are durable.
+* Damage to a record that is known to have been durable raises `CorruptLog`, at opening or when the record is read.
+  Three things prove durability. All segments but the last are durable. So are all records up to the mark, which is
+  written at opening, for each new segment and at a clean close. And each record holds the highest durable index at the
+  time that it was written, so every flush proves those before it.
+* If only the payload of a record is damaged, and peers have the same payload (`replaceable_kinds`), the log continues
+  without it and reports it.
+* Damage to the records of the very last flush before a crash looks like a torn write, and is cut. Likewise a directory
+  that was restored from a backup is consistent in itself. Only peers can detect these: see
+  `bftkit.replication.replica.rollback`.
+"""
+
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Self
+
+import msgspec
+
+from bftkit.errors import CorruptLog, StorageError, StorageFull
+from bftkit.host.storage.atomic_write import join, make_durable_directory
+from bftkit.host.storage.interface import AppendFile, Buffer, FileLock, Storage
+from bftkit.host.storage.wal.durable_mark import DurableMark
+from bftkit.host.storage.wal.record import HEADER_BYTES, MAX_PAYLOAD_BYTES, Record, RecordCodec, sha256_of
+from bftkit.host.storage.wal.recovery import (
+    MARK_NAME,
+    Kinds,
+    Location,
+    Mark,
+    RecoveredLog,
+    Segment,
+    corruption,
+    create_segment,
+    read_mark,
+    recover,
+)
+from bftkit.host.storage.wal.segment import SegmentReader, segment_name
+
+SEGMENT_BYTES = 64 * 1024 * 1024
+BUFFER_BYTES = 64 * 1024 * 1024
+IDENTITY_BYTES = 32
+LOCK_NAME = "lock"
+JOIN_BELOW_BYTES = 4096
+"""Buffers shorter than this are joined before a write: a copy is cheaper than one more buffer in the system call."""
+
+
+class _Queued(msgspec.Struct, frozen=True, gc=False):
+    """A record that is not durable yet."""
+
+    index: int
+    kind: int
+    epoch: int
+    buffers: tuple[Buffer, ...]
+    length: int
+    payload_digest: bytes | None
+
+
+class Log:
+    """An open log, locked against other processes.
+
+    `append`, `read` and the properties may be used from any thread at any time. Of `flush_and_sync`, `trim` and `close`
+    only one runs at a time; the others wait. After an I/O error other than a full disk every call raises: only opening
+    the log again shows which records are on the disk.
+    """
+
+    def __init__(
+        self,
+        storage: Storage,
+        directory: str,
+        identity: bytes,
+        slot: DurableMark,
+        lock: FileLock,
+        recovered: RecoveredLog,
+        kinds: Kinds,
+        limits: tuple[int, int],
+    ) -> None:
+        self._storage = storage
+        self._directory = directory
+        self._identity = identity
+        self._slot = slot
+        self._file_lock = lock
+        self._kinds = kinds
+        self._buffer_bytes = limits[1]
+        self.segment_bytes: int = limits[0]
+        """Length from which on the next flush begins another segment; may be changed at any time."""
+        self._io = threading.Lock()
+        """Held while files change, so for as long as a sync takes."""
+        self._memory = threading.Lock()
+        """Protects the fields that `append` and `read` share with a flush; never held during a write or a sync."""
+        # Records that wait for a flush. `_flushing` has those of the present flush, or of one that found the disk full.
+        self._queued: list[_Queued] = []
+        self._flushing: list[_Queued] = []
+        self._buffered = 0
+        self._failure = ""
+        self._closed = False
+        self._segments = {segment.header.first_index: segment for segment in recovered.segments}
+        self._codecs = {first: RecordCodec(segment.header.salt) for first, segment in self._segments.items()}
+        self._locations = recovered.locations
+        self._chain = recovered.chain
+        self._next_index = recovered.next_index
+        self._durable_index = recovered.next_index - 1
+        self._mark = recovered.mark
+        self.cut_bytes: int = recovered.cut_bytes
+        """Length of the torn tail that was cut when the log was opened, in bytes."""
+        self.damaged: set[int] = set()
+        """Indexes of the records that `records` has left out because their payload is damaged, all of replaceable
+        kinds."""
+        self._file: AppendFile = storage.open_append(join(directory, segment_name(self._tail)))
+
+    @classmethod
+    def open(
+        cls,
+        storage: Storage,
+        directory: str,
+        identity: bytes,
+        *,
+        segment_bytes: int = SEGMENT_BYTES,
+        buffer_bytes: int = BUFFER_BYTES,
+        indexed_kinds: Iterable[int] = (),
+        replaceable_kinds: Iterable[int] = (),
+        create: bool = True,
+    ) -> "Log":
+        """Open the log in `directory` and recover it, or create it unless `create` is false.
+
+        Args:
+            storage: The storage that holds the log.
+            directory: The folder of its files.
+            identity: 32 bytes that bind the log to one node of one cluster.
+            segment_bytes: The first flush after a segment has reached this length begins another one.
+            buffer_bytes: Payload that may wait for a flush.
+            indexed_kinds: Kinds of records of which `read` can return a single one.
+            replaceable_kinds: Kinds of records whose payload peers have too. The log continues without a damaged one.
+            create: Whether to create the log if it is missing.
+
+        Raises:
+            StorageLocked: The log is open already.
+            CorruptLog: Records that were durable are damaged or missing.
+            UnsupportedFormat: Another version of bftkit has written the log.
+            StorageError: The log belongs to another identity, is missing with `create` false, or the disk fails.
+        """
+        if len(identity) != IDENTITY_BYTES:
+            raise StorageError(f"an identity has {IDENTITY_BYTES} bytes, not {len(identity)}", directory)
+        if not create and not storage.exists(directory):
+            raise StorageError(f"there is no log in {directory!r}", directory)
+        make_durable_directory(storage, directory)
+        # The lock comes before the first look at the files, since another process may be changing them.
+        lock = storage.lock(join(directory, LOCK_NAME))
+        try:
+            slot = DurableMark(storage, directory, MARK_NAME, identity)
+            mark = read_mark(slot)
+            if not create and (mark is None or mark.newest_segment == 0):
+                raise StorageError(f"there is no log in {directory!r}", directory)
+            kinds = Kinds(frozenset(indexed_kinds), frozenset(replaceable_kinds))
+            recovered = recover(storage, directory, identity, slot, kinds)
+            return cls(storage, directory, identity, slot, lock, recovered, kinds, (segment_bytes, buffer_bytes))
+        except BaseException:
+            lock.release()
+            raise
+
+    @property
+    def first_index(self) -> int:
+        """Index of the oldest record in the log."""
+        return self._mark.first_index
+
+    @property
+    def segments(self) -> tuple[int, ...]:
+        """Index of the first record of each segment, in order."""
+        with self._memory:
+            return tuple(sorted(self._segments))
+
+    @property
+    def next_index(self) -> int:
+        """Index that the next `append` returns."""
+        return self._next_index
+
+    @property
+    def durable_index(self) -> int:
+        """Highest index of a durable record; 0 if there is none."""
+        return self._durable_index
+
+    @property
+    def total_bytes(self) -> int:
+        """Total length of the segment files."""
+        with self._memory:
+            return sum(segment.size for segment in self._segments.values())
+
+    @property
+    def buffered_bytes(self) -> int:
+        """Payload that waits for a flush, at most `buffer_bytes`."""
+        return self._buffered
+
+    def append(
+        self,
+        kind: int,
+        epoch: int,
+        payload: Buffer | Sequence[Buffer],
+        payload_digest: bytes | None = None,
+    ) -> int:
+        """Queue a record for the next `flush_and_sync`, and return its index.
+
+        The payload must not change before that flush returns. A caller that knows the SHA-256 digest of the payload
+        passes it to save time; it is not checked, and a wrong one makes the record unreadable.
+
+        Raises:
+            StorageError: `buffer_bytes` wait already.
+        """
+        buffers = (payload,) if isinstance(payload, Buffer) else tuple(payload)
+        length = 0
+        for part in buffers:
+            length += len(part) if isinstance(part, bytes) else part.nbytes
+        # Refuse a record before it gets an index: indexes have no gaps, so one that was returned cannot be taken back.
+        if length > MAX_PAYLOAD_BYTES or not 0 <= kind <= 255 or not 0 <= epoch < 1 << 64:
+            message = f"a record of kind {kind}, epoch {epoch} and {length} bytes cannot be stored"
+            raise StorageError(message, self._directory)
+        with self._memory:
+            self._check()
+            # A single record may be longer than the bound.
+            if self._buffered and self._buffered + length > self._buffer_bytes:
+                raise StorageError(f"{self._buffered} bytes wait already: flush before appending more", self._directory)
+            index = self._next_index
+            self._next_index = index + 1
+            self._buffered += length
+            self._queued.append(_Queued(index, kind, epoch, buffers, length, payload_digest))
+        return index
+
+    def flush_and_sync(self) -> int:
+        """Write and sync all queued records, and return the highest durable index.
+
+        Raises:
+            StorageFull: The disk is full. The records stay queued, and the next call tries again.
+            StorageError: The disk has failed. The log cannot be used any more.
+        """
+        with self._io:
+            return self._flush()
+
+    def read(self, index: int) -> bytes:
+        """Return the payload of a record of an indexed kind, or of any record that is still queued.
+
+        Raises:
+            CorruptLog: The record is damaged.
+            StorageError: The log does not hold the record, or its kind is not indexed.
+        """
+        with self._memory:
+            self._check()
+            # Indexes are consecutive, so the position in the queue follows from the index.
+            for waiting in (self._flushing, self._queued):
+                if waiting and waiting[0].index <= index <= waiting[-1].index:
+                    return b"".join(waiting[index - waiting[0].index].buffers)
+            location = self._locations.get(index)
+            if location is None:
+                raise StorageError(f"record {index} is not held, or not of an indexed kind", self._directory)
+            codec = self._codecs[location.segment]
+        # Without the lock from here on, because a slow disk must not delay `append`.
+        path = join(self._directory, segment_name(location.segment))
+        data = self._storage.read(path, location.offset, HEADER_BYTES + location.length)
+        header = codec.decode_header(data)
+        payload = data[HEADER_BYTES:]
+        if (
+            header is None
+            or (header.index, header.length, header.check) != (index, location.length, location.check)
+            or not codec.verify(header, sha256_of((payload,)))
+        ):
+            raise CorruptLog(f"record {index} in segment {path} at offset {location.offset} is damaged", path)
+        return payload
+
+    def records(self, from_index: int = 1) -> Iterator[Record]:
+        """Yield the records from `from_index` on that are durable when the first is requested, each verified.
+
+        Records of replaceable kinds with a damaged payload are left out, see `damaged`. Do not `trim` the log
+        meanwhile.
+
+        Raises:
+            CorruptLog: Another record is damaged.
+        """
+        self._check()
+        last = self._durable_index
+        with self._memory:
+            firsts = sorted(self._segments)
+        for position, first in enumerate(firsts):
+            if first > last or (position + 1 < len(firsts) and firsts[position + 1] <= from_index):
+                continue
+            reader = SegmentReader(self._storage, self._directory, first, self._identity)
+            end = min(last, firsts[position + 1] - 1 if position + 1 < len(firsts) else last)
+            for scanned in reader.walk(can_lack=lambda header: header.kind in self._kinds.replaceable):
+                header = scanned.header
+                if scanned.payload is None:
+                    self.damaged.add(header.index)
+                elif header.index >= from_index:
+                    yield Record(header.index, header.kind, header.epoch, scanned.payload)
+                if header.index == end:
+                    break
+            if reader.next_index <= end:
+                raise corruption(reader, "it was read well before, or a later record exists")
+
+    def trim(self, below_index: int) -> None:
+        """Remove the segments that hold only records below `below_index`, except the newest one."""
+        with self._io:
+            self._check()
+            firsts = sorted(self._segments)
+            # A segment is not needed if the next one starts at or below the bound.
+            keep = max((first for first in firsts if first <= below_index), default=firsts[0])
+            stale = [first for first in firsts if first < keep]
+            if not stale:
+                return
+            with self._memory:
+                self._locations = {index: at for index, at in self._locations.items() if index >= keep}
+            try:
+                # First the mark, in both slots: recovery would report a missing segment that any mark still names.
+                self._set_mark(Mark(keep, self._durable_index, self._tail), both=True)
+                for first in stale:
+                    # Btrfs and ZFS need space to remove a file. On a full disk, the next trim removes the others.
+                    self._storage.remove(join(self._directory, segment_name(first)))
+                    with self._memory:
+                        del self._segments[first], self._codecs[first]
+                self._storage.sync_directory(self._directory)
+            except StorageFull:
+                raise
+            except BaseException as error:
+                self._fail(error)
+                raise
+
+    def close(self) -> None:
+        """Flush the queued records, write the mark and unlock the log, even if the flush raises. Idempotent."""
+        with self._io:
+            if self._closed:
+                return
+            try:
+                if not self._failure:
+                    self._flush()
+                    # With this mark the next opening knows that the whole tail is durable, and need not copy it.
+                    if self._mark.durable_index != self._durable_index:
+                        self._set_mark(self._mark._replace(durable_index=self._durable_index))
+            finally:
+                self._closed = True
+                self._failure = self._failure or "it is closed"
+                self._file.close()
+                self._file_lock.release()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    @property
+    def _tail(self) -> int:
+        return self._mark.newest_segment
+
+    def _check(self) -> None:
+        if self._failure:
+            raise StorageError(f"the log in {self._directory!r} cannot be used: {self._failure}", self._directory)
+
+    def _fail(self, error: BaseException) -> None:
+        self._failure = f"an earlier operation failed ({error})"
+
+    def _set_mark(self, mark: Mark, *, both: bool = False) -> None:
+        if both:
+            self._slot.write_both(mark.encode())
+        else:
+            self._slot.write(mark.encode())
+        self._mark = mark
+
+    def _roll(self) -> None:
+        """Begin a new segment. All records in the old one are durable."""
+        first = self._durable_index + 1
+        # If the disk is full here, nothing has changed yet: the log stays on the old segment, and the next flush tries
+        # again.
+        segment = create_segment(self._storage, self._directory, self._identity, first, self._chain)
+        file = self._storage.open_append(join(self._directory, segment_name(first)))
+        self._file.close()
+        self._file = file
+        with self._memory:
+            self._segments[first] = segment
+            self._codecs[first] = RecordCodec(segment.header.salt)
+        mark = self._mark._replace(durable_index=self._durable_index, newest_segment=first)
+        # Set this first: the new segment is in use even if the disk is too full to write the mark.
+        self._mark = mark
+        self._slot.write(mark.encode())
+
+    def _flush(self) -> int:
+        with self._memory:
+            self._check()
+            # After a full disk, `_flushing` still holds the records of the last attempt.
+            self._flushing += self._queued
+            self._queued = []
+            batch = self._flushing
+        if not batch:
+            return self._durable_index
+        try:
+            if self._segments[self._tail].size >= self.segment_bytes:
+                self._roll()
+            self._write(batch)
+        except StorageFull:
+            raise
+        except BaseException as error:
+            self._fail(error)
+            raise
+        return self._durable_index
+
+    def _write(self, batch: list[_Queued]) -> None:
+        """Append a batch to the newest segment and sync it; then its records are durable and can be read."""
+        first = self._tail
+        tail = self._segments[first]
+        encoded, locations, chain, size = self._encode(batch, tail.size)
+        try:
+            # The file grows with each write. Filling it with zeros in advance saved too little (decision 0004).
+            self._file.write(encoded)
+        except StorageFull:
+            # Remove the part that was written: the next attempt writes to the same offset.
+            try:
+                self._file.truncate(tail.size)
+            except BaseException as error:
+                self._fail(error)
+                raise
+            raise
+        self._file.sync()
+        # Only after the sync. Until then `read` finds these records in `_flushing`, and no caller may see them as
+        # durable.
+        with self._memory:
+            self._chain = chain
+            self._segments[first] = Segment(tail.header, size)
+            self._locations.update(locations)
+            self._durable_index = batch[-1].index
+            self._buffered -= sum([queued.length for queued in batch])
+            self._flushing = []
+
+    def _encode(self, batch: list[_Queued], offset: int) -> tuple[list[Buffer], dict[int, Location], bytes, int]:
+        """Return the buffers to write, locations of indexed records, check of the last record and end offset."""
+        segment = self._tail
+        encode_header = self._codecs[segment].encode_header
+        # All records of a batch name the index that is durable before the batch. They prove earlier flushes, never
+        # their own.
+        durable, chain, kinds = self._durable_index, self._chain, self._kinds.indexed
+        result: list[Buffer] = []
+        small: list[Buffer] = []
+        locations: dict[int, Location] = {}
+        for queued in batch:
+            length, buffers = queued.length, queued.buffers
+            digest = queued.payload_digest if queued.payload_digest is not None else sha256_of(buffers)
+            header, chain = encode_header(queued.kind, queued.epoch, queued.index, durable, chain, length, digest)
+            if queued.kind in kinds:
+                locations[queued.index] = Location(segment, offset, length, chain)
+            offset += HEADER_BYTES + length
+            small.append(header)
+            if length < JOIN_BELOW_BYTES:
+                small += buffers
+            else:
+                result.append(b"".join(small))
+                result += buffers
+                small = []
+        result.append(b"".join(small))
+        return result, locations, chain, offset

@@ -1,0 +1,234 @@
+"""Recovery of the log at opening: find its last valid record, and tell a torn tail from corruption.
+
+The log ends with the last record that the hash chain reaches. If the next record is invalid, recovery checks whether
+it was ever durable: because a later segment exists, because the mark covers it, or because a later record names it as
+durable. If so, it raises `CorruptLog` with segment, offset and index. Otherwise the rest is a torn tail, and is cut.
+There is one exception: if only the payload is damaged, and the kind is replaceable, the log continues after the
+record.
+
+A tail that may not be durable is copied into a new file, which replaces the old one after a sync. The copy omits the
+torn part. It is also needed if a sync failed in the previous run: the page cache then returns records that are not on
+the disk, but are marked as clean, so that another sync of the old file would write nothing. The copy needs free space
+of up to one segment. Recovery may be interrupted at any point, and is then repeated at the next opening.
+"""
+
+import struct
+from functools import partial
+from typing import NamedTuple
+
+from bftkit.errors import CorruptLog
+from bftkit.host.storage.atomic_write import join, remove_leftovers, replace_file, settle_names
+from bftkit.host.storage.interface import Storage
+from bftkit.host.storage.wal.durable_mark import DurableMark
+from bftkit.host.storage.wal.record import SALT_BYTES, RecordHeader
+from bftkit.host.storage.wal.segment import (
+    SegmentHeader,
+    SegmentReader,
+    chain_start,
+    encode_segment_header,
+    list_segments,
+    segment_name,
+)
+
+MARK_NAME = "mark"
+_MARK = struct.Struct(">QQQ")
+
+
+class Mark(NamedTuple):
+    """What recovery has to know besides the records; kept in a `DurableMark`."""
+
+    first_index: int = 1
+    """Low-water mark: the first index of the oldest segment that is still needed."""
+    durable_index: int = 0
+    """All records up to here were durable when the mark was written."""
+    newest_segment: int = 0
+    """First index of the newest segment when the mark was written; 0 while the log is being created."""
+
+    def encode(self) -> bytes:
+        """Return the mark in its binary format."""
+        return _MARK.pack(*self)
+
+
+def read_mark(slot: DurableMark) -> Mark | None:
+    """Return the stored mark, or None if none was written yet; CorruptLog if the value is not a mark."""
+    if slot.value is None:
+        return None
+    if len(slot.value) != _MARK.size:
+        raise CorruptLog(f"the mark of a log has {len(slot.value)} bytes instead of {_MARK.size}")
+    return Mark(*_MARK.unpack(slot.value))
+
+
+class Location(NamedTuple):
+    """Where an indexed record is stored."""
+
+    segment: int
+    offset: int
+    length: int
+    check: bytes
+
+
+class Segment(NamedTuple):
+    """A segment file of the log."""
+
+    header: SegmentHeader
+    size: int
+
+
+class RecoveredLog(NamedTuple):
+    """The state of the log after recovery. All its records are durable."""
+
+    mark: Mark
+    segments: list[Segment]
+    chain: bytes
+    next_index: int
+    locations: dict[int, Location]
+    cut_bytes: int
+    """Length of the torn tail that was cut."""
+
+
+def create_segment(storage: Storage, directory: str, identity: bytes, first_index: int, previous: bytes) -> Segment:
+    """Create an empty segment; durable when this returns."""
+    header = SegmentHeader(identity, storage.random_bytes(SALT_BYTES), first_index, previous)
+    # The file appears with its whole header or not at all: a torn one could not be told from damage.
+    content = encode_segment_header(header)
+    replace_file(storage, join(directory, segment_name(first_index)), (content,))
+    return Segment(header, len(content))
+
+
+class Kinds(NamedTuple):
+    """Properties of kinds of records, see `Log.open`."""
+
+    indexed: frozenset[int]
+    """The log keeps the location of each of these records, so that it can be read alone."""
+    # A node names the bodies of batches here. Its votes have no other copy that it could trust (decision 0004).
+    replaceable: frozenset[int]
+    """Peers have the same payload, so the log can continue without it."""
+
+
+def recover(storage: Storage, directory: str, identity: bytes, slot: DurableMark, kinds: Kinds) -> RecoveredLog:
+    """Verify the log, or create it if there is none, and return its state.
+
+    Payloads are only verified in the last segment, to save time. `Log.records` and `Log.read` verify what they return.
+
+    Raises:
+        CorruptLog: Records that were durable are damaged or missing.
+        UnsupportedFormat: Another version of bftkit has written the log.
+        StorageFull: There is no space for the copy of the tail.
+        StorageError: The log belongs to another identity.
+    """
+    remove_leftovers(storage, directory)
+    settle_names(storage, directory)
+    present = list_segments(storage, directory)
+    mark = read_mark(slot)
+    if mark is None:
+        # The mark is written before the first segment. So segments without a mark mean that it was lost, and nothing
+        # shows any more which of them are needed.
+        if present:
+            raise CorruptLog(f"{directory} holds segments but no mark", directory)
+        mark = Mark()
+        slot.write_both(mark.encode())
+    if mark.newest_segment == 0:
+        # The log is new, or a crash has interrupted its creation after the first segment, which is then empty.
+        if not present:
+            # The chain starts from the identity, so the segments of another node do not continue it.
+            create_segment(storage, directory, identity, 1, chain_start(identity))
+            present = [1]
+        mark = mark._replace(newest_segment=1)
+        slot.write_both(mark.encode())
+    # A crash during a trim leaves segments below the low-water mark. They are removed at the end.
+    first_indexes = [first for first in present if first >= mark.first_index]
+    _check_names(directory, first_indexes, mark)
+    recovered = _read_segments(storage, directory, identity, mark, first_indexes, kinds)
+    stale = [first for first in present if first < mark.first_index]
+    if recovered.mark != mark or stale:
+        # In both slots and before the removal: recovery would report a missing segment that any mark still names.
+        slot.write_both(recovered.mark.encode())
+    for first in stale:
+        storage.remove(join(directory, segment_name(first)))
+    if stale:
+        storage.sync_directory(directory)
+    return recovered
+
+
+def _check_names(directory: str, first_indexes: list[int], mark: Mark) -> None:
+    for needed in (mark.first_index, mark.newest_segment):
+        if needed not in first_indexes:
+            path = join(directory, segment_name(needed))
+            raise CorruptLog(f"segment {path} is missing, which the mark says is needed", path)
+
+
+def _read_segments(
+    storage: Storage,
+    directory: str,
+    identity: bytes,
+    mark: Mark,
+    first_indexes: list[int],
+    kinds: Kinds,
+) -> RecoveredLog:
+    segments: list[Segment] = []
+    locations: dict[int, Location] = {}
+    before: SegmentReader | None = None
+    for first in first_indexes:
+        reader = SegmentReader(storage, directory, first, identity)
+        _check_link(reader, before, identity)
+        # Only the last segment can have a torn tail: a new one is created when the one before is durable.
+        last = first == first_indexes[-1]
+        for record in reader.walk(payloads=last, can_lack=partial(_can_lack, reader, mark, kinds)):
+            if record.header.kind in kinds.indexed:
+                header = record.header
+                locations[header.index] = Location(first, record.offset, header.length, header.check)
+        if reader.fault and not last:
+            raise corruption(reader)
+        segments.append(Segment(reader.header, reader.end))
+        before = reader
+    if before is None:
+        raise CorruptLog(f"{directory} holds no segment", directory)
+    _settle_tail(storage, before, mark)
+    newest = Mark(mark.first_index, before.next_index - 1, before.header.first_index)
+    return RecoveredLog(newest, segments, before.chain, before.next_index, locations, before.size - before.end)
+
+
+def _can_lack(reader: SegmentReader, mark: Mark, kinds: Kinds, header: RecordHeader) -> bool:
+    """Return whether the log continues after a damaged payload: only if the record was durable, and is replaceable."""
+    if header.kind not in kinds.replaceable:
+        return False
+    # A payload that was never durable may be torn. The log then ends before it, as with any other record.
+    return header.index <= mark.durable_index or reader.find_proof(header.index) is not None
+
+
+def _check_link(reader: SegmentReader, before: SegmentReader | None, identity: bytes) -> None:
+    if before is None:
+        # After a trim, the record before the oldest segment is gone. Then there is nothing with which to compare its
+        # first link.
+        if reader.header.first_index == 1 and reader.header.previous != chain_start(identity):
+            raise CorruptLog(f"segment {reader.path} does not start the chain of this node", reader.path)
+        return
+    if reader.header.first_index != before.next_index or reader.header.previous != before.chain:
+        raise CorruptLog(
+            f"segment {reader.path} does not follow from {before.path}, which ends before index {before.next_index}",
+            reader.path,
+        )
+
+
+def _settle_tail(storage: Storage, reader: SegmentReader, mark: Mark) -> None:
+    """Raise CorruptLog if a durable record is missing at the end, or else cut a torn tail and sync the rest."""
+    bad = reader.next_index
+    if bad <= mark.durable_index:
+        raise corruption(reader, f"the mark says that records up to {mark.durable_index} were durable")
+    if reader.fault:
+        proof = reader.find_proof(bad)
+        if proof is not None:
+            raise corruption(reader, f"record {proof.index} says that those up to {proof.durable} were durable")
+    # Without a fault and with a mark that covers all records, the segment is known to be on the disk as it is.
+    if reader.fault or bad - 1 > mark.durable_index or mark.newest_segment != reader.header.first_index:
+        replace_file(storage, reader.path, reader.content(reader.end))
+
+
+def corruption(reader: SegmentReader, proof: str = "a later segment exists") -> CorruptLog:
+    """Return the error about the record after the last valid one."""
+    fault = reader.fault or "the segment ends before it"
+    return CorruptLog(
+        f"record {reader.next_index} in segment {reader.path} at offset {reader.end} was durable and cannot be read: "
+        f"{fault} ({proof})",
+        reader.path,
+    )

@@ -1,0 +1,200 @@
+"""One segment file of the log: a header, which binds it to its node and to the segment before, and the records."""
+
+import hashlib
+import struct
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from bftkit.errors import CorruptLog, StorageError
+from bftkit.host.storage.atomic_write import join
+from bftkit.host.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_preamble
+from bftkit.host.storage.interface import Storage
+from bftkit.host.storage.wal.record import (
+    CHECK_BYTES,
+    HEADER_BYTES,
+    MARKER,
+    MAX_PAYLOAD_BYTES,
+    SALT_BYTES,
+    RecordCodec,
+    RecordHeader,
+    sha256_of,
+)
+
+MAGIC = b"bftwal\0\0"
+VERSION = 3
+SUFFIX = ".log"
+WINDOW_BYTES = 64 * 1024
+"""Bytes that a scan reads at once; a longer payload is read alone."""
+
+_FIELDS = struct.Struct(f">32s{SALT_BYTES}sQ{CHECK_BYTES}s")
+_HEAD_BYTES = PREAMBLE_BYTES + _FIELDS.size
+SEGMENT_HEADER_BYTES = _HEAD_BYTES + CHECK_BYTES
+"""Preamble | identity (32) | salt (16) | first index (8) | previous check (16) | half of SHA-256 of all before it
+(16)."""
+
+
+class SegmentHeader(NamedTuple):
+    """The header of a segment."""
+
+    identity: bytes
+    salt: bytes
+    first_index: int
+    previous: bytes
+    """The check of the last record before this segment."""
+
+
+class Scanned(NamedTuple):
+    """A record found by `SegmentReader.walk`."""
+
+    offset: int
+    header: RecordHeader
+    payload: bytes | None
+    """Verified content; None if payloads are skipped, or this one is damaged."""
+
+    @property
+    def end(self) -> int:
+        """Offset of the first byte after the record."""
+        return self.offset + HEADER_BYTES + self.header.length
+
+
+def segment_name(first_index: int) -> str:
+    """Return the file name of the segment that starts at this index."""
+    # Twenty digits hold every 64-bit index, so a sorted directory shows the segments in order.
+    return f"{first_index:020d}{SUFFIX}"
+
+
+def list_segments(storage: Storage, directory: str) -> list[int]:
+    """Return the first indexes of the segments in a directory, ascending."""
+    names = [name.removesuffix(SUFFIX) for name in storage.list(directory) if name.endswith(SUFFIX)]
+    return sorted(int(name) for name in names if name.isdecimal())
+
+
+def chain_start(identity: bytes) -> bytes:
+    """Return the first link of the hash chain, which the first record of a node's log holds as `previous`."""
+    return hashlib.sha256(b"bftkit log|" + identity).digest()[:CHECK_BYTES]
+
+
+def encode_segment_header(header: SegmentHeader) -> bytes:
+    """Return a segment header in its binary format."""
+    head = encode_preamble(MAGIC, VERSION) + _FIELDS.pack(*header)
+    return head + hashlib.sha256(head).digest()[:CHECK_BYTES]
+
+
+def read_segment_header(storage: Storage, path: str, identity: bytes | None) -> SegmentHeader:
+    """Return the header of a segment. With `identity=None`, the segment may belong to any node.
+
+    Raises:
+        CorruptLog: The header is damaged.
+        UnsupportedFormat: Another version of bftkit has written the segment.
+        StorageError: The segment belongs to another node or cluster.
+    """
+    data = storage.read(path, 0, SEGMENT_HEADER_BYTES)
+    intact = check_preamble(data, MAGIC, VERSION, path) and len(data) == SEGMENT_HEADER_BYTES
+    if not intact or hashlib.sha256(data[:_HEAD_BYTES]).digest()[:CHECK_BYTES] != data[_HEAD_BYTES:]:
+        raise CorruptLog(f"the header of segment {path} is damaged", path)
+    header = SegmentHeader(*_FIELDS.unpack_from(data, PREAMBLE_BYTES))
+    if identity is not None and header.identity != identity:
+        raise StorageError(f"segment {path} belongs to another node or cluster", path)
+    return header
+
+
+class SegmentReader:
+    """Reads and verifies the records of one segment in order, with a buffer of bounded size."""
+
+    def __init__(self, storage: Storage, directory: str, first_index: int, identity: bytes) -> None:
+        """Read the header. Raises as `read_segment_header`, and `CorruptLog` if the file has the wrong name."""
+        self.path: str = join(directory, segment_name(first_index))
+        self._storage = storage
+        self.header: SegmentHeader = read_segment_header(storage, self.path, identity)
+        if self.header.first_index != first_index:
+            raise CorruptLog(f"segment {self.path} says that it starts at index {self.header.first_index}", self.path)
+        self.codec: RecordCodec = RecordCodec(self.header.salt)
+        self.size: int = storage.size(self.path)
+        """Length of the file when it was opened, in bytes."""
+        self.next_index: int = first_index
+        """Index after the last valid record so far."""
+        self.chain: bytes = self.header.previous
+        """Check of the last valid record so far."""
+        self.end: int = SEGMENT_HEADER_BYTES
+        """Offset after the last valid record so far."""
+        self.fault: str = ""
+        """Why the next record is not valid; empty if the file ends there."""
+        self._window = b""
+        self._window_start = 0
+
+    def walk(
+        self, *, payloads: bool = True, can_lack: Callable[[RecordHeader], bool] | None = None
+    ) -> Iterator[Scanned]:
+        """Yield all records up to the first invalid one, and set `fault` to its problem.
+
+        Args:
+            payloads: Whether to read and verify payloads too, or only the headers and their chain.
+            can_lack: Called with the header of a record if only its payload is damaged. Returns whether to yield the
+                record without its payload and to continue: the intact header still links the chain.
+        """
+        while self.end < self.size:
+            header = self.codec.decode_header(self._bytes(self.end, HEADER_BYTES))
+            if header is None:
+                self.fault = "its header is damaged"
+            elif header.index != self.next_index:
+                self.fault = f"it says that its index is {header.index}"
+            elif header.previous != self.chain:
+                self.fault = "it does not follow from the record before it"
+            elif header.length > MAX_PAYLOAD_BYTES or self.end + HEADER_BYTES + header.length > self.size:
+                self.fault = "it is cut short"
+            else:
+                record = self._accept(header, payloads)
+                # The check of a record covers its payload by the digest, so the header alone cannot be verified. But
+                # its CRC and `previous` are right, and the next record shows whether `check` is.
+                if record is None and can_lack is not None and can_lack(header):
+                    record = self._accept(header, payloads=False)
+                if record is not None:
+                    yield record
+                    continue
+                self.fault = "its payload is damaged"
+            return
+
+    def find_proof(self, index: int) -> RecordHeader | None:
+        """Return the header of a later record that names `index` as durable, or None if the file has none.
+
+        Searches all bytes from `end` on for the marker of a header: behind damage, lengths do not lead to the next one.
+        """
+        offset = self.end
+        while offset < self.size:
+            # Windows overlap by one header, so that a header across their border is found too.
+            data = self._storage.read(self.path, offset, WINDOW_BYTES + HEADER_BYTES)
+            found = data.find(MARKER)
+            # A marker in the overlap belongs to the next window, which holds its whole header.
+            while 0 <= found < WINDOW_BYTES:
+                header = self.codec.decode_header(data, found)
+                if header is not None and header.durable >= index:
+                    return header
+                found = data.find(MARKER, found + 1)
+            offset += WINDOW_BYTES
+        return None
+
+    def content(self, end: int) -> Iterator[bytes]:
+        """Yield the bytes from the start of the file to `end`, in parts of bounded size."""
+        for offset in range(0, end, WINDOW_BYTES):
+            yield self._storage.read(self.path, offset, min(WINDOW_BYTES, end - offset))
+
+    def _accept(self, header: RecordHeader, payloads: bool) -> Scanned | None:
+        payload = None
+        if payloads:
+            payload = self._bytes(self.end + HEADER_BYTES, header.length)
+            if len(payload) != header.length or not self.codec.verify(header, sha256_of((payload,))):
+                return None
+        record = Scanned(self.end, header, payload)
+        self.next_index, self.chain, self.end = header.index + 1, header.check, record.end
+        return record
+
+    def _bytes(self, offset: int, length: int) -> bytes:
+        if length > WINDOW_BYTES:
+            return self._storage.read(self.path, offset, length)
+        # Most records are much shorter than the window, so one read of the disk serves many of them.
+        start = offset - self._window_start
+        if start < 0 or start + length > len(self._window):
+            self._window = self._storage.read(self.path, offset, WINDOW_BYTES)
+            self._window_start = offset
+            start = 0
+        return self._window[start : start + length]

@@ -1,0 +1,239 @@
+"""Turn reconfigurations and evidence of Byzantine behaviour into audit events: who, what, and with which outcome."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from hashlib import sha256
+from typing import Any
+
+import msgspec
+
+from bftkit.core.batch import BatchBody, batch_statement, decode_header
+from bftkit.core.certificate import QuorumCertificate
+from bftkit.core.epoch import EpochConfig, Genesis
+from bftkit.core.ids import DECODE_ERRORS
+from bftkit.core.membership import sorted_by_name
+from bftkit.core.statement import Statement, statement_bytes
+from bftkit.core.votes import Evidence
+from bftkit.node.audit.entry import Actor, Anchor, AuditAction, Event
+from bftkit.protocol.reconfig.change import REQUEST_KIND
+from bftkit.protocol.reconfig.commands import (
+    CancelChange,
+    ChangeState,
+    CommitChange,
+    Followed,
+    ProposeChange,
+    ReportEvidence,
+)
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.protocol.wire.auth import verify
+
+Difference = dict[str, Any]
+"""One difference between two configurations: `object`, and its value `before` and `after`, None if it has none."""
+
+_SHOWN = 16
+"""Hexadecimal digits of a digest in text for people."""
+_options = msgspec.msgpack.Decoder(dict[str, bool | int | float | str | None])
+
+
+def start_anchor(genesis: Genesis) -> Anchor:
+    """Return the anchor of the beginning of an epoch."""
+    start = genesis.start
+    return Anchor(genesis.config.epoch, genesis.digest().hex(), start.height, start.log_root.hex())
+
+
+def epoch_begun(before: EpochConfig, link: EpochTransition) -> Event:
+    """Return the event of a new epoch, with what differs from the configuration before."""
+    signers = members_of(before, link.certificate)
+    details = {
+        "after_height": link.start.height,
+        "signers": [signer.name for signer in signers],
+        "differences": differences(before, link.config),
+    }
+    subject = f"epoch {link.config.epoch}"
+    if link.fell_back:
+        reason = f"epoch {before.epoch} decided nothing"
+        return Event(AuditAction.EPOCH_BEGUN, subject, signers, reason=reason, details=details)
+    return Event(AuditAction.EPOCH_BEGUN, subject, operators_of(before, link.request.authority), details=details)
+
+
+def log_followed(config: EpochConfig, followed: Followed) -> Event | None:
+    """Return the event of a change command in the replicated log, or None if the command has no effect.
+
+    `config` is the configuration of the epoch that has ordered it.
+    """
+    height, command, before, after = followed
+    if command is None:
+        # A change that was open before this height and is not any more has expired, unless it has led to the next
+        # epoch.
+        if before.open is None or after.open is not None or after.epoch != before.epoch:
+            return None
+        digest = before.open.change.digest()
+        return Event(AuditAction.CHANGE_EXPIRED, _name(digest), details={"change": digest.hex()})
+    if command.epoch != before.epoch:
+        return None
+    match command:
+        case ProposeChange(_, request):
+            event = request_event(AuditAction.CHANGE_ORDERED, config, command)
+            if after.open is not None and after.open.prepared_at == height:
+                return event
+            reason = "another change was under way, or this one had expired"
+            return (
+                None if _is_known(before, request.change.digest()) else event._replace(outcome="refused", reason=reason)
+            )
+        case CancelChange(_, change):
+            event = request_event(AuditAction.CHANGE_CANCELLED, config, command)
+            return None if _is_over(before, change) else event
+        case ReportEvidence():
+            return None  # a member records evidence when it finds it
+        case CommitChange(_, change, ready):
+            # Another member's copy of the command may have come before. And any member can sign a commit for a change
+            # of its own invention, and order it at the height at which the real one expires.
+            if after == before or (after.open is None and after.epoch == before.epoch):
+                return log_followed(config, followed._replace(command=None))
+            if before.open is None or before.open.ends_at:
+                return None
+            digest, ends_at = change.digest(), max(height, change.at)
+            details = {"change": digest.hex(), "ends_at": ends_at}
+            return Event(AuditAction.CHANGE_COMMITTED, _name(digest), members_of(change.config, ready), details=details)
+
+
+def _is_known(state: ChangeState, change: bytes) -> bool:
+    """Return whether a request was ordered before: operators may send the same one to several nodes."""
+    return _is_over(state, change) or (state.open is not None and state.open.change.digest() == change)
+
+
+def _is_over(state: ChangeState, change: bytes) -> bool:
+    return any(digest == change for digest, _ in state.over)
+
+
+def request_event(action: AuditAction, config: EpochConfig, command: ProposeChange | CancelChange) -> Event:
+    """Return the event of a valid change request of the operators, in an epoch with this configuration."""
+    if isinstance(command, CancelChange):
+        actors = operators_of(config, command.authority)
+        return Event(action, _name(command.change), actors, details={"change": command.change.hex()})
+    change = command.request.change
+    details = {
+        "change": change.digest().hex(),
+        "differences": differences(config, change.config),
+        "at": change.at or None,
+        "expires": change.expires,
+        "allow_missing": change.allow_missing,
+        "allow_downgrade": change.allow_downgrade,
+    }
+    return Event(action, _name(change.digest()), operators_of(config, command.request.authority), details=details)
+
+
+def _name(change: bytes) -> str:
+    return f"change {change.hex()[:_SHOWN]}"
+
+
+def operators_of(config: EpochConfig, authority: QuorumCertificate) -> tuple[Actor, ...]:
+    """Return the operators that have signed something in an epoch, or the members that did for their application."""
+    if authority.statement.kind == REQUEST_KIND:
+        return members_of(config, authority)
+    return tuple(Actor("operator", key=config.operators.keys[signer].hex()) for signer in authority.signers)
+
+
+def members_of(config: EpochConfig, certificate: QuorumCertificate) -> tuple[Actor, ...]:
+    """Return the members of an epoch that have signed something."""
+    members = config.membership().members
+    return tuple(Actor("member", members[each].name, members[each].public_key.hex()) for each in certificate.signers)
+
+
+# -- configurations -----------------------------------------------------------------------------------
+
+
+def differences(before: EpochConfig, after: EpochConfig) -> list[Difference]:
+    """Return the differences between two configurations, with one entry for each member that differs."""
+    old, new = dict(_facts(before)), dict(_facts(after))
+    return [
+        {"object": name, "before": old.get(name), "after": new.get(name)}
+        for name in dict.fromkeys([*old, *new])
+        if old.get(name) != new.get(name)
+    ]
+
+
+def _facts(config: EpochConfig) -> Iterator[tuple[str, Any]]:
+    yield "engine", f"{config.engine} {config.engine_version}"
+    yield "application", {"name": config.application, "version": config.application_version}
+    yield from ((f"option {name}", value) for name, value in _options_of(config).items())
+    if config.fallback is not None:
+        yield "engine to fall back to", f"{config.fallback.engine} after {config.fallback.after_ms} ms"
+    for place, replicas in (("member", config.members), ("learner", config.learners)):
+        for replica in sorted_by_name(replicas):
+            yield f"{place} {replica.name}", {"key": replica.public_key.hex(), "weight": replica.weight}
+    if config.first_turn is not msgspec.UNSET:
+        yield "first turn of the leader schedule", config.first_turn
+    for each in config.revoked:
+        yield f"revoked certificate {each.certificate.hex()}", each.name
+    yield "operators", {"keys": [key.hex() for key in config.operators.keys], "threshold": config.operators.threshold}
+
+
+def _options_of(config: EpochConfig) -> dict[str, Any]:
+    """Return the options of an engine by name, or all of them encoded if one is not a plain value."""
+    try:
+        return _options.decode(config.options)
+    except DECODE_ERRORS:
+        return {"encoded": config.options.hex()}
+
+
+# -- evidence -----------------------------------------------------------------------------------------
+
+
+def member_accused(config: EpochConfig, evidence: Evidence) -> Event:
+    """Return the event of an equivocation, with the two contradicting statements that a member has signed."""
+    member = config.membership().replicas[evidence.signer]
+    kind, view, position = evidence.first.slot
+    details = {
+        "kind": kind,
+        "view": view,
+        "position": position,
+        "contents": [evidence.first.content.hex(), evidence.second.content.hex()],
+        "signatures": [evidence.first_signature.hex(), evidence.second_signature.hex()],
+    }
+    actor = Actor("member", member.name, member.public_key.hex())
+    return Event(AuditAction.MEMBER_ACCUSED, f"{kind} at position {position}", (actor,), details=details)
+
+
+def batch_invalid(config: EpochConfig, height: int, body: BatchBody) -> Event:
+    """Return the event of an invalid batch, with what its origin has signed. The log has the batch at this height."""
+    member = config.membership().replicas[body.ref.origin]
+    details = {"height": height, "header": body.header.hex(), "blob": sha256(body.blob).hexdigest()}
+    actor = Actor("member", member.name, member.public_key.hex())
+    return Event(
+        AuditAction.BATCH_INVALID, f"batch {body.ref.number} of epoch {config.epoch}", (actor,), details=details
+    )
+
+
+def batch_problem(chain: Sequence[Genesis], actor: Actor, details: Mapping[str, Any]) -> str | None:
+    """Return why an audit entry does not prove that a member has signed a batch in one of these epochs, or None."""
+    try:
+        header, blob_digest = decode_header(bytes.fromhex(details["header"])), bytes.fromhex(details["blob"])
+        member = chain[header.epoch].config.membership().replicas[header.origin]
+    except (LookupError, TypeError, *DECODE_ERRORS):
+        return "the batch cannot be read"
+    statement = batch_statement(chain[header.epoch].domain(), header, blob_digest)
+    is_signed = verify(member.public_key, statement, header.signature)
+    return (
+        None
+        if is_signed and (member.name, member.public_key.hex()) == (actor.name, actor.key)
+        else f"{actor.name} has not signed the batch"
+    )
+
+
+def evidence_problem(genesis: Genesis, actor: Actor, details: Mapping[str, Any]) -> str | None:
+    """Return why an audit entry does not prove that a member of this epoch has equivocated, or None."""
+    keys = {member.name: member.public_key for member in genesis.config.membership().replicas}
+    if actor.name not in keys or keys[actor.name].hex() != actor.key:
+        return f"{actor.name} is no member of epoch {genesis.config.epoch} with this key"
+    try:
+        slot = details["kind"], details["view"], details["position"]
+        contents, signatures = ([bytes.fromhex(each) for each in details[name]] for name in ("contents", "signatures"))
+        signed = [statement_bytes(genesis.domain(), Statement(*slot, content)) for content in contents]
+    except (KeyError, TypeError, ValueError, OverflowError):
+        return "the two statements cannot be read"
+    # Two signatures of the same statement are no equivocation: members repeat their messages.
+    if len(set(contents)) != 2 or len(signatures) != 2:
+        return "the two statements do not contradict each other"
+    if not all(map(verify, [keys[actor.name]] * 2, signed, signatures)):
+        return f"{actor.name} has not signed both statements"
+    return None

@@ -1,0 +1,218 @@
+"""The files of a node's audit log: entries are appended one by one, each durable before the next is written.
+
+A crash can therefore tear only the last line, which no caller was told is written. Any other damage has another cause:
+the file stays as it is, for people to examine, and the log continues in a new file with an entry about it.
+
+Files are named after the sequence of their first entry. If there are too many, the oldest is removed after an entry
+that holds its name and the digest of its last line.
+"""
+
+import re
+from typing import Any
+from uuid import UUID
+
+import msgspec
+
+from bftkit.errors import StorageFull
+from bftkit.host.storage.atomic_write import (
+    join,
+    make_durable_directory,
+    remove_leftovers,
+    replace_file,
+    settle_names,
+)
+from bftkit.host.storage.interface import AppendFile, Storage
+from bftkit.node.audit.entry import (
+    AuditAction,
+    AuditChain,
+    AuditEntry,
+    BrokenLine,
+    ChainedEntry,
+    about_log,
+    decode_line,
+)
+
+DIRECTORY = "audit"
+"""The folder of the files in a storage."""
+FILE_BYTES = 1024 * 1024
+"""Longest file; the next entry begins another one."""
+TORN_CHARACTERS = 2_000
+"""Characters of a torn line that are kept in the entry about it."""
+_NAME = re.compile(r"([0-9]{12})\.jsonl")
+_UUID_VERSION = 4
+
+
+def first_sequence(name: str) -> int | None:
+    """Return the sequence of the first entry in a file, from its name; None if it is no file of an audit log."""
+    found = _NAME.fullmatch(name)
+    return int(found[1]) if found is not None else None
+
+
+class AuditFinding(msgspec.Struct, frozen=True):
+    """Damage at the end of the newest file, as found when it was opened."""
+
+    action: AuditAction
+    file: str
+    reason: str
+    details: dict[str, Any]
+
+
+class AuditFile:
+    """One node's audit log, open for appending by one thread at a time."""
+
+    def __init__(self, storage: Storage, *, keep_files: int = 0, file_bytes: int = FILE_BYTES) -> None:
+        """Open the log in a storage and read its newest file; `keep_files=0` keeps all files."""
+        self._storage = storage
+        self._keep_files = keep_files
+        self._file_bytes = file_bytes
+        self._file: AppendFile | None = None
+        make_durable_directory(storage, DIRECTORY)
+        remove_leftovers(storage, DIRECTORY)
+        settle_names(storage, DIRECTORY)
+        self._names = [name for name in storage.list(DIRECTORY) if first_sequence(name) is not None]
+        self._chain = AuditChain()
+        self.finding: AuditFinding | None = None
+        """Damage behind the last valid entry. The next `append` records it first."""
+        self._valid = b""
+        """The newest file up to its last valid line, until it is written anew; empty to begin another file."""
+        if self._names:
+            self._examine(self._names[-1])
+        self._size = len(self._valid)
+
+    @property
+    def last(self) -> ChainedEntry | None:
+        """The newest valid entry."""
+        return self._chain.last
+
+    def append(self, entry: AuditEntry) -> ChainedEntry:
+        """Write an entry and make it durable.
+
+        Raises:
+            StorageFull: the entry is not written; the caller may try again.
+            StorageError: the disk has failed; nothing more can be written.
+        """
+        if self.finding is not None:
+            found = self.finding
+            self._write(about_log(entry, found.action, found.file, found.details, found.reason))
+            self.finding = None
+        # The entry about a removed file may itself begin another one.
+        while self._keep_files and len(self._names) > self._keep_files:
+            self._remove_oldest(entry)
+        return self._write(entry)
+
+    def close(self) -> None:
+        """Release the file."""
+        if self._file is not None:
+            self._file.close()
+
+    def newest(self, action: AuditAction) -> AuditEntry | None:
+        """Return the newest entry of a kind, or None; invalid lines are skipped."""
+        mark = b'"action":"%s"' % action.value.encode()
+        # Most lines are of another kind: skip them without decoding.
+        for name in reversed(self._names):
+            for line in reversed(self._read(name).split(b"\n")):
+                entry = _entry_in(line) if mark in line else None
+                if entry is not None and entry.action is action:
+                    return entry
+        return None
+
+    # -- reading ----------------------------------------------------------------------------------
+
+    def _examine(self, name: str) -> None:
+        """Verify the newest file up to its end, or to the first line that is not valid."""
+        data, size = self._read(name), 0
+        lines, reason = data.split(b"\n"), "it is incomplete"
+        for line in lines[:-1]:
+            try:
+                self._chain.take(line)
+            except BrokenLine as broken:
+                reason = str(broken)
+                break
+            size += len(line) + 1
+        rest = data[size:]
+        # A file gets its name with its first line in it. So one without a valid line was not torn by a crash.
+        is_torn = self.last is not None and not any(map(_is_entry, rest.split(b"\n")))
+        if rest or self.last is None:
+            details: dict[str, Any] = {"line": data.count(b"\n", 0, size) + 1, "bytes": len(rest)}
+            if is_torn:
+                details["text"] = rest.decode("utf-8", "backslashreplace")[:TORN_CHARACTERS]
+            self.finding = AuditFinding(
+                AuditAction.LOG_CUT if is_torn else AuditAction.LOG_DAMAGED, name, reason, details
+            )
+        if self.last is not None and (is_torn or not rest):
+            self._valid = data[:size]
+        else:
+            # No number is used twice, so that the next file gets a name of its own.
+            self._chain.sequence = (first_sequence(name) or 1) - 1 + max(1, len(lines) - 1)
+
+    def _read(self, name: str) -> bytes:
+        path = join(DIRECTORY, name)
+        return self._storage.read(path, 0, self._storage.size(path))
+
+    # -- writing ----------------------------------------------------------------------------------
+
+    def _write(self, entry: AuditEntry) -> ChainedEntry:
+        unique_id = UUID(bytes=self._storage.random_bytes(16), version=_UUID_VERSION)
+        line, chained = self._chain.link(entry, str(unique_id))
+        if self._file is None and self._valid:
+            # Write the newest file anew instead of appending to it. This cuts a torn line, and does not rely on what
+            # was read: if a sync failed in the previous run, the page cache holds lines that are not on the disk.
+            self._begin(self._names[-1], (self._valid, line))
+        elif self._file is None or self._size + len(line) > self._file_bytes:
+            self._begin(f"{chained.entry.sequence:012d}.jsonl", (line,))
+        else:
+            self._extend(self._file, line)
+        self._chain.advance(chained)
+        return chained
+
+    def _begin(self, name: str, content: tuple[bytes, ...]) -> None:
+        """Write a file atomically, and append to it from now on."""
+        path = join(DIRECTORY, name)
+        replace_file(self._storage, path, content)
+        self.close()
+        self._file = self._storage.open_append(path)
+        self._size, self._valid = sum(map(len, content)), b""
+        if name not in self._names:
+            self._names.append(name)
+
+    def _extend(self, file: AppendFile, line: bytes) -> None:
+        try:
+            file.write((line,))
+        except StorageFull:
+            # The file may hold a part of the line, and the next entry must not follow it.
+            file.truncate(self._size)
+            raise
+        file.sync()
+        self._size += len(line)
+
+    def _remove_oldest(self, occasion: AuditEntry) -> None:
+        """Record the oldest file with the digest of its last line, then remove it."""
+        oldest, successor = self._names[:2]
+        first = _entry_in(self._read(successor).partition(b"\n")[0])
+        # The first entry of the next file holds the digest of the last line in the removed one.
+        details = {
+            "through": (first_sequence(successor) or 1) - 1,
+            "digest": first.previous if first is not None else None,
+        }
+        self._write(about_log(occasion, AuditAction.LOG_SHORTENED, oldest, details))
+        # The entry about the removal is durable now. In the other order, a crash could leave a gap without an
+        # explanation.
+        self._storage.remove(join(DIRECTORY, oldest))
+        self._storage.sync_directory(DIRECTORY)
+        del self._names[0]
+
+
+def _is_entry(line: bytes) -> bool:
+    """Return whether a line is an entry, even one that was changed."""
+    try:
+        decode_line(line)
+    except BrokenLine as broken:
+        return broken.is_entry
+    return True
+
+
+def _entry_in(line: bytes) -> AuditEntry | None:
+    try:
+        return decode_line(line).entry
+    except BrokenLine:
+        return None

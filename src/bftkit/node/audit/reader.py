@@ -1,0 +1,68 @@
+"""Find and read audit logs in folders, and owners and digests of the files that the log watches; nothing is written."""
+
+import os
+import pwd
+from collections.abc import Iterator, Mapping
+from hashlib import sha256
+from pathlib import Path
+
+from bftkit.errors import ConfigurationError
+from bftkit.node.audit.file import DIRECTORY, first_sequence
+
+
+def audit_logs(path: Path) -> list[Path]:
+    """Return the audit logs at a path: the folder of a cluster, a node, its data or a log, or a single file.
+
+    ConfigurationError if there is none.
+    """
+    if path.is_file():
+        return [path]
+    places = [path, path / DIRECTORY, path / "data" / DIRECTORY, *sorted(path.glob(f"*/data/{DIRECTORY}"))]
+    for data in ("", "data/", "*/data/", "left/", "data/left/", "*/data/left/"):  # also groups that have moved away
+        places += sorted(path.glob(f"{data}group-*/{DIRECTORY}"))
+    found = [place for place in places if _files(place)]
+    if not found:
+        raise ConfigurationError(f"there is no audit log in {path}: name the data folder of a node")
+    return found
+
+
+def read_log(log: Path) -> Iterator[tuple[str, bytes]]:
+    """Yield name and content of each file of a log, oldest first; ConfigurationError if one cannot be read."""
+    for file in [log] if log.is_file() else _files(log):
+        try:
+            yield file.name, file.read_bytes()
+        except OSError as error:
+            raise ConfigurationError(f"{file} cannot be read: {error.strerror}") from error
+
+
+def _files(folder: Path) -> list[Path]:
+    return sorted(file for file in folder.glob("*.jsonl") if first_sequence(file.name) is not None)
+
+
+def account(user_id: int | None = None) -> str:
+    """Return name and number of a user account; by default, that of this process."""
+    user_id = os.getuid() if user_id is None else user_id
+    try:
+        return f"{pwd.getpwuid(user_id).pw_name} (uid {user_id})"
+    except KeyError:
+        return f"uid {user_id}"
+
+
+def owner_of(path: Path) -> str | None:
+    """Return the account that owns a file, or None if there is no file."""
+    try:
+        return account(path.stat().st_uid)
+    except OSError:
+        return None
+
+
+def digests_of(files: Mapping[str, Path]) -> dict[str, str | None]:
+    """Return the SHA-256 digest of each file by its name, or None for a file that cannot be read."""
+    return {name: _digest_of(path) for name, path in files.items()}
+
+
+def _digest_of(path: Path) -> str | None:
+    try:
+        return sha256(path.read_bytes()).hexdigest()
+    except OSError:
+        return None

@@ -1,0 +1,146 @@
+"""Verify audit logs: the hash chain of each, and that all agree with each other and with the chain of epochs.
+
+The hash chain shows that a line was changed, removed or moved. An attacker who can write to the disk can replace the
+whole log with another one that is valid by itself. But each entry holds digests of the replicated log and of the epoch,
+which the logs of the other members hold too.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+import msgspec
+
+from bftkit.core.epoch import Genesis
+from bftkit.node.audit.entry import Anchor, AuditAction, AuditChain, AuditEntry, BrokenLine, anchors_problem
+from bftkit.node.audit.events import batch_problem, evidence_problem, start_anchor
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+
+CHAIN = "the chain of epochs"
+
+
+class LogVerdict(msgspec.Struct, kw_only=True):
+    """The result of verifying one audit log."""
+
+    log: str
+    """Path of the log."""
+    ok: bool = True
+    problem: str | None = None
+    """The first problem, or None."""
+    file: str | None = None
+    """The file with the first invalid line."""
+    line: int | None = None
+    """Number of that line in the file, counted from 1."""
+    node: str | None = None
+    """The node that has written the log."""
+    entries: int = 0
+    """Number of valid entries."""
+    first: int | None = None
+    """Sequence of the first entry; if it is not 1, older files were removed."""
+    digest: str | None = None
+    """Digest of the last valid entry."""
+    unfinished_bytes: int = 0
+    """Length of a line at the end that a crash has torn; the node replaces it at its next start."""
+
+
+class History:
+    """The history of a group, from a verified chain of epochs and the logs that were read so far."""
+
+    def __init__(self) -> None:
+        self._anchors: dict[tuple[str, int], tuple[Anchor, str]] = {}
+        """For each epoch and each height the first anchor that names it, and the log or chain that it is from."""
+        self._chain: list[Genesis] = []
+
+    def add_chain(self, first: Genesis, links: Sequence[EpochTransition]) -> None:
+        """Add a chain of epochs whose signatures were verified."""
+        self._chain = [first, *(link.genesis() for link in links)]
+        for genesis in self._chain:
+            self._note(start_anchor(genesis), CHAIN)
+
+    def problem(self, entry: AuditEntry, log: str) -> str | None:
+        """Return how an entry contradicts the history so far, or None and add it to the history."""
+        anchor = entry.anchor
+        for place in _places(anchor):
+            # Without a known anchor the entry is compared with itself, which yields no problem.
+            known, source = self._anchors.get(place, (anchor, log))
+            problem = anchors_problem(known, anchor)
+            if problem is not None:
+                return f"{problem}: the first according to {source}"
+        self._note(anchor, log)
+        if anchor.epoch >= len(self._chain):
+            return None
+        return self._range_problem(anchor) or self._evidence_problem(entry)
+
+    def _note(self, anchor: Anchor, source: str) -> None:
+        for place in _places(anchor):
+            self._anchors.setdefault(place, (anchor, source))
+
+    def _range_problem(self, anchor: Anchor) -> str | None:
+        """Return why a height is not within its epoch, or None."""
+        begins = [genesis.start.height for genesis in self._chain[anchor.epoch : anchor.epoch + 2]]
+        if anchor.height < begins[0]:
+            return f"epoch {anchor.epoch} began after height {begins[0]}, and not before height {anchor.height}"
+        if anchor.height > begins[-1] and len(begins) > 1:
+            return f"epoch {anchor.epoch} ended with height {begins[-1]}, and did not reach height {anchor.height}"
+        return None
+
+    def _evidence_problem(self, entry: AuditEntry) -> str | None:
+        if entry.action not in (AuditAction.MEMBER_ACCUSED, AuditAction.BATCH_INVALID):
+            return None
+        if len(entry.actors) != 1:
+            return "the evidence names no member"
+        if entry.action is AuditAction.BATCH_INVALID:
+            return batch_problem(self._chain, entry.actors[0], entry.details)
+        problem = evidence_problem(self._chain[entry.anchor.epoch], entry.actors[0], entry.details)
+        return None if problem is None else f"the evidence of equivocation is not valid: {problem}"
+
+
+def _places(anchor: Anchor) -> tuple[tuple[str, int], ...]:
+    epoch = ("epoch", anchor.epoch)
+    # Without the digest of the log, an anchor says nothing about the log at its height.
+    return (epoch, ("height", anchor.height)) if anchor.log_root else (epoch,)
+
+
+def verify_log(log: str, files: Iterable[tuple[str, bytes]], history: History, noted: set[str]) -> LogVerdict:
+    """Verify a log, given as names and contents of its files in order, up to the first invalid line.
+
+    `noted` holds digests that the user has kept a copy of. Those found in the log are removed from it, so the rest is
+    in no log: their lines were removed.
+    """
+    verdict, chain = LogVerdict(log=log), AuditChain()
+    for file, number, line, is_whole in _lines(files):
+        if verdict.unfinished_bytes:
+            # Only the newest file may end with a torn line: the node replaces it there.
+            verdict.problem = "its end is missing"
+            break
+        verdict.file, verdict.line = file, number
+        if not is_whole:
+            verdict.unfinished_bytes = len(line)
+            continue
+        verdict.problem = _line_problem(chain, line, history, log)
+        if verdict.problem is not None:
+            break
+        verdict.entries += 1
+        if chain.last is not None:
+            verdict.node, verdict.digest = chain.last.entry.node, chain.last.digest
+            verdict.first = verdict.first or chain.last.entry.sequence
+            noted.discard(chain.last.digest)
+    verdict.ok = verdict.problem is None
+    if verdict.ok:
+        verdict.file = verdict.line = None
+    return verdict
+
+
+def _lines(files: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, int, bytes, bool]]:
+    """Yield each line with its file, its number, and whether it ends with a newline."""
+    for file, data in files:
+        *lines, rest = data.split(b"\n")
+        for number, line in enumerate(lines, 1):
+            yield file, number, line, True
+        if rest:
+            yield file, len(lines) + 1, rest, False
+
+
+def _line_problem(chain: AuditChain, line: bytes, history: History, log: str) -> str | None:
+    try:
+        return history.problem(chain.take(line), log)
+    except BrokenLine as broken:
+        return str(broken)

@@ -1,0 +1,76 @@
+"""Write audit entries in a thread, so that the event loop does not wait for the disk."""
+
+from collections import deque
+
+import anyio
+import anyio.to_thread
+
+from bftkit.errors import StorageError, StorageFull
+from bftkit.node.audit.entry import AuditAction, AuditEntry, about_log
+from bftkit.node.audit.file import AuditFile
+
+MOST_WAITING = 1024
+"""Entries that may wait. More are dropped and counted, and the log records how many."""
+FULL_DISK_RETRY_S = 0.5
+"""Pause before the next attempt to write to a full disk."""
+
+
+class AuditWriter:
+    """A queue of entries, and the file that they are written to."""
+
+    def __init__(self, file: AuditFile) -> None:
+        self.file = file
+        """The log. Other parts may read from it, but not write."""
+        self.missed: int = 0
+        """Entries dropped since the last one that was queued."""
+        self._waiting: deque[AuditEntry] = deque()
+        self._wake = anyio.Event()
+        self._has_failed = False
+
+    @property
+    def depth(self) -> int:
+        """Number of entries that wait."""
+        return len(self._waiting)
+
+    def put(self, entry: AuditEntry) -> None:
+        """Queue an entry, or drop and count it if `MOST_WAITING` wait already."""
+        if len(self._waiting) >= MOST_WAITING:
+            self.missed += 1
+            return
+        if self.missed:
+            missed, self.missed = self.missed, 0
+            self._waiting.append(about_log(entry, AuditAction.LOG_MISSED, "entries", {"count": missed}))
+        self._waiting.append(entry)
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Write until cancelled; wait while the disk is full. Any other StorageError is raised, and stops the node."""
+        limiter = anyio.CapacityLimiter(1)
+        while True:
+            await self._wake.wait()
+            # Replaced before writing, so that an entry that is queued meanwhile wakes this task again.
+            self._wake = anyio.Event()
+            try:
+                await anyio.to_thread.run_sync(self._write, limiter=limiter)
+            except StorageFull:
+                self._wake.set()
+                await anyio.sleep(FULL_DISK_RETRY_S)
+
+    def close(self) -> None:
+        """Write the entries that still wait, unless the disk has failed, and release the file. Call it after `run`."""
+        try:
+            if not self._has_failed:
+                self._write()
+        finally:
+            self.file.close()
+
+    def _write(self) -> None:
+        # Runs in a thread, while the event loop appends at the other end of the deque.
+        while self._waiting:
+            try:
+                self.file.append(self._waiting[0])
+            except StorageError as error:
+                self._has_failed = not isinstance(error, StorageFull)
+                raise
+            # Removed only once it is durable: after `StorageFull` the same entry is tried again.
+            self._waiting.popleft()

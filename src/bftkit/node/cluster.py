@@ -1,0 +1,379 @@
+"""A whole cluster in one process, for users' own tests and for experiments."""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from datetime import datetime, timedelta
+from types import TracebackType
+from typing import Any, Self, cast
+
+import anyio
+import msgspec
+
+from bftkit.app.execution.state_machine import StateMachine, supported_version
+from bftkit.app.typed.calls import RowProofs, TypedCalls
+from bftkit.app.typed.machine import Application, state_machine_of
+from bftkit.app.typed.procedures import Procedure
+from bftkit.app.typed.routing import GroupAccess, in_all
+from bftkit.app.typed.row_proof import RowEvidence
+from bftkit.client.following.feed import Feed
+from bftkit.client.following.subscriptions import Subscriptions
+from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt
+from bftkit.client.reconfigure import date_of
+from bftkit.core.batch import MAX_TIME_MS
+from bftkit.core.bounds import bounds_problem
+from bftkit.core.checkpoint import EMPTY_CHECKPOINT
+from bftkit.core.engine import EngineContext
+from bftkit.core.epoch import EpochConfig, Genesis, Governed, Limits, Operators
+from bftkit.core.genesis_arguments import encode_arguments
+from bftkit.core.ids import MAX_GROUPS, canonical
+from bftkit.core.limits import limits_problems
+from bftkit.core.membership import Member
+from bftkit.errors import ConfigurationError, NotReady
+from bftkit.host.clock import Clock
+from bftkit.host.embedding.home import Home
+from bftkit.host.embedding.lifetime import Openable
+from bftkit.host.network.memory import MemoryNetwork
+from bftkit.host.storage.interface import Storage
+from bftkit.host.storage.memory import MemoryStorage
+from bftkit.node.components import CustomizeComponents, NodeComponents
+from bftkit.node.history.own_feed import own_feed
+from bftkit.node.node import Node
+from bftkit.plugins import load_engine
+from bftkit.protocol.wire.auth import SigningKey
+from bftkit.replication.replica.inputs import TimeWanted
+from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning
+
+_READY_S = 10.0
+"""How long a cluster waits at most until its nodes are ready: `adapt` may have broken a disk or a link on purpose."""
+
+_POLL_S = 0.002
+"""How often `Cluster.advance` looks at the nodes."""
+
+
+class _AdvancedClock:
+    """A node's clock, whose wall time is ahead by all that `Cluster.advance` has added."""
+
+    def __init__(self, clock: Clock, ahead: Callable[[], timedelta]) -> None:
+        self._clock = clock
+        self._ahead = ahead
+        self.now_ms: Callable[[], int] = clock.now_ms
+
+    def wall_time(self) -> datetime:
+        """Return the date and time."""
+        return self._clock.wall_time() + self._ahead()
+
+
+class _SignedCalls(TypedCalls):
+    """Submits with the key of one client."""
+
+    def __init__(self: Self, key: SigningKey, cluster: "Cluster") -> None:
+        self._key = key
+        self._node = cluster._first_node
+        self._count = cluster._count
+        self._groups = [type(self)(key, group) for group in cluster._groups]
+
+    async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
+        """Submit one command, as `Node.submit`."""
+        return await self._node().runtime.client_of(self._key).submit(command, timeout)
+
+    async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
+        """Query as `Node.query` does: a query has no caller."""
+        return await self._node().query(request, timeout=timeout)
+
+    async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
+        await self._node()._require_schema(procedure, call, timeout)
+
+
+class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
+    """Nodes connected through memory; everything else is as in separate processes.
+
+    ``async with Cluster.in_memory(4, Counter) as cluster: await cluster.call(Counter.add, 5)``
+
+    `call`, `submit`, `query` and `prove` are those of the first running node. Subscriptions use all nodes.
+    With several groups it routes as a `Client` does; `group(number)` has the network, `start` and `stop`.
+    """
+
+    def __init__(
+        self,
+        genesis: Genesis,
+        options: Any,
+        keys: dict[str, SigningKey],
+        factory: Callable[[], Application],
+        first: Sequence[StateMachine],
+    ) -> None:
+        """`factory` makes the state machines; those in `first` exist already."""
+        self.adapt: CustomizeComponents | None = None
+        """Replaces a node's components each time that it is started; see `in_memory`."""
+        self.genesis: Genesis = genesis
+        self.network: MemoryNetwork = MemoryNetwork()
+        self._nodes: list[Node] = []
+        self._options = options
+        self._keys = keys
+        self._factory = factory
+        self._first: list[Application] = [*first]
+        self._storages: dict[str, Storage] = {name: MemoryStorage() for name in keys}
+        self._home: Home | None = None
+        self._ahead = timedelta()
+        self.tuning: ReplicaTuning | None = None
+        self.operator: SigningKey | None = None
+        """The key with which the nodes request reconfigurations."""
+
+    @property
+    def nodes(self) -> list[Node]:
+        """The running nodes, in the order of their groups and names."""
+        return [node for group in self._groups for node in group.nodes] or self._nodes
+
+    @classmethod
+    def in_memory(
+        cls,
+        members: int,
+        factory: Callable[[], Application],
+        *,
+        groups: int = 1,
+        engine: str = "pbft",
+        options: dict[str, Any] | None = None,
+        limits: Limits | None = None,
+        genesis_arguments: Mapping[str, Any] | None = None,
+        application_governs: bool = False,
+        adapt: CustomizeComponents | None = None,
+    ) -> Self:
+        """Return a cluster of so many nodes, each with a state machine from the factory; enter it to start it.
+
+        With several `groups`, each has so many nodes.
+        `genesis_arguments` are those of the application's `@genesis`; entering raises ConfigurationError if that fails.
+        `application_governs` allows `change_members` and `change_engine`, as in a genesis file.
+        `adapt` may replace or wrap a node's storage, transport or clock each time that the node is started:
+        ``lambda parts: msgspec.structs.replace(parts, clock=MyClock())``.
+
+        Raises ConfigurationError if the engine refuses the options or the number of members.
+        """
+        if callable(members):
+            raise ConfigurationError(
+                "the number of members comes first, then the class of the state machine: Cluster.in_memory(4, Counter)"
+            )
+        if (hasattr(factory, "__bftkit_name__") or hasattr(factory, "apply")) and not isinstance(factory, type):
+            kind = type(factory).__name__
+            raise ConfigurationError(f"each node needs a state machine of its own: write {kind}, not {kind}()")
+        spec = load_engine(engine)
+        if members < spec.min_members:
+            raise ConfigurationError(f"{engine} needs at least {spec.min_members} members, not {members}")
+        try:
+            chosen = msgspec.convert(options or {}, spec.options_type)
+        except msgspec.ValidationError as error:
+            raise ConfigurationError(f"options of {engine}: {error}") from error
+        bounds = limits or Limits()
+        for name, problem in limits_problems(bounds):
+            raise ConfigurationError(f"{name}: {problem}")
+        width = len(str(members - 1))
+        keys = {f"n{index:0{width}}": SigningKey.generate() for index in range(members)}
+        operator = SigningKey.generate()
+        machine = state_machine_of(factory())
+        config = EpochConfig(
+            cluster="in-memory",
+            group=0,
+            epoch=0,
+            engine=spec.name,
+            engine_version=spec.version,
+            fault_model=spec.fault_model,
+            options=canonical(chosen),
+            members=tuple(Member(name, key.public_key) for name, key in keys.items()),
+            limits=bounds,
+            operators=Operators((operator.public_key,)),
+            # A new cluster has no log that an older program has to understand.
+            application_version=supported_version(machine),
+            governed=Governed() if application_governs else msgspec.UNSET,
+        )
+        too_large = bounds_problem(config) or spec.window_problem(EngineContext(0, config.membership(), chosen, bounds))
+        if too_large is not None:
+            raise ConfigurationError(too_large)
+        genesis = Genesis(config, EMPTY_CHECKPOINT, arguments=encode_arguments(genesis_arguments))
+        cluster = cls(genesis, chosen, keys, factory, [machine])
+        cluster.operator, cluster.adapt = operator, adapt
+        return cluster if groups == 1 else cluster._divided(groups)
+
+    def _divided(self, count: int) -> Self:
+        """Make this cluster, which has not run, stand for so many groups with the same machines."""
+        if not 1 <= count <= MAX_GROUPS:
+            raise ConfigurationError(f"a cluster has from 1 to {MAX_GROUPS} groups, not {count}")
+        replace, first = msgspec.structs.replace, self.genesis
+        alone = [replace(first, config=replace(first.config, group=number)) for number in range(count)]
+        digests = tuple(each.cluster_digest() for each in alone)
+        self._groups = [
+            type(self)(replace(each, groups=digests), self._options, self._keys, self._factory, ()) for each in alone
+        ]
+        for number, group in enumerate(self._groups):
+            group._number, group._count = number, count
+        self.genesis, self._count = self._groups[0].genesis, count
+        return self
+
+    async def __aenter__(self) -> Self:
+        """Start all nodes, from their storages if they ran before, and wait up to 10 s until they are ready.
+
+        Any task may leave the context again.
+        Raises NotReady if the cluster is running already, and goes on to run.
+        """
+        if self._home is not None:
+            raise NotReady("this cluster is running already; close it first, or create another one")
+        self._home = Home("this cluster")
+        try:
+            for group in self._groups:
+                group.operator, group.adapt = self.operator, group.adapt or self.adapt
+                group.tuning = group.tuning or self.tuning
+            await in_all(self._groups, Cluster.__aenter__)
+            for name in () if self._groups else sorted(self._keys):
+                await self.start(name)
+            with anyio.move_on_after(_READY_S):
+                for node in self._nodes:
+                    await self._ready_or_failed(node)
+        except BaseException as error:
+            await self.__aexit__(type(error), error, error.__traceback__)
+            raise
+        return self
+
+    async def _ready_or_failed(self, node: Node) -> None:
+        try:
+            await node.ready()
+        except NotReady:
+            # Its failure is raised when it is stopped, as a later one would be.
+            if node.runtime.failure is None:
+                raise
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """Stop all nodes; raises the error of a node that has failed."""
+        if self._home is None:
+            return
+        self._home.require()
+        self._home = None
+        nodes = AsyncExitStack()
+        for group in self._groups:
+            nodes.push_async_exit(group)
+        while self._nodes:
+            nodes.push_async_exit(self._nodes.pop(0))
+        await nodes.__aexit__(kind, error, traceback)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {', '.join(self._keys)}>"
+
+    def _require_running(self) -> None:
+        if self._groups:
+            raise ConfigurationError(self._needs_group())
+        if self._home is None:
+            raise NotReady("the cluster is not running", is_final=True)
+        self._home.require()
+
+    async def start(self, name: str) -> Node:
+        """Start a node, or restart it from its storage; `Node.ready` waits until it has caught up."""
+        self._require_running()
+        if name in [node.name for node in self._nodes]:
+            raise ConfigurationError(f"{name} is running already")
+        spec = load_engine(self.genesis.config.engine)
+        own = self.genesis.config.membership().index(name)
+        if own is None:
+            raise ConfigurationError(f"{name} is no member")
+        settings = ReplicaSettings(own, spec, self.genesis, self._options, self.tuning)
+        parts = NodeComponents(
+            settings=settings,
+            key=self._keys[name],
+            storage=self._storages[name],
+            transport=self.network.transport(name),
+            operators=(self.operator,) if self.operator is not None else (),
+        )
+        machine = self._first.pop() if self._first else self._factory()
+        parts = parts if self.adapt is None else self.adapt(parts)
+        node = Node(msgspec.structs.replace(parts, clock=_AdvancedClock(parts.clock, lambda: self._ahead)), machine)
+        await node
+        self._nodes = sorted([*self._nodes, node], key=lambda running: running.name)
+        return node
+
+    async def stop(self, name: str) -> None:
+        """Stop a node; its storage stays.
+
+        Raises ConfigurationError if no such node is running, or the error of the node if it has failed.
+        """
+        self._require_running()
+        node = next((node for node in self._nodes if node.name == name), None)
+        if node is None:
+            raise ConfigurationError(f"{name} is {'not running' if name in self._keys else 'no member'}")
+        self._nodes.remove(node)
+        await node.close()
+
+    async def advance(self, by: timedelta, *, timeout: float = 10.0) -> None:
+        """Move the wall clocks of all members forward at once, also of those that are stopped.
+
+        Return when the agreed time has followed on every running node, and the timers that are due by then have run.
+        Timeouts of engines and clients do not notice it.
+
+        Raises ConfigurationError if `by` is no timedelta or negative, or if `clock_ms` is 0, and NotReady if the group
+        has not followed within `timeout` seconds; the clocks stay moved then.
+        """
+        if self._groups:
+            await in_all(self._groups, lambda group: group.advance(by, timeout=timeout))
+            return
+        settings = self._first_node().runtime.replica.settings
+        if not isinstance(cast("object", by), timedelta) or by < timedelta():
+            raise ConfigurationError(f"time advances by a timedelta that is not negative, not by {by!r}")
+        if not settings.limits.clock_ms:
+            raise ConfigurationError("this cluster has no agreed time, because its limit clock_ms is 0")
+        running = [node.runtime for node in self._nodes if node.runtime.is_running]
+        if max(runtime.changes.shown_ms() for runtime in running) + by // timedelta(milliseconds=1) > MAX_TIME_MS:
+            raise ConfigurationError(f"{by} from now is after the year 9999")
+        self._ahead += by
+        # `adapt` may have given members wrong clocks. This is the latest time that enough of them show.
+        time_ms = sorted(runtime.changes.shown_ms() for runtime in running)[-settings.membership.quorum.clocks :][0]
+        for runtime in running:
+            runtime.driver.handle(TimeWanted(0, time_ms))
+        with anyio.move_on_after(timeout):
+            while not all(runtime.replica.alarm.has_passed(time_ms) for runtime in running if runtime.is_running):
+                await anyio.sleep(_POLL_S)
+            self._first_node()  # raises if all of them have failed
+            return
+        raise NotReady(f"the agreed time and its timers have not reached {date_of(time_ms)} within {timeout} s")
+
+    def signed_by(self, key: SigningKey) -> TypedCalls:
+        """Return the calls of a client with a key: ``await cluster.signed_by(ann).call(Chain.pay, bob.public_key, 5)``.
+
+        `caller()` in its commands and checks is `key.public_key`, which a genesis argument may name. Each call goes
+        to the first running node.
+        """
+        return _SignedCalls(key, self)
+
+    async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
+        """Submit one command to the first running node, as `Node.submit`."""
+        return await self._first_node().submit(command, timeout=timeout)
+
+    async def resubmit(self, command_id: CommandId, *, timeout: float = 10.0) -> Receipt:
+        """Continue to wait for a command of the first running node that timed out, as `Node.resubmit`."""
+        group = self.group(command_id.group) if isinstance(command_id, CommandIdInGroup) else self
+        return await group._first_node().resubmit(command_id, timeout=timeout)
+
+    async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
+        """Query the first running node, as `Node.query`."""
+        return await self._first_node().query(request, timeout=timeout)
+
+    async def newest_height(self, *, timeout: float = 5.0) -> int:
+        """Return the height of the first running node, as `Node.newest_height`."""
+        return await self._first_node().newest_height(timeout=timeout)
+
+    def _feed(self) -> Feed:
+        self._require_running()
+        return own_feed(
+            list(self._keys),
+            lambda name: next((node.runtime for node in self._nodes if node.name == name), None),
+            self._require_running,
+            self.genesis,
+        )
+
+    async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
+        return await self._first_node()._prove_row(row, timeout)
+
+    async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
+        await self._first_node()._require_schema(procedure, call, timeout)
+
+    def _first_node(self) -> Node:
+        self._require_running()
+        for node in self._nodes:
+            if node.runtime.is_running:
+                return node
+        raise NotReady("no node of this cluster is running")

@@ -1,0 +1,206 @@
+"""Arm failpoints, and perform their actions when the node reaches them.
+
+A process is configured by an environment variable::
+
+    BFTKIT_FAILPOINT="wal.before_fsync=kill@3; shard.before_send=sleep=20%0.1; seed=7"
+
+Each entry has a name, an action, and optionally a condition: `@3` is only the third time that the place is reached,
+`@3+` the third and every later time, `%0.1` one time in ten, drawn from the seed (0 by default).
+
+The code at a failpoint calls a `Hit` with its name. That is `pass_by`, which does nothing, unless a failpoint is armed.
+The simulator passes a function of its own.
+"""
+
+import os
+import re
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterable
+from enum import Enum
+from random import Random
+
+import msgspec
+
+from bftkit.errors import ConfigurationError, StorageError, StorageFull
+from bftkit.node.failpoints.registry import failpoint
+
+VARIABLE = "BFTKIT_FAILPOINT"
+"""The environment variable that `bftkit.node.process` reads."""
+
+LONGEST_SLEEP_MS = 600_000
+
+Hit = Callable[[str], None]
+"""Called with the name of a failpoint when the node reaches it. It may raise, or never return."""
+
+
+def pass_by(name: str) -> None:
+    """Do nothing: no failpoint is armed."""
+
+
+# -- actions ----------------------------------------------------------------------------------------
+
+
+class Action(Enum):
+    """What an armed failpoint does."""
+
+    KILL = "kill"
+    """Kill the process, as `kill -9` does."""
+    EXIT = "exit"
+    """`exit=CODE`: exit at once with this code, without any cleanup."""
+    ERROR = "error"
+    """Raise the error of a failing disk."""
+    FULL = "full"
+    """Raise the error of a full disk; only at failpoints before a step that needs space."""
+    SLEEP = "sleep"
+    """`sleep=MS`: block the thread for so many milliseconds."""
+    STOP = "stop"
+    """Stop the process until it receives SIGCONT."""
+
+
+_NUMBERS = {Action.EXIT: ("a code", 255), Action.SLEEP: ("milliseconds", LONGEST_SLEEP_MS)}
+"""For actions with a number: its meaning, and its greatest value."""
+
+
+class Armed(msgspec.Struct, frozen=True):
+    """An armed failpoint: its action, and the condition for it."""
+
+    name: str
+    action: Action
+    number: int = 0
+    """The exit code, or the milliseconds."""
+    first: int = 1
+    """The first hit at which it acts, counted from 1."""
+    again: bool = True
+    """Whether it also acts at later hits."""
+    chance: float = 1.0
+    """Probability with which it acts at such a hit."""
+
+
+Act = Callable[[Armed], None]
+"""Performs every action except those that raise an error of the disk."""
+
+
+def act_on_process(armed: Armed) -> None:
+    """Kill, end, delay or stop this process."""
+    match armed.action:
+        case Action.KILL:
+            os.kill(os.getpid(), signal.SIGKILL)
+        case Action.STOP:
+            os.kill(os.getpid(), signal.SIGSTOP)
+        case Action.EXIT:
+            os._exit(armed.number)
+        case _:
+            time.sleep(armed.number / 1_000)
+
+
+class Failpoints:
+    """All armed failpoints, with the number of their hits. Any thread may call `hit`."""
+
+    def __init__(self, armed: Iterable[Armed], *, seed: int = 0, act: Act = act_on_process) -> None:
+        """Arm failpoints; ConfigurationError if one is unknown, armed twice, or does not support its action."""
+        self._act = act
+        self._lock = threading.Lock()
+        self._armed: dict[str, Armed] = {}
+        for each in armed:
+            known = failpoint(each.name)
+            if each.name in self._armed:
+                raise ConfigurationError(f"the failpoint {each.name} is armed twice")
+            if each.action is Action.FULL and not known.may_be_full:
+                raise ConfigurationError(
+                    f"the failpoint {each.name} does not support full: the step after it needs no space"
+                )
+            self._armed[each.name] = each
+        self._hits = dict.fromkeys(self._armed, 0)
+        # With a generator for each failpoint, the draws of one do not depend on how often others are reached.
+        self._random = {name: Random(f"{seed}/{name}") for name in self._armed}
+
+    def __bool__(self) -> bool:
+        return bool(self._armed)
+
+    @property
+    def armed(self) -> tuple[Armed, ...]:
+        """The armed failpoints."""
+        return tuple(self._armed.values())
+
+    def hit(self, name: str) -> None:
+        """Perform the action of a failpoint if it is armed and its condition is met. This method is a `Hit`."""
+        armed = self._armed.get(name)
+        if armed is None or not self._is_due(armed):
+            return
+        if armed.action is Action.ERROR:
+            raise StorageError(f"injected I/O error at the failpoint {name}")
+        if armed.action is Action.FULL:
+            raise StorageFull(f"injected lack of space at the failpoint {name}")
+        self._act(armed)
+
+    def _is_due(self, armed: Armed) -> bool:
+        with self._lock:
+            self._hits[armed.name] += 1
+            hits = self._hits[armed.name]
+            if hits != armed.first and not (armed.again and hits > armed.first):
+                return False
+            return armed.chance >= 1.0 or self._random[armed.name].random() < armed.chance
+
+
+# -- the variable -----------------------------------------------------------------------------------
+
+_ENTRY = re.compile(
+    r"(?P<name>[^=@%]+)=(?P<action>[^=@%]*)(?:=(?P<number>[^=@%]*))?(?:@(?P<hit>[^=@%]*))?(?:%(?P<chance>[^=@%]*))?"
+)
+
+
+def parse_failpoints(text: str, *, act: Act = act_on_process) -> Failpoints:
+    """Return the failpoints that a text like the environment variable arms; ConfigurationError if it is wrong."""
+    armed, seed = [], 0
+    for entry in filter(None, map(str.strip, text.split(";"))):
+        key, _, value = entry.partition("=")
+        if key.strip() == "seed":
+            seed = _whole(entry, "a seed", value, 0, 2**64)
+        else:
+            armed.append(_parse(entry))
+    return Failpoints(armed, seed=seed, act=act)
+
+
+def _parse(entry: str) -> Armed:
+    match = _ENTRY.fullmatch(entry)
+    if match is None:
+        raise _wrong(entry, "write name=action, optionally followed by @HIT, @HIT+ or %PROBABILITY")
+    known = failpoint(match["name"].strip())
+    word = match["action"].strip()
+    if word not in [action.value for action in Action]:
+        raise _wrong(entry, f"the action {word!r} is not one of {', '.join(action.value for action in Action)}")
+    action, number = Action(word), 0
+    if action in _NUMBERS:
+        what, most = _NUMBERS[action]
+        number = _whole(entry, f"{word}={what}", match["number"] or "", 0, most)
+    elif match["number"] is not None:
+        raise _wrong(entry, f"{word} takes no number")
+    hit = match["hit"].strip() if match["hit"] is not None else "1+"
+    return Armed(
+        known.name,
+        action,
+        number,
+        first=_whole(entry, "@HIT", hit.removesuffix("+"), 1, 2**64),
+        again=hit.endswith("+"),
+        chance=_probability(entry, match["chance"]),
+    )
+
+
+def _whole(entry: str, what: str, text: str, least: int, most: int) -> int:
+    text = text.strip()
+    if not (text.isascii() and text.isdecimal()) or not least <= int(text) <= most:
+        raise _wrong(entry, f"{what} is a whole number from {least} to {most}, not {text!r}")
+    return int(text)
+
+
+def _probability(entry: str, text: str | None) -> float:
+    if text is None:
+        return 1.0
+    if not re.fullmatch(r"\s*(0?\.\d+|1(\.0*)?)\s*", text) or not float(text):
+        raise _wrong(entry, f"%PROBABILITY is above 0 and at most 1, like %0.25, not {text!r}")
+    return float(text)
+
+
+def _wrong(entry: str, problem: str) -> ConfigurationError:
+    return ConfigurationError(f"cannot arm the failpoint {entry!r}: {problem}")

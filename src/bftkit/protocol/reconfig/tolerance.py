@@ -1,0 +1,108 @@
+"""How many Byzantine members a group tolerates right now (decision 0099).
+
+A party that has not heard of a reconfiguration applies the thresholds of the earlier epoch. So the group tolerates more
+hostile keys than that epoch did only once the epoch is *closed*, and one more lease has passed. An epoch is closed when
+its hostile keys and the members that have not left it are fewer than its quorum. If the hostile keys alone are a
+quorum, the epoch never closes, and only a trust anchor of a later epoch protects a party.
+"""
+
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from bftkit.core.bounds import Number
+from bftkit.core.epoch import EpochConfig
+from bftkit.core.membership import Names
+from bftkit.core.quorum import FaultModel
+from bftkit.protocol.reconfig.change import retained_members
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.protocol.reconfig.lease import LEASE_MS
+from bftkit.protocol.reconfig.trust import hostile_keys
+
+Sightings = Mapping[str, Sequence[tuple[int, int]]]
+"""For each replica by name: epochs that it has durably entered, each with a time by which it had done so."""
+
+
+class Tolerance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The Byzantine faults that a group tolerates from end to end, as far as one member knows."""
+
+    epoch: Number
+    target: Number
+    """Byzantine members that the engine of this epoch tolerates; 0 if it tolerates only crashes."""
+    now: Number
+    """Byzantine members that are tolerated at this moment."""
+    waiting_for: Names = ()
+    """Members that are not known to have left an earlier epoch, which therefore is not closed."""
+    remaining_ms: Number = 0
+    """Time until `target` and the removed keys are tolerated. It begins once `waiting_for` is empty."""
+    anchor_epoch: Number = 0
+    """Clients, observers and verifiers need a trust anchor of at least this epoch; 0 if the genesis suffices."""
+
+    def sentences(self) -> list[str]:
+        """Return what is tolerated and what is still missing, for people."""
+        lines = [f"safe against {_faults(self.now)}"]
+        if self.remaining_ms:
+            what = _faults(self.target) if self.target > self.now else "the misuse of removed keys"
+            seconds, names = -(-self.remaining_ms // 1_000), ", ".join(self.waiting_for)
+            verb = "has" if len(self.waiting_for) == 1 else "have"
+            when = f"from {seconds} s after {names} {verb} entered epoch {self.epoch}" if names else f"in {seconds} s"
+            lines[0] += f"; against {what} {when}"
+        if self.anchor_epoch:
+            lines.append(
+                "faulty or removed members could form a quorum of an earlier epoch: clients, observers, verifiers "
+                f"and absent members need a chain.json of epoch {self.anchor_epoch} or later"
+            )
+        return lines
+
+
+def _faults(count: int) -> str:
+    return f"{count} Byzantine member{'s' * (count > 1)}" if count else "crashes only"
+
+
+def tolerance_of(configs: Sequence[EpochConfig], sightings: Sightings, now: int) -> Tolerance:
+    """Return the tolerance in the last of all epochs; `now` and the sightings are in monotonic milliseconds."""
+    *earlier, newest = configs
+    # Of epochs with the same replicas and fault model, the last one closes last.
+    distinct = {(each.members, each.learners, each.fault_model): each for each in earlier}.values()
+    target = newest.quorum.weak - 1
+    waits = [[_wait(old, newest, faults, sightings, now) for old in distinct] for faults in range(target + 1)]
+    return Tolerance(
+        newest.epoch,
+        target,
+        max((faults for faults, each in enumerate(waits) if not any(ms for ms, _ in each)), default=0),
+        tuple(sorted({name for _, names in waits[target] for name in names})),
+        max((ms for ms, _ in waits[target]), default=0),
+        max((old.epoch + 1 for old in distinct if hostile_keys(old, newest) >= old.quorum.quorum), default=0),
+    )
+
+
+def _wait(old: EpochConfig, new: EpochConfig, faults: int, sightings: Sightings, now: int) -> tuple[int, list[str]]:
+    """Return the milliseconds until an epoch's last lease expires, and the members that keep the epoch open."""
+    hostile = hostile_keys(old, new, faults)
+    if hostile < old.quorum.weak:
+        return 0, []
+    # Only in a crash-tolerant epoch does a lease protect the members that lag. Otherwise all of them must have left.
+    may_lag = max(0, old.quorum.quorum - 1 - hostile) if old.fault_model is FaultModel.CRASH else 0
+    left_at = {
+        name: min((at for epoch, at in sightings.get(name, ()) if epoch > old.epoch), default=None)
+        for name in sorted(retained_members(old, new))
+    }
+    lagging = [name for name, at in left_at.items() if at is None]
+    if len(lagging) > may_lag:
+        return LEASE_MS, lagging
+    times = sorted(at for at in left_at.values() if at is not None)[: max(0, len(left_at) - may_lag)]
+    return (max(0, times[-1] + LEASE_MS - now) if times else 0), []
+
+
+def with_signers(first: EpochConfig, links: Sequence[EpochTransition], sightings: Sightings, own: str) -> Sightings:
+    """Add what the chain proves about members that are down: a signer of a handoff had entered the epoch that ended."""
+    signed = {
+        names[signer]: config.epoch
+        for config, link in zip((first, *(link.config for link in links)), links, strict=False)
+        for names in (config.names(),)
+        for signer in link.certificate.signers
+    }
+    return {**sightings} | {
+        name: [*sightings.get(name, ()), *((epoch, at) for later, at in sightings.get(own, ()) if later > epoch)]
+        for name, epoch in signed.items()
+    }

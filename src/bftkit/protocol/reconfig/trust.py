@@ -1,0 +1,119 @@
+"""How far the keys of an earlier epoch can still be trusted after a reconfiguration (decision 0099).
+
+The thresholds of an epoch assume that fewer than `Quorum.weak` of its keys are hostile. A reconfiguration can break
+this assumption in two ways: the next epoch tolerates more Byzantine members, or it removes a key. Nothing protects a
+removed key, so it counts as hostile forever.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import Self
+
+import msgspec
+
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.epoch import EpochConfig, Genesis
+from bftkit.core.ids import ReplicaIndex, digest_of
+from bftkit.core.membership import sorted_by_name
+from bftkit.core.quorum import FaultModel
+from bftkit.protocol.reconfig.change import keys_of
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition, links_to
+
+
+def hostile_keys(old: EpochConfig, new: EpochConfig, faults: int | None = None) -> int:
+    """Return how many member keys of an earlier epoch an attacker may hold during a later epoch.
+
+    `faults` is the number of Byzantine members in the later epoch; by default as many as it tolerates.
+    """
+    retained = len(retained_voters(old, new))
+    return len(old.members) - retained + min(retained, new.quorum.weak - 1 if faults is None else faults)
+
+
+def retained_voters(old: EpochConfig, new: EpochConfig) -> list[ReplicaIndex]:
+    """Return the indices, in an earlier epoch, of the members that have the same key and a vote in a later epoch."""
+    keys = keys_of(new.members)
+    return [index for index, each in enumerate(sorted_by_name(old.members)) if keys.get(each.name) == each.public_key]
+
+
+def exceeds_fault_bound(old: EpochConfig, new: EpochConfig) -> bool:
+    """Return whether more keys of an earlier epoch may be hostile during a later epoch than it tolerates."""
+    return hostile_keys(old, new) >= old.quorum.weak
+
+
+def includes_correct_member(signers: Collection[ReplicaIndex], old: EpochConfig, new: EpochConfig) -> bool:
+    """Return whether some members of an earlier epoch include one that is correct during a later epoch."""
+    return sum(index in signers for index in retained_voters(old, new)) >= new.quorum.weak
+
+
+def needs_certified_log(config: EpochConfig, later: Sequence[EpochTransition]) -> bool:
+    """Return whether only the handoff proves the log of an epoch, given the known transitions after that epoch.
+
+    A commit of a crash-tolerant epoch needs a lease, and an ended epoch grants none. A commit proof is no better once
+    too many keys may be hostile: together with a correct member's vote from an abandoned view, they form a quorum.
+    """
+    return any(config.fault_model is FaultModel.CRASH or exceeds_fault_bound(config, link.config) for link in later)
+
+
+def last_true_height(genesis: Genesis, stable: CheckpointCertificate, later: Sequence[EpochTransition]) -> int:
+    """Return the height up to which a log that the handoff has not verified is known to be true.
+
+    That is its stable checkpoint if the fault bound of the epoch still holds, or if a correct member has signed both
+    the checkpoint and the handoff. Otherwise it is the start of the epoch, because
+    deceived and Byzantine members may have been a majority.
+    """
+    both = set(stable.certificate.signers if stable.certificate else ()) & set(later[0].certificate.signers)
+    is_sound = not any(exceeds_fault_bound(genesis.config, link.config) for link in later)
+    is_true = is_sound or includes_correct_member(both, genesis.config, later[-1].config)
+    return (stable.checkpoint if is_true else genesis.start).height
+
+
+def first_fork(one: Sequence[EpochTransition], other: Sequence[EpochTransition]) -> int | None:
+    """Return the first epoch in which two chains with the same start differ; None if one continues the other."""
+    pairs = ((a.genesis(), b.genesis()) for a, b in zip(one, other, strict=False) if a != b)
+    return next((a.config.epoch for a, b in pairs if a.digest() != b.digest()), None)
+
+
+class TrustAnchor(msgspec.Struct, frozen=True, array_like=True):
+    """The newest epoch that a verifier knows to be genuine."""
+
+    epoch: int
+    genesis: bytes
+    """Digest of the epoch's genesis."""
+    signers: bytes
+    """Digest of the members' keys and the fault model."""
+
+    @classmethod
+    def of(cls, first: Genesis, links: Sequence[EpochTransition] = ()) -> Self:
+        """Return the anchor at the end of a verified chain."""
+        genesis = links[-1].genesis() if links else first
+        return cls(genesis.config.epoch, genesis.digest(), _signers_digest(genesis.config))
+
+    def proof_problem(
+        self, first: Genesis, links: Sequence[EpochTransition], checkpoint: CheckpointCertificate
+    ) -> str | None:
+        """Return why the signers of a proof's checkpoint are not trusted, or None.
+
+        The signers must have the keys and the fault model of the newest known epoch. That is the anchor's epoch, or the
+        last epoch of the proof if its chain continues from the anchor. Comparing heights would not suffice, because old
+        keys can sign any height.
+
+        Args:
+            first: The first genesis in the proof.
+            links: The transitions in the proof. The caller has verified their signatures.
+            checkpoint: The checkpoint in the proof.
+        """
+        newest = self
+        if len(links) >= self.epoch:
+            if self.of(first, links[: self.epoch]) != self:
+                return f"the proof has another epoch {self.epoch} than the trust anchor"
+            newest = self.of(first, links)
+        signed = self.of(first, links_to(links, checkpoint))
+        if signed.signers == newest.signers:
+            return None
+        return (
+            f"the proof is signed in epoch {signed.epoch}, but epoch {newest.epoch} has other keys or another fault "
+            "model: request a new proof"
+        )
+
+
+def _signers_digest(config: EpochConfig) -> bytes:
+    return digest_of("signers", (config.fault_model, sorted(keys_of(config.members).values())))

@@ -1,0 +1,71 @@
+"""Prove the value of one key, or its absence, against the state root of a checkpoint.
+
+A proof is the beginning of the state's stream, and then for each piece of the value the nodes from the root to its
+leaf. Of the other rows in that leaf it shows the hashes alone.
+"""
+
+from collections.abc import Sequence
+from typing import Annotated
+
+from msgspec import Meta
+
+from bftkit.core.bounds import Payload
+from bftkit.core.checkpoint import Checkpoint
+from bftkit.errors import StateDamaged
+from bftkit.protocol.state.nodes import (
+    HASHED_BYTES,
+    PIECE_BYTES,
+    SLOT,
+    SLOTS_BYTES,
+    NodeStore,
+    check_inner,
+    child_of,
+    digit_of,
+    encode_leaf,
+    open_leaf,
+    open_record,
+    path_of,
+)
+from bftkit.protocol.state.stream import Trees
+from bftkit.protocol.state.tree import record_in
+
+ProofSteps = Annotated[tuple[Payload, ...], Meta(max_length=1 << 19)]
+"""The nodes in a proof. The longest row has 4,097 pieces, and the path to each has at most 65 nodes."""
+
+
+def prove_value(nodes: NodeStore, trees: Trees, key: bytes) -> list[bytes]:
+    """Return the proof for a key of the application. Raises StateDamaged."""
+    proof, piece = [trees.top], 0
+    while True:
+        path, ref, depth = path_of(key, piece), trees.application, 0
+        while not ref[2]:
+            node = nodes.inner(ref)
+            proof.append(node[:SLOTS_BYTES])
+            ref, depth = child_of(node, digit_of(path, depth)), depth + 1
+        records = nodes.leaf(ref)
+        record = record_in(records, path)
+        if records:
+            proof.append(encode_leaf([each if each is record else each[:HASHED_BYTES] for each in records]))
+        if record is None or len(open_record(record)[2]) < PIECE_BYTES:
+            return proof
+        piece += 1
+
+
+def proved_value(checkpoint: Checkpoint, key: bytes, proof: Sequence[bytes]) -> bytes | None:
+    """Return the value that a key has at a checkpoint, or None if it has none; StateDamaged if the proof is wrong."""
+    steps = iter(proof)
+    trees = Trees.from_top(next(steps, b""))
+    if not trees.are_of(checkpoint):
+        raise StateDamaged("the proof is of another state than the certified one")
+    pieces: list[bytes] = []
+    while True:
+        path, ref, depth = path_of(key, len(pieces)), trees.application, 0
+        while not ref[2]:
+            node = check_inner(ref, next(steps, b""))
+            ref, depth = (*SLOT.unpack_from(node, digit_of(path, depth) * SLOT.size), 0), depth + 1
+        record = record_in(open_leaf(ref, next(steps, b"")), path) if ref[1] else None
+        if record is None:
+            return None
+        pieces.append(open_record(record)[2])
+        if len(pieces[-1]) < PIECE_BYTES:
+            return b"".join(pieces)

@@ -1,0 +1,124 @@
+"""Sign with Ed25519 keys, and verify signatures by the same rules on every replica.
+
+Libraries differ in which malformed keys and signatures they accept (Chalkias, Garillot and Nikolaenko, "Taming the many
+EdDSAs", 2020), and two replicas with different verdicts would reach different states. So every signature is verified by
+ed25519-zebra, by the rules of ZIP-215: S < L, points may have non-canonical encodings, and the equation has the
+cofactor. `STATEMENT_VERSION` stands for these rules, too.
+"""
+
+from collections.abc import Callable, Iterable
+from hashlib import sha256
+from time import perf_counter_ns
+from typing import Final, NoReturn
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from ed25519_zebra import ed_verify  # type: ignore[import-untyped]
+
+from bftkit.core.ids import SIGNATURE_BYTES
+from bftkit.core.statement import SignedBytes
+from bftkit.errors import ConfigurationError
+from bftkit.protocol.wire.run_key import is_signed_by_run_key
+
+SEED_BYTES: Final = 32
+"""The length of a private seed."""
+
+
+class SigningKey:
+    """A private Ed25519 key; its repr, errors and pickles never contain the secret."""
+
+    __slots__ = ("_key", "public_key", "sign")
+
+    def __init__(self, seed: bytes) -> None:
+        if len(seed) != SEED_BYTES:
+            raise ConfigurationError(f"a signing key's seed has {SEED_BYTES} bytes, not {len(seed)}")
+        self._key = Ed25519PrivateKey.from_private_bytes(seed)
+        self.public_key: bytes = self._key.public_key().public_bytes_raw()
+        """The 32 bytes of the public key."""
+        # The method of the library itself, which saves a call for each signature.
+        self.sign: Callable[[bytes], bytes] = self._key.sign
+        """Return the 64-byte signature of some bytes (40 microseconds)."""
+
+    @classmethod
+    def generate(cls) -> "SigningKey":
+        """Return a new key from the operating system's random source."""
+        return cls(Ed25519PrivateKey.generate().private_bytes_raw())
+
+    def seed(self) -> bytes:
+        """Return the secret seed, to write it to a file."""
+        return self._key.private_bytes_raw()
+
+    def __repr__(self) -> str:
+        return f"<SigningKey of {self.public_key.hex()[:16]}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise ConfigurationError("a signing key is not pickled or copied")
+
+
+def verify(public_key: bytes, statement: bytes, signature: bytes) -> bool:
+    """Return whether the signature is valid; never raises, for any bytes (50 microseconds).
+
+    For the few messages of bftkit that a member's run key may sign, that key's signature is valid too.
+    """
+    is_valid: bool = ed_verify(signature, statement, public_key)
+    return is_valid or is_signed_by_run_key(verify, public_key, statement, signature)
+
+
+class SignatureVerifier:
+    """Verifies signatures and caches the valid ones, so that a certificate costs only the votes not seen before.
+
+    Invalid signatures are not cached, as a Byzantine member could fill the cache with them. The cache holds at most
+    `capacity` signatures in two generations; when the younger is full, the older is dropped.
+    """
+
+    __slots__ = ("_old", "_young", "_young_limit", "average_us", "hits", "misses")
+
+    def __init__(self, capacity: int = 65_536) -> None:
+        self._young: set[SignedBytes] = set()
+        self._old: set[SignedBytes] = set()
+        self._young_limit = max(1, capacity // 2)
+        self.hits: int = 0
+        """Number of claims found in the cache."""
+        self.misses: int = 0
+        """Number of claims that had to be verified."""
+        self.average_us: float = 50.0
+        """How long the last few hundred valid ones took on average, in microseconds. It grows if other threads or
+        processes take the processor."""
+
+    def __len__(self) -> int:
+        return len(self._young) + len(self._old)
+
+    def verify(self, public_key: bytes, statement: bytes, signature: bytes) -> bool:
+        """Return whether the signature is valid."""
+        # The digest stands for the statement, so every entry of the cache has the same size, however long the
+        # statements are.
+        claim = (public_key, sha256(statement).digest(), signature)
+        if self._is_cached(claim):
+            self.hits += 1
+            return True
+        if signature[SIGNATURE_BYTES:]:
+            # The two parts are counted and cached singly, so a run's certificate is verified once.
+            return is_signed_by_run_key(self.verify, public_key, statement, signature)
+        self.misses += 1
+        began_ns = perf_counter_ns()
+        if not verify(public_key, statement, signature):
+            return False  # not measured: some invalid signatures take no time
+        self.average_us += ((perf_counter_ns() - began_ns) / 1_000 - self.average_us) / 256
+        self._cache(claim)
+        return True
+
+    def unknown(self, claims: Iterable[SignedBytes]) -> list[SignedBytes]:
+        """Return the claims that are not in the cache."""
+        return [claim for claim in claims if not self._is_cached((claim[0], sha256(claim[1]).digest(), claim[2]))]
+
+    def add(self, public_key: bytes, statement: bytes, signature: bytes) -> None:
+        """Cache a signature that another process has verified, or that this node has made."""
+        self._cache((public_key, sha256(statement).digest(), signature))
+
+    def _is_cached(self, claim: SignedBytes) -> bool:
+        return claim in self._young or claim in self._old
+
+    def _cache(self, claim: SignedBytes) -> None:
+        # Dropping a whole generation needs no order of use for each entry, as a least-recently-used cache would.
+        if len(self._young) >= self._young_limit:
+            self._old, self._young = self._young, set()
+        self._young.add(claim)

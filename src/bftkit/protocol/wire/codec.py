@@ -1,0 +1,58 @@
+"""Encode messages as msgpack, and accept only the canonical encoding of each message.
+
+All replicas must agree on which bytes are a valid message, and hash the same bytes for it. So a decoded message is
+encoded again and compared with the input (about 0.1 microseconds for a vote).
+"""
+
+from collections.abc import Callable
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from bftkit.core.bounds import unbounded_fields
+from bftkit.errors import ConfigurationError, MalformedMessage
+from bftkit.protocol.wire.framing import Buffer
+
+M = TypeVar("M")
+
+_REFUSED = (msgspec.MsgspecError, RecursionError, ValueError, TypeError, OverflowError)
+"""What msgspec, a message's `__post_init__` or the interpreter raises on malformed bytes."""
+
+
+class Codec(Generic[M]):
+    """Encodes and decodes the messages of one union type.
+
+    Raises ConfigurationError unless every field in the union is bounded, see `bftkit.core.bounds`.
+    """
+
+    __slots__ = ("_decode", "encode")
+
+    def __init__(self, union_type: Any) -> None:
+        if unbounded := unbounded_fields(union_type):
+            raise ConfigurationError(f"{union_type} cannot be a message: {'; '.join(unbounded)}")
+        self.encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(order="deterministic").encode
+        """Return the canonical encoding of a message."""
+        self._decode = msgspec.msgpack.Decoder(union_type).decode
+
+    def decode(self, data: Buffer) -> M:
+        """Return the message; raise `MalformedMessage`, and nothing else, for bytes that are no canonical encoding."""
+        try:
+            message: M = self._decode(data)
+            canonical = same_bytes(self.encode(message), data)
+        except _REFUSED as error:
+            # Without `from None`, a traceback would also print the original text, which may quote bytes of the peer.
+            raise MalformedMessage(_explain(error)) from None
+        if not canonical:
+            raise MalformedMessage("the message is not in its canonical encoding")
+        return message
+
+
+def same_bytes(encoded: bytes, data: Buffer) -> bool:
+    """Return whether two buffers are equal. `==` compares a memoryview item by item, a hundred times as slowly."""
+    return len(encoded) == len(data) and encoded.startswith(data)
+
+
+def _explain(error: Exception) -> str:
+    """Return a short, printable reason, as the text of the error may quote bytes of the peer."""
+    text = "nested too deeply" if isinstance(error, RecursionError) else str(error)
+    return text[:200].encode("unicode_escape").decode("ascii")

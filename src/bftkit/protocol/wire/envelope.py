@@ -1,0 +1,76 @@
+"""Route a message without decoding it: the envelope names its group, epoch and lane.
+
+The message itself stays encoded until a worker has made the cheap checks. Batch bodies have a layout of their own, with
+the blob at the end, so that the blob is never copied between the socket and the disk.
+"""
+
+from struct import Struct as Layout
+from typing import Annotated, Final
+
+import msgspec
+
+from bftkit.core.batch import MAX_HEADER_BYTES
+from bftkit.core.bounds import Number
+from bftkit.errors import MalformedMessage
+from bftkit.protocol.wire.codec import same_bytes
+from bftkit.protocol.wire.framing import Buffer
+
+LANE_KEY_BYTES: Final = 32
+"""Greatest length of a lane key."""
+
+
+class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The routing header of a message between replicas. The sender is known from the authenticated connection."""
+
+    group: Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
+    """Number of the replicated log that the message belongs to."""
+    epoch: Number
+    """The epoch that the message belongs to."""
+    lane_key: Annotated[bytes, msgspec.Meta(max_length=LANE_KEY_BYTES)]
+    """Id of the message's subject, such as a proposal; messages with equal keys are verified in one lane."""
+    kind: Annotated[int, msgspec.Meta(ge=0, le=255)]
+    """Number of the codec for the body."""
+    body: msgspec.Raw
+    """The encoded message."""
+
+
+# No fixed order is needed here, as the envelope has neither dictionaries nor sets.
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Envelope).decode
+_U16 = Layout(">H")
+
+
+def encode_envelope(group: int, epoch: int, lane_key: bytes, kind: int, body: bytes) -> bytes:
+    """Return the payload of a frame; `body` is an encoded message."""
+    return _encode(Envelope(group, epoch, lane_key, kind, msgspec.Raw(body)))
+
+
+def decode_envelope(payload: Buffer) -> Envelope:
+    """Return the envelope with its body still encoded, a view into `payload`; raises `MalformedMessage`."""
+    try:
+        envelope = _decode(payload)
+        canonical = same_bytes(_encode(envelope), payload)
+    except (msgspec.MsgspecError, RecursionError, ValueError) as error:
+        raise MalformedMessage(f"not an envelope: {type(error).__name__}") from None
+    if not canonical:
+        raise MalformedMessage("the envelope is not in its canonical encoding")
+    return envelope
+
+
+def encode_body(header: bytes, blob: Buffer) -> list[Buffer]:
+    """Return the payload of a BODY or REQUEST frame as buffers: u16 header length, header, blob (not copied)."""
+    if len(header) > MAX_HEADER_BYTES:
+        raise MalformedMessage(f"a body header of {len(header)} bytes: at most {MAX_HEADER_BYTES} are accepted")
+    return [_U16.pack(len(header)) + header, blob]
+
+
+def decode_body(payload: Buffer) -> tuple[bytes, memoryview]:
+    """Return the header and a view of the blob; raises `MalformedMessage` if the payload is too short."""
+    view = memoryview(payload)
+    if len(view) < _U16.size:
+        raise MalformedMessage("a body without a header")
+    (length,) = _U16.unpack_from(view)
+    end = _U16.size + length
+    if length > MAX_HEADER_BYTES or end > len(view):
+        raise MalformedMessage(f"a body header of {length} bytes in a payload of {len(view)}")
+    return bytes(view[_U16.size : end]), view[end:]

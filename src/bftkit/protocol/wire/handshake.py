@@ -1,0 +1,507 @@
+"""The mutual handshake, sans-I/O: each side proves its identity, and is matched to a member of the cluster.
+
+It runs over an established channel: mutual TLS, or a plain socket in tests and with an explicit insecure setting. TLS
+proves possession of a certificate. The handshake binds the consensus key to that channel, as each side signs both
+hellos, and each hello names the digest of the certificate that its sender presented::
+
+    initiator                     responder
+        HELLO  ─────────────────────▶
+               ◀───────────────────── HELLO, PROOF
+        PROOF  ─────────────────────▶
+    REFUSE, from either side at any time, ends it with a reason
+
+The pattern is SIGMA (Krawczyk, CRYPTO 2003) without the key exchange, which TLS has done: sign both nonces and both
+identities. The caller supplies the nonces. `Handshake._check_channel` matches the certificate to the claimed name, and
+`Handshake._check_member` matches the name and the signing key to a member.
+
+Each hello begins with the range of protocol versions that its sender speaks, and both sides use the highest common one.
+The signatures cover both ranges, so an attacker cannot force an older version.
+"""
+
+from collections.abc import Mapping
+from hashlib import sha256
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from bftkit.core.bounds import Number
+from bftkit.core.epoch import Revocation
+from bftkit.core.ids import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, RUN_SIGNATURE_BYTES, SIGNATURE_BYTES
+from bftkit.core.public_key import public_key_problem
+from bftkit.core.statement import PrivateKey
+from bftkit.errors import ConfigurationError, HandshakeRefused, MalformedMessage, WireError
+from bftkit.protocol.wire.auth import verify
+from bftkit.protocol.wire.codec import Codec
+from bftkit.protocol.wire.framing import Frame, FrameType, frame_header
+from bftkit.protocol.wire.run_key import certificate_in
+from bftkit.protocol.wire.sanitize import printable
+from bftkit.protocol.wire.shared_settings import (
+    PROGRAM_SETTING,
+    SHOWN_VALUE_BYTES,
+    SKIP_SETTING,
+    differences,
+    differing_keys,
+)
+
+NONCE_BYTES: Final = 32
+"""The length of a nonce; each handshake needs a fresh one."""
+MAX_CONFIG_KEYS: Final = 128
+"""Greatest number of settings in a hello."""
+# Two texts of this length fit into a REFUSE frame of 4 KiB, even with four bytes for each character.
+REASON_CHARACTERS: Final = 400
+"""Greatest length of a refusal's reason."""
+
+Role = Literal["peer", "observer", "client", "admin"]
+"""The role of one side for the other: a member or learner, an observer, a client or an operator."""
+CertificateRole = Literal["node", "observer", "client", "admin"]
+"""The role in a TLS certificate."""
+
+CERTIFICATE_ROLES: Final[Mapping[str, CertificateRole]] = {
+    "peer": "node",
+    "observer": "observer",
+    "client": "client",
+    "admin": "admin",
+}
+"""The certificate role that each role requires."""
+_REPLICAS: Final = frozenset({"peer"})
+
+_Name = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
+_Digest = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+_OptionalDigest = Annotated[bytes, msgspec.Meta(max_length=32)]
+_Setting = tuple[
+    Annotated[str, msgspec.Meta(min_length=1, max_length=64)],
+    Annotated[bytes, msgspec.Meta(max_length=SHOWN_VALUE_BYTES)],
+]
+
+
+class ChannelIdentity(msgspec.Struct, frozen=True):
+    """The identity in the other side's TLS certificate."""
+
+    role: str
+    """"node", "observer", "client" or "admin"."""
+    name: str
+    """The name of the certificate's owner."""
+    certificate_digest: bytes
+    """SHA-256 of the certificate's signed part."""
+    is_reader: bool = False
+    """Whether the certificate grants the right to read blocks and proofs."""
+
+
+class PeerIdentity(msgspec.Struct, frozen=True):
+    """The authenticated identity of the other side."""
+
+    role: str
+    """Its `Role`."""
+    name: str
+    """Its name."""
+    public_key: bytes
+    """The key that it signs with."""
+    epoch: int
+    """The epoch that it was in when it connected."""
+    protocol: int = PROTOCOL_VERSION
+    """The highest protocol version that both sides speak: that of all further messages on this connection."""
+    certificate_digest: bytes = b""
+    """SHA-256 of its certificate's signed part; empty on an insecure channel."""
+    is_reader: bool = False
+    """As in `ChannelIdentity`."""
+
+
+class HelloMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The first message of each side."""
+
+    cluster: _Name
+    """The cluster that the sender belongs to."""
+    genesis: _OptionalDigest
+    """Digest of the cluster's first epoch; empty if a client does not know it."""
+    role: Role
+    """The role that the sender wants to have for the receiver."""
+    name: _Name
+    """The sender's name."""
+    epoch: Number
+    """The epoch that the sender is in."""
+    config_digest: _OptionalDigest
+    """Digest of all consensus-critical settings in that epoch."""
+    config: Annotated[tuple[_Setting, ...], msgspec.Meta(max_length=MAX_CONFIG_KEYS)]
+    """Each setting with its value, sorted by setting, so that a refusal can say what differs."""
+    nonce: _Digest
+    """Random bytes, new for each handshake."""
+    certificate_digest: _OptionalDigest
+    """SHA-256 of the sender's certificate's signed part; empty on an insecure channel."""
+    public_key: _Digest
+    """The key that signs the sender's proof."""
+
+
+class ProofMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The signature over both hellos."""
+
+    signature: Annotated[bytes, msgspec.Meta(min_length=SIGNATURE_BYTES, max_length=RUN_SIGNATURE_BYTES)]
+    """By the key in the sender's hello, or by a run key that it has certified."""
+
+
+class RefuseMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The reason why the sender closes the connection."""
+
+    reason: Annotated[str, msgspec.Meta(max_length=REASON_CHARACTERS)]
+    """The reason, as text."""
+    key: Annotated[str, msgspec.Meta(max_length=REASON_CHARACTERS)] = ""
+    """The settings that differ, with the values of both sides, if that is the reason."""
+
+
+class LocalIdentity(msgspec.Struct, frozen=True):
+    """The identity of this side, from which its hello is made."""
+
+    cluster: str
+    """The cluster that this side belongs to."""
+    role: Role
+    """The role that it wants to have for the other side."""
+    name: str
+    """Its name."""
+    key: PrivateKey
+    """The key that signs its proof."""
+    nonce: bytes
+    """`NONCE_BYTES` random bytes, new for each handshake."""
+    genesis: bytes = b""
+    """Digest of the cluster's first epoch; empty if a client does not know it."""
+    epoch: int = 0
+    """The epoch that it is in."""
+    config_digest: bytes = b""
+    """Digest of its consensus-critical settings."""
+    config: tuple[tuple[str, bytes], ...] = ()
+    """The result of `shown_settings` for these settings."""
+    certificate_digest: bytes = b""
+    """SHA-256 of its own certificate's signed part; empty on an insecure channel."""
+    protocols: tuple[int, int] = (OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION)
+    """The oldest and the newest protocol version that it speaks."""
+    newer_keys: tuple[PrivateKey, ...] = ()
+    """Keys by which members in a later epoch may know it, the newest first; a handshake uses only `key`."""
+    revoked: tuple[Revocation, ...] = ()
+    """The certificates of clients and observers that it refuses."""
+
+
+# The codecs accept canonical encodings only, so a signature over the bytes of a hello is one over its content.
+_HELLO: Codec[HelloMessage] = Codec(HelloMessage)
+_PROOF: Codec[ProofMessage] = Codec(ProofMessage)
+_REFUSE: Codec[RefuseMessage] = Codec(RefuseMessage)
+_DOMAIN: Final = b"bftkit/handshake"
+_VERSION_BYTES: Final = 2
+_FIRST_UPGRADABLE: Final = 3
+"""The first protocol version from which a running cluster can be upgraded."""
+OTHER_GENESIS: Final = "another genesis"
+"""In the reason of a refusal, if the two sides belong to different groups or began differently."""
+OTHER_ROLE: Final = "role"
+"""The `key` in the refusal of a client at the port for members, and the reverse."""
+REVOKED: Final = "revoked"
+"""The `key` in the refusal of a revoked certificate."""
+_OTHER_KEY: Final = "the key of {!r} is not the registered one"
+
+
+def revocation_problem(local: LocalIdentity, name: str, certificate_digest: bytes) -> str | None:
+    """Return why a client is refused, or None. Without TLS there is no certificate, so the claimed name decides."""
+    for each in local.revoked:
+        if each.certificate == certificate_digest or (not certificate_digest and each.name == name):
+            return f"the operators have revoked the certificate of {name!r} in epoch {each.epoch}"
+    return None
+
+
+def refuse_frame(reason: str, key: str = "") -> bytes:
+    """Return the frame that tells the other side why this side closes the connection."""
+    return _frame(FrameType.REFUSE, _REFUSE.encode(RefuseMessage(reason[:REASON_CHARACTERS], key[:REASON_CHARACTERS])))
+
+
+class Handshake:
+    """One side of one handshake.
+
+    Send the frames that `start` and each `receive` return, in order, until `finished` is true. Then `result` is the
+    identity of the other side, or raises `HandshakeRefused`. The last frame of a side that refuses holds the reason.
+    """
+
+    def __init__(
+        self,
+        local: LocalIdentity,
+        *,
+        initiator: bool,
+        members: Mapping[str, bytes],
+        channel: ChannelIdentity | None,
+        accepted_roles: frozenset[str] = frozenset({"peer"}),
+        expected_name: str | None = None,
+        checks_members: bool = True,
+        newest_runs: dict[bytes, int] | None = None,
+    ) -> None:
+        """Prepare; `members` maps the names that may connect as peers to their public keys.
+
+        These are the members of the current epoch and, during a reconfiguration, those of the next one. `channel` is
+        the identity in the other side's certificate, None on an insecure channel. `accepted_roles` are the roles that
+        the other side may have here. `expected_name` is the member that an initiator has dialled. Without
+        `checks_members`, a replica of this cluster may have any name and key: for a client that verifies all it gets.
+        `newest_runs` has the highest run number that each member's key has shown; the handshakes of a port share it.
+        """
+        self._local = local
+        self._initiator = initiator
+        self._members = members
+        self._channel = channel
+        self._accepted_roles = accepted_roles
+        self._expected_name = expected_name
+        self._checks_members = checks_members
+        self._newest_runs = {} if newest_runs is None else newest_runs
+        self._own_hello = _encode_hello(local)
+        self._remote: HelloMessage | None = None
+        # The digests of both hellos. Their nonces are new each time, so a recorded proof is of no use in another
+        # handshake.
+        self._transcript = b""
+        self._protocol = 0
+        self._result: PeerIdentity | None = None
+        self.failure: WireError | None = None
+        """Why the handshake ended without an identity."""
+
+    @property
+    def finished(self) -> bool:
+        """Return whether the handshake has succeeded or failed."""
+        return self._result is not None or self.failure is not None
+
+    @property
+    def result(self) -> PeerIdentity:
+        """The authenticated identity of the other side; raises the reason if the handshake failed."""
+        if self.failure is not None:
+            raise self.failure
+        if self._result is None:
+            raise WireError("the handshake has not finished")
+        return self._result
+
+    @property
+    def is_key_refused(self) -> bool:
+        """Return whether the other side has refused this one because it knows it by another key."""
+        return _OTHER_KEY.format(self._local.name) in str(self.failure or "")
+
+    def start(self) -> list[bytes]:
+        """Return the frames to send first; only the initiator has one."""
+        return [_frame(FrameType.HELLO, self._own_hello)] if self._initiator else []
+
+    def receive(self, frame: Frame) -> list[bytes]:
+        """Handle one frame of the other side; return the frames to send."""
+        # This comes before `finished`: the initiator has finished when it sends its PROOF, and the responder may still
+        # refuse that.
+        if frame.type is FrameType.REFUSE:
+            self._result = None
+            # If this side has refused before, its own reason is the cause and stays.
+            self.failure = self.failure or _remote_refusal(frame)
+            return []
+        # A frame that was under way when this side refused needs no second refusal.
+        if self.finished:
+            return []
+        try:
+            if frame.type is FrameType.HELLO and self._remote is None:
+                return self._on_hello(bytes(frame.payload))
+            if frame.type is FrameType.PROOF and self._remote is not None:
+                return self._on_proof(self._remote, bytes(frame.payload))
+        except HandshakeRefused as refusal:
+            return self._fail(refusal)
+        except MalformedMessage as error:
+            return self._fail(HandshakeRefused(f"malformed {frame.type.name}: {error}"))
+        return self._fail(HandshakeRefused(f"unexpected {frame.type.name} frame during the handshake"))
+
+    def _fail(self, refusal: HandshakeRefused) -> list[bytes]:
+        self.failure = refusal
+        return [refuse_frame(refusal.reason, refusal.key)]
+
+    def _on_hello(self, payload: bytes) -> list[bytes]:
+        self._protocol = _common_protocol(self._local, payload)
+        remote = _decode_hello(payload)
+        self._check(remote)
+        self._remote = remote
+        # Both sides must sign the same bytes, so the initiator's hello is always first.
+        pair = (self._own_hello, payload) if self._initiator else (payload, self._own_hello)
+        self._transcript = b"".join(sha256(hello).digest() for hello in pair)
+        if self._initiator:
+            return []
+        # The responder can sign at once, since it has both nonces. This saves a round trip.
+        return [_frame(FrameType.HELLO, self._own_hello), self._proof()]
+
+    def _on_proof(self, remote: HelloMessage, payload: bytes) -> list[bytes]:
+        proof = _PROOF.decode(payload)
+        if not verify(remote.public_key, self._statement(initiator=not self._initiator), proof.signature):
+            raise HandshakeRefused(f"the proof of {remote.name!r} is not signed by its key")
+        self._check_run(remote, proof.signature)
+        self._result = PeerIdentity(
+            remote.role,
+            remote.name,
+            remote.public_key,
+            remote.epoch,
+            self._protocol,
+            remote.certificate_digest,
+            self._channel is not None and self._channel.is_reader,
+        )
+        # The initiator proves its identity only after it has verified the responder's.
+        return [self._proof()] if self._initiator else []
+
+    def _check_run(self, remote: HelloMessage, signature: bytes) -> None:
+        """Refuse a member's run key once a later one has connected: it may have been stolen."""
+        certificate = certificate_in(remote.public_key, signature)
+        if certificate is None or self._members.get(remote.name) != remote.public_key:
+            return
+        newest = self._newest_runs.get(remote.public_key, 0)
+        if certificate.number < newest:
+            raise HandshakeRefused(
+                f"{remote.name!r} has the key of run {certificate.number}, but run {newest} has connected since: "
+                "stop any other node of this member, and restart this one"
+            )
+        self._newest_runs[remote.public_key] = certificate.number
+
+    def _proof(self) -> bytes:
+        signature = self._local.key.sign(self._statement(initiator=self._initiator))
+        return _frame(FrameType.PROOF, _PROOF.encode(ProofMessage(signature)))
+
+    def _statement(self, *, initiator: bool) -> bytes:
+        """Return what a side signs; it includes the side, so that a proof cannot be replayed to its author."""
+        side = b"initiator" if initiator else b"responder"
+        # Each part is preceded by its length, so no other parts give the same bytes. The domain keeps this signature
+        # apart from votes, which the same key signs.
+        parts = (_DOMAIN, self._protocol.to_bytes(_VERSION_BYTES), side, self._transcript)
+        return b"".join(len(part).to_bytes(2) + part for part in parts)
+
+    def _check(self, remote: HelloMessage) -> None:
+        """Raise `HandshakeRefused` with the first reason for refusing the sender of this hello."""
+        local = self._local
+        if remote.cluster != local.cluster:
+            raise HandshakeRefused(f"cluster {remote.cluster!r}; this is cluster {local.cluster!r}")
+        self._check_genesis(remote)
+        if remote.role not in self._accepted_roles:
+            raise HandshakeRefused(f"role {remote.role!r} is not accepted on this connection", OTHER_ROLE)
+        self._check_channel(remote)
+        if remote.role not in _REPLICAS and (
+            problem := revocation_problem(local, remote.name, remote.certificate_digest)
+        ):
+            raise HandshakeRefused(problem, REVOKED)
+        if self._expected_name is not None and remote.name != self._expected_name:
+            raise HandshakeRefused(f"{remote.name!r} answers at the address of {self._expected_name!r}")
+        problem = public_key_problem(remote.public_key)
+        if problem is not None:
+            raise HandshakeRefused(problem)
+        # The replica has connected to itself, or two nodes were started with one key.
+        if remote.public_key == local.key.public_key:
+            raise HandshakeRefused("the other side uses this side's own key")
+        # An observer needs no entry in `members`. But one that uses a member's name must have that member's key.
+        if remote.role == "peer" or (remote.role == "observer" and remote.name in self._members):
+            self._check_member(remote)
+        if remote.role in _REPLICAS and local.role in _REPLICAS:
+            self._check_config(remote)
+
+    def _check_genesis(self, remote: HelloMessage) -> None:
+        # Clients may start with the name of the cluster alone. Replicas always know their genesis, so two of them must
+        # agree.
+        optional = remote.role not in _REPLICAS or self._local.role not in _REPLICAS
+        if optional and not (remote.genesis and self._local.genesis):
+            return
+        if remote.genesis != self._local.genesis:
+            is_comparable = not optional and remote.epoch == self._local.epoch
+            raise HandshakeRefused(
+                f"{OTHER_GENESIS}: {remote.genesis.hex()[:16] or 'none'}, here {self._local.genesis.hex()[:16]}",
+                self._differences(remote) if is_comparable else "",
+            )
+
+    def _check_channel(self, remote: HelloMessage) -> None:
+        """Match the hello to the TLS certificate: its digest, the role and the name must be the same."""
+        channel = self._channel
+        if channel is None:
+            # The other side presented a certificate that never arrived here: a proxy between the two may end the TLS
+            # connection.
+            if remote.certificate_digest:
+                raise HandshakeRefused("a certificate is claimed on a connection without TLS")
+            return
+        if remote.certificate_digest != channel.certificate_digest:
+            raise HandshakeRefused("the certificate of the hello is not the certificate of the connection")
+        if channel.role != CERTIFICATE_ROLES[remote.role]:
+            raise HandshakeRefused(f"a certificate for role {channel.role!r} cannot be used as {remote.role!r}")
+        if channel.name != remote.name:
+            raise HandshakeRefused(f"the certificate of {channel.name!r} cannot be used as {remote.name!r}")
+
+    def _check_member(self, remote: HelloMessage) -> None:
+        if not self._checks_members:
+            return
+        registered = self._members.get(remote.name)
+        if registered is None:
+            raise HandshakeRefused(f"{remote.name!r} is not a member of epoch {self._local.epoch}")
+        if registered != remote.public_key:
+            shown = f"it has {remote.public_key.hex()[:16]}, {self._local.name} expects {registered.hex()[:16]}"
+            raise HandshakeRefused(f"{_OTHER_KEY.format(remote.name)}: {shown}")
+
+    def _check_config(self, remote: HelloMessage) -> None:
+        """Compare the settings if both sides are in the same epoch; a side that is behind gets them from the log."""
+        local = self._local
+        # A replica in an earlier epoch must be let in: it needs this connection to catch up.
+        ours, theirs = dict(local.config), dict(remote.config)
+        if ours.get(SKIP_SETTING) != theirs.get(SKIP_SETTING):
+            here, there = ({SKIP_SETTING: of.get(SKIP_SETTING, b"")} for of in (ours, theirs))
+            named = differences(local.name, here, remote.name, there)
+            raise HandshakeRefused("the members would not execute the same commands", named)
+        if remote.epoch != local.epoch or (remote.config_digest, remote.config) == (local.config_digest, local.config):
+            return
+        if differing_keys(ours, theirs) == [PROGRAM_SETTING]:
+            advice = "the members run different programs: all founders must first start with the same schema"
+            raise HandshakeRefused(advice, PROGRAM_SETTING)
+        raise HandshakeRefused(
+            f"the settings of epoch {local.epoch} differ", self._differences(remote) or "config_digest"
+        )
+
+    def _differences(self, remote: HelloMessage) -> str:
+        return differences(self._local.name, dict(self._local.config), remote.name, dict(remote.config))
+
+
+def _frame(frame_type: FrameType, payload: bytes) -> bytes:
+    return frame_header(frame_type, len(payload)) + payload
+
+
+def _encode_hello(local: LocalIdentity) -> bytes:
+    """Return versions and hello; the versions come first, so that every other release can read them."""
+    hello = HelloMessage(
+        cluster=local.cluster,
+        genesis=local.genesis,
+        role=local.role,
+        name=local.name,
+        epoch=local.epoch,
+        config_digest=local.config_digest,
+        config=local.config,
+        nonce=local.nonce,
+        certificate_digest=local.certificate_digest,
+        public_key=local.key.public_key,
+    )
+    payload = b"".join(version.to_bytes(_VERSION_BYTES) for version in local.protocols) + _HELLO.encode(hello)
+    try:
+        # Msgspec checks the limits in the types only when it decodes. Without this, an invalid name would show up as a
+        # refusal by each peer instead of an error at the start.
+        _decode_hello(payload)
+    except MalformedMessage as error:
+        raise ConfigurationError(f"this side's own hello would be refused: {error}") from error
+    return payload
+
+
+def _decode_hello(payload: bytes) -> HelloMessage:
+    return _HELLO.decode(payload[2 * _VERSION_BYTES :])
+
+
+def _common_protocol(local: LocalIdentity, hello: bytes) -> int:
+    """Return the highest version that this side and the sender of a hello speak; raises `HandshakeRefused`."""
+    oldest, newest = (int.from_bytes(hello[start : start + _VERSION_BYTES]) for start in (0, _VERSION_BYTES))
+    newest = max(oldest, newest)
+    common = min(newest, local.protocols[1])
+    if common >= max(oldest, local.protocols[0]):
+        return common
+    age, behind = ("newer", local.name) if oldest > common else ("older", "the peer")
+    advice = f"upgrade {behind}, one release of bftkit at a time"
+    if common < _FIRST_UPGRADABLE:
+        advice = "no release speaks both, so use one release on both sides, with a new cluster for the newer one"
+    raise HandshakeRefused(
+        f"{local.name} speaks protocol version {_span(*local.protocols)}, and its peer the {age} "
+        f"{_span(oldest, newest)}: {advice}"
+    )
+
+
+def _span(oldest: int, newest: int) -> str:
+    return str(oldest) if oldest == newest else f"{oldest} to {newest}"
+
+
+def _remote_refusal(frame: Frame) -> WireError:
+    try:
+        message = _REFUSE.decode(frame.payload)
+    except MalformedMessage:
+        return HandshakeRefused("the other side refused, without a readable reason")
+    return HandshakeRefused(f"the other side refused: {printable(message.reason)}", printable(message.key))

@@ -1,0 +1,77 @@
+"""The payload of a TRACE frame: the W3C context of one sampled call, and the request or batch that holds the call.
+
+No signature or digest covers a note, and no member depends on one. Any client or member may have written it, so a
+malformed one is ignored, and costs neither the connection nor the command.
+"""
+
+import re
+from typing import Annotated, Final
+
+import msgspec
+
+from bftkit.core.bounds import Digest, Text
+from bftkit.core.ids import DECODE_ERRORS
+from bftkit.protocol.wire.framing import Buffer, FrameType, frame_header
+
+STATE_CHARACTERS: Final = 512
+"""Longest `tracestate` that is passed on: the length that W3C Trace Context §3.3.1.5 asks for."""
+STATE_ENTRIES: Final = 32
+"""Most entries of a `tracestate` (§3.3.1.1)."""
+
+_SAMPLED_PARENT = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f][13579bdf]")
+_STATE_ENTRY = re.compile(
+    r"(?:[a-z][-a-z0-9_*/]{0,255}|[a-z0-9][-a-z0-9_*/]{0,240}@[a-z][-a-z0-9_*/]{0,13})=[ -+\--<>-~]{1,256}(?<! )"
+)
+
+
+class TraceContext(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """The values of the two headers of W3C Trace Context."""
+
+    traceparent: Text
+    tracestate: Text = ""
+
+
+class TraceNote(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """Says that a request or a batch holds a sampled call."""
+
+    subject: Digest
+    """From a client, the SHA-256 of an encoded request; from a member, the digest of a batch."""
+    context: TraceContext
+    client: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    """From a member, the public key of the caller."""
+
+
+_decode = msgspec.msgpack.Decoder(TraceNote).decode
+
+
+def encode_note(note: TraceNote) -> bytes:
+    """Return the payload of a TRACE frame."""
+    return msgspec.msgpack.encode(note)
+
+
+def note_frame(payload: bytes) -> bytes:
+    """Return an encoded note with its header."""
+    return frame_header(FrameType.TRACE, len(payload)) + payload
+
+
+def decode_note(payload: Buffer) -> TraceNote | None:
+    """Return a note; None if it is malformed or its call is not sampled. An invalid `tracestate` alone is removed."""
+    try:
+        note = _decode(payload)
+    except DECODE_ERRORS:
+        return None
+    context = note.context
+    if not _SAMPLED_PARENT.fullmatch(context.traceparent):
+        return None
+    if context.tracestate and not is_valid_state(context.tracestate):
+        return TraceNote(note.subject, TraceContext(context.traceparent), note.client)
+    return note
+
+
+def is_valid_state(tracestate: str) -> bool:
+    """Return whether a `tracestate` may travel: it is short, and has valid entries with different keys."""
+    entries = tracestate.split(",")
+    if len(tracestate) > STATE_CHARACTERS or len(entries) > STATE_ENTRIES:
+        return False
+    keys = {entry.partition("=")[0] for entry in entries}
+    return len(keys) == len(entries) and all(map(_STATE_ENTRY.fullmatch, entries))

@@ -1,0 +1,64 @@
+"""The log of a member, as observers get it."""
+
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from bftkit.core.batch import BatchRef
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.merkle import MerkleRoot
+from bftkit.core.quorum import FaultModel
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.replication.member.context import MemberContext
+from bftkit.replication.member.egress import Egress
+from bftkit.replication.member.gossip.messages import CommitRun
+from bftkit.replication.member.gossip.server import SUPPLY_POSITIONS
+from bftkit.replication.replica.replica import Replica
+from bftkit.replication.replica.sync.commit_log import NO_STATE, CommitLog
+from bftkit.replication.replica.sync.serving import fit_one_message
+
+
+class MemberLog:
+    """A `ServedLog` that reads a replica, and stores nothing."""
+
+    def __init__(self, context: MemberContext, replica: Replica, egress: Egress) -> None:
+        self._context = context
+        self._replica = replica
+        self._egress = egress
+        self.commits: CommitLog = replica.commits
+
+    @property
+    def transitions(self) -> tuple[EpochTransition, ...]:
+        """Return the transitions that are durable here."""
+        return self._replica.transitions[: self._context.settings.epoch]
+
+    @property
+    def stable(self) -> CheckpointCertificate:
+        """Return the stable checkpoint."""
+        return self._replica.checkpoints.stable
+
+    @property
+    def snapshots(self) -> Sequence[tuple[CheckpointCertificate, MerkleRoot]]:
+        """Return the durable snapshots, the newest one first."""
+        return list(filter(None, (self._replica.serving.snapshot, self._replica.serving.older_snapshot)))
+
+    def why_unavailable(self) -> str:
+        """Return why this replica must not vouch for its log; empty if it may."""
+        if not self._context.settings.has_vote:
+            return "it has no vote"
+        return self._replica.halted or (NO_STATE if self.commits.lacks_state else "")
+
+    def runs(self, epoch: int, after: int, last: int) -> Iterator[CommitRun]:
+        """Yield the positions from behind `after` up to `last`; sign them where that is their proof."""
+        settings = self._context.settings
+        while entries := self.commits.after(after, min(SUPPLY_POSITIONS, last - after)):
+            run = CommitRun(epoch, fit_one_message(entries))
+            if epoch == settings.epoch and settings.spec.fault_model is FaultModel.CRASH:
+                signature = self._egress.sign_batch(settings, run.statement(settings.domain))
+                run = replace(run, signer=settings.own, signature=signature)
+            after = run.entries[-1].position
+            yield run
+
+    def body_ref(self, digest: bytes) -> BatchRef | None:
+        """Return the reference of a stored body."""
+        return self._replica.bodies.ref_of(digest)

@@ -1,0 +1,333 @@
+"""Serve a bounded number of observers: places, announcements, and answers to their requests.
+
+A source has a few *places*. Only their holders get blocks. Any other observer is a *guest*: it learns addresses and how
+far the source is, and may claim a place. Claims are served in order, and each displaces the longest holder. So faulty
+observers cannot keep the places for themselves.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from bftkit.core.batch import BatchRef
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.ids import RUN_SIGNATURE_BYTES, ZERO_DIGEST, canonical
+from bftkit.core.merkle import MerkleRoot
+from bftkit.errors import MalformedMessage
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition, epoch_at
+from bftkit.protocol.wire.permissions import ALLOWED, SenderRole, denial
+from bftkit.replication.member.context import MemberContext
+from bftkit.replication.member.effects import Connection
+from bftkit.replication.member.gossip.effects import CloseGossip, GossipChunkRead, ReadGossipChunk, SendGossip
+from bftkit.replication.member.gossip.messages import (
+    MAX_RECORDS,
+    TO_SOURCE,
+    BeginVisit,
+    ClaimPlace,
+    CommitRun,
+    FetchConfirmations,
+    FetchSupply,
+    Have,
+    PassOn,
+    PlaceState,
+    Reached,
+    Referral,
+    Supply,
+)
+from bftkit.replication.replica.messages import MAX_LISTED, EpochConfirmation, FetchSnapshot, first_links
+from bftkit.replication.replica.outputs import SendSnapshotChunk
+from bftkit.replication.replica.sync.commit_log import CommitLog
+from bftkit.replication.replica.sync.serving import page_through
+
+MEMBER_PLACES = 1
+OBSERVER_PLACES = 8
+"""Observers that a member serves by default, and that an observer does."""
+
+MAX_GUESTS = 32
+"""Connections of observers without a place."""
+
+TENURE_MS = 2_000
+"""How long an observer keeps its place although others wait for one."""
+
+ROUND_MS = 5
+"""Least time between two rounds of serving. The positions of that time share one message and one signature."""
+
+DEFERRED_MS = 100
+"""Longest time for which a member's own work puts off a round."""
+
+HEARTBEAT_MS = 1_000
+"""Time after which an announcement is repeated. Guests get no others."""
+
+SUPPLY_BYTES = 1 << 20
+SUPPLY_POSITIONS = 256
+"""Most bytes of runs in one answer, the same for bodies, and most positions."""
+
+REFERRED = 8
+"""Latest visitors whose address records are passed on."""
+
+RECEIVED_BYTES = 64 << 20
+ITEM_BYTES = 2_048
+"""What an observer may send between two heartbeats, and what each message and request counts beside its length."""
+
+
+class ServedLog(Protocol):
+    """What a member or an observer has to offer."""
+
+    commits: CommitLog
+
+    @property
+    def transitions(self) -> tuple[EpochTransition, ...]:
+        """Return all transitions since the first epoch."""
+
+    @property
+    def stable(self) -> CheckpointCertificate:
+        """Return the newest certified checkpoint that was executed here."""
+
+    @property
+    def snapshots(self) -> Sequence[tuple[CheckpointCertificate, MerkleRoot]]:
+        """Return the durable snapshots, the newest one first."""
+
+    def why_unavailable(self) -> str:
+        """Return why the log must not be served; empty if it may."""
+
+    def runs(self, epoch: int, after: int, last: int) -> Iterator[CommitRun]:
+        """Yield runs with the positions of an epoch from behind `after` up to `last`."""
+
+    def body_ref(self, digest: bytes) -> BatchRef | None:
+        """Return the reference of a stored body."""
+
+
+@dataclass(eq=False)
+class _Visitor:
+    connection: Connection
+    records: Sequence[bytes]
+    announced: Have | None = None
+    request: FetchSupply | FetchSnapshot | None = None
+    wants_records: bool = False
+    received_bytes: int = 0
+    next_answer_at: int = 0
+    is_reading: bool = False
+    """Whether a chunk is being read for it."""
+
+
+class GossipServer:
+    """The observers that have dialled one member or observer."""
+
+    def __init__(
+        self,
+        context: MemberContext,
+        log: ServedLog,
+        places: int,
+        pass_on: Callable[[Connection, PassOn], None],
+        relay_nonce: Callable[[bytes, FetchConfirmations], None],
+    ) -> None:
+        self._relay_nonce = relay_nonce
+        self._context = context
+        self._log = log
+        self._pass_on = pass_on
+        self.places = places
+        self.visitors: dict[Connection, _Visitor] = {}
+        self._holders: dict[_Visitor, int] = {}
+        """Since when each has its place, the longest first."""
+        self._claims: dict[_Visitor, None] = {}
+        self._records: dict[bytes, bytes] = {}
+        """One address record for each name among the latest visitors. Their receivers verify them."""
+        self._round_at = self._heartbeat_at = context.now - HEARTBEAT_MS
+
+    @property
+    def served(self) -> list[str]:
+        """Return the names of the observers that have a place."""
+        return [visitor.connection.holder.decode() for visitor in self._holders]
+
+    def connect(self, connection: Connection, records: Sequence[bytes] = ()) -> None:
+        """Add the connection of an observer; `records` are the encoded address records of the members."""
+        for other in [other for other in self.visitors if other.holder == connection.holder]:
+            self._close(other, "the observer has connected again")
+        self.visitors[connection] = _Visitor(connection, records)
+        guests = [visitor for visitor in self.visitors.values() if visitor not in self._holders]
+        if len(guests) > MAX_GUESTS:
+            self._close(next(guest for guest in guests if guest not in self._claims).connection, "too many observers")
+
+    def disconnect(self, connection: Connection) -> None:
+        """Forget a connection."""
+        if (visitor := self.visitors.pop(connection, None)) is not None:
+            self._holders.pop(visitor, None)
+            self._claims.pop(visitor, None)
+
+    def _close(self, connection: Connection, reason: str, *, is_fault: bool = False) -> None:
+        self.disconnect(connection)
+        self._context.effects.append(CloseGossip(connection, reason, is_fault))
+
+    def receive(self, connection: Connection, payloads: Iterable[bytes | memoryview]) -> None:
+        """Take the messages of an observer; a later turn answers them."""
+        for payload in payloads:
+            visitor = self.visitors.get(connection)
+            if visitor is None:
+                return
+            visitor.received_bytes += ITEM_BYTES + len(payload)
+            if visitor.received_bytes > RECEIVED_BYTES:
+                self._close(connection, "the observer sends too much", is_fault=True)
+                return
+            try:
+                self._take(visitor, TO_SOURCE.decode(payload))
+            except MalformedMessage as error:
+                self._close(connection, f"a malformed message: {error}", is_fault=True)
+
+    def _take(self, visitor: _Visitor, message: object) -> None:
+        if (asked := (SenderRole.OBSERVER, type(message).__name__)) not in ALLOWED:
+            raise MalformedMessage(denial(*asked))
+        match message:
+            case BeginVisit(record):
+                visitor.wants_records = True
+                self._records.pop(visitor.connection.holder, None)
+                if record:
+                    self._records[visitor.connection.holder] = record
+                if len(self._records) > REFERRED:
+                    del self._records[next(iter(self._records))]
+            case ClaimPlace() if visitor not in self._holders and visitor not in self._claims:
+                self._claims[visitor] = visitor.announced = None
+            case FetchSupply() | FetchSnapshot():
+                visitor.request = message
+            case FetchConfirmations():
+                self._relay_nonce(visitor.connection.holder, message)
+            case PassOn(requests):
+                visitor.received_bytes += ITEM_BYTES * len(requests)
+                self._pass_on(visitor.connection, message)
+
+    def send_confirmation(self, name: bytes, confirmation: EpochConfirmation) -> None:
+        """Send a confirmation to the observer with this name, if it is still connected."""
+        self._context.effects += [SendGossip(each, confirmation) for each in self.visitors if each.holder == name]
+
+    # -- rounds -----------------------------------------------------------------------------------
+
+    def end_turn(self, *, is_busy: bool = False, hops: int = 0, records: Sequence[bytes] = ()) -> None:
+        """Serve a round if one is due. An observer passes its distance from the members, and their address records."""
+        context = self._context
+        if context.now < self._round_at + (DEFERRED_MS if is_busy else ROUND_MS):
+            context.call_later(ROUND_MS, self._round_is_due)
+            return
+        is_heartbeat = context.now >= self._heartbeat_at + HEARTBEAT_MS
+        if is_heartbeat:
+            self._heartbeat_at = context.now
+        context.call_later(self._heartbeat_at + HEARTBEAT_MS - context.now, self._heartbeat_is_due)
+        before, reached = len(context.effects), self._reached()
+        self._give_places()
+        others = PlaceState.FREE if len(self._holders) < self.places else PlaceState.TAKEN
+        for visitor in self.visitors.values():
+            has_place, is_due = visitor in self._holders, is_heartbeat or visitor.announced is None
+            if is_heartbeat:
+                visitor.received_bytes = 0
+            if is_due and visitor.wants_records:
+                visitor.wants_records = False
+                known = (*self._records.values(), *visitor.records, *records)
+                context.effects.append(SendGossip(visitor.connection, Referral(known[:MAX_RECORDS])))
+            have = Have(reached, PlaceState.YOURS if has_place else others, hops)
+            if is_due or (has_place and have != visitor.announced):
+                visitor.announced = have
+                context.effects.append(SendGossip(visitor.connection, have))
+            if has_place and visitor.request is not None:
+                self._answer(visitor, visitor.request, reached)
+        if len(context.effects) > before:
+            self._round_at = context.now
+
+    def _round_is_due(self) -> None:
+        """Do nothing: the timer causes a turn, whose end serves."""
+
+    def _heartbeat_is_due(self) -> None:
+        """Do nothing, for the same reason."""
+
+    def _give_places(self) -> None:
+        for visitor in list(self._claims) if self.places else ():
+            if len(self._holders) >= self.places:
+                longest, since = next(iter(self._holders.items()))
+                if self._context.now < since + TENURE_MS:
+                    return
+                self._close(longest.connection, "another observer has its turn")
+            del self._claims[visitor]
+            self._holders[visitor] = self._context.now
+
+    def _reached(self) -> Reached:
+        log = self._log
+        if log.why_unavailable():
+            return Reached(len(log.transitions))
+        links, stable = log.transitions, log.stable
+        is_news = stable.certificate is not None and epoch_at(links, stable.position) == len(links)
+        # Only executed positions: a later one may lie behind the end of its epoch, or wait for this member's disk.
+        return Reached(len(links), log.commits.executed, stable.position if is_news else 0)
+
+    def _answer(self, visitor: _Visitor, request: FetchSupply | FetchSnapshot, reached: Reached) -> None:
+        context = self._context
+        if visitor.is_reading or context.now < visitor.next_answer_at:
+            context.call_later(ROUND_MS, self._round_is_due)
+            return
+        visitor.request = None
+        if isinstance(request, FetchSupply):
+            size = self._supply(visitor.connection, request, reached)
+        else:
+            size = self._read_chunk(visitor, request)
+        visitor.next_answer_at = context.now + 1_000 * size // context.settings.tuning.snapshot_bytes_per_s
+
+    def _supply(self, connection: Connection, request: FetchSupply, reached: Reached) -> int:
+        """Send what follows, and return about its size."""
+        log, after = self._log, request.after
+        links = first_links(log.transitions[after.epoch :])
+        if after.epoch + len(links) < reached.epoch:  # the observer needs all of them to judge the rest
+            self._context.effects.append(SendGossip(connection, Supply(links)))
+            return len(canonical(links))
+        runs, size = ((), 0) if request.digests or request.needs_state else self._runs(request, reached.position)
+        first = runs[0].entries[0].position if runs else 0
+        parent = log.commits.hashes[first - 1] if runs and request.through else ZERO_DIGEST
+        next_runs = runs if first <= after.position + 1 else ()  # the observer stores no body after a gap
+        entries = (entry for run in next_runs for entry in run.entries if entry.position > after.position)
+        wanted = request.digests or (ref.digest for entry in entries for ref in entry.refs if not ref.reads)
+        digests, body_bytes = dict[bytes, None](), 0
+        # In a large group, the clock readings make a header longer than most batches.
+        header_bytes = max(ITEM_BYTES, RUN_SIGNATURE_BYTES * self._context.settings.membership.quorum.clocks)
+        for ref in filter(None, map(log.body_ref, wanted)):
+            body_bytes += ref.size + header_bytes
+            if len(digests) == MAX_LISTED or (digests and body_bytes > SUPPLY_BYTES):
+                break
+            digests[ref.digest] = None
+        stable = log.stable if reached.stable > after.stable else None
+        snapshot = next((each for each in log.snapshots if each[0].position > after.position), None)
+        self._context.effects.append(
+            SendGossip(connection, Supply(links, runs, (), stable, snapshot, parent), tuple(digests))
+        )
+        return size + body_bytes
+
+    def _runs(self, request: FetchSupply, last: int) -> tuple[tuple[CommitRun, ...], int]:
+        """Return the runs of one epoch that fit into an answer, and their size."""
+        log, links, after = self._log, self._log.transitions, request.after.position
+        if not log.commits.base <= after < last:
+            return (), 0
+        epoch = epoch_at(links, after + 1)
+        if epoch < len(links):
+            last = min(last, links[epoch].start.position)
+        if request.through:
+            page = page_through(log.commits, after, min(last, request.through), SUPPLY_POSITIONS)
+            return ((CommitRun(epoch, page),) if page else ()), len(canonical(page))
+        last = min(last, after + SUPPLY_POSITIONS)
+        runs, size = list[CommitRun](), 0
+        for run in log.runs(epoch, after, last):
+            size += len(canonical(run))
+            if runs and size > SUPPLY_BYTES:
+                break
+            runs.append(run)
+        return tuple(runs), size
+
+    def _read_chunk(self, visitor: _Visitor, request: FetchSnapshot) -> int:
+        """Have a chunk read, and return its size."""
+        for certificate, head in self._log.snapshots:
+            if (certificate.position, head) == (request.position, request.head) and request.number < head.chunks:
+                self._log.commits.note_fetched()
+                visitor.is_reading, job = True, SendSnapshotChunk(0, request.position, request.number)
+                self._context.effects.append(ReadGossipChunk(visitor.connection, job, (certificate, head)))
+                return head.chunk_bytes
+        self._context.effects.append(SendGossip(visitor.connection, Supply()))
+        return 0
+
+    def on_chunk_read(self, result: GossipChunkRead) -> None:
+        """Send a chunk to the observer that has requested it."""
+        if (visitor := self.visitors.get(result.job.connection)) is not None:
+            visitor.is_reading = False
+            self._context.effects.append(SendGossip(visitor.connection, result.chunk or Supply()))

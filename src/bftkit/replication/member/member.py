@@ -1,0 +1,392 @@
+"""The member: a replica with every decision around it, as one state machine.
+
+A driver passes in what has happened, which only queues it, and then calls `turn` once for all of that:
+
+    member.ingress.receive(peer, frames)
+    member.requests.receive(connection, requests)
+    member.read(read)
+    member.done(result)
+    for effect in member.turn(now): ...
+    member.deadline()  # when to call `turn` again, if nothing else happens
+
+So everything that was readable together becomes one batch, one sync and one write to each peer, without any timer.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Protocol
+
+from msgspec.structs import replace
+
+from bftkit.app.execution.executor import Executor
+from bftkit.core.inputs import Received, TimerFired
+from bftkit.core.outputs import Broadcast, CancelTimer, ReadIndexReady, Send, SetTimer
+from bftkit.replication.member import effects
+from bftkit.replication.member.accounts import Accounts
+from bftkit.replication.member.checks import Checks
+from bftkit.replication.member.context import Counters, Environment, MemberContext
+from bftkit.replication.member.disk import FULL_DISK_RETRY_MS, MOST_CHUNKS, Disk
+from bftkit.replication.member.egress import Egress
+from bftkit.replication.member.gossip.effects import GossipChunkRead
+from bftkit.replication.member.gossip.member_log import MemberLog
+from bftkit.replication.member.gossip.messages import FetchConfirmations
+from bftkit.replication.member.gossip.server import MEMBER_PLACES, GossipServer
+from bftkit.replication.member.handover import Handover
+from bftkit.replication.member.health import Health
+from bftkit.replication.member.ingress import Ingress
+from bftkit.replication.member.lanes import FEWEST, Lanes
+from bftkit.replication.member.leadership import Leadership
+from bftkit.replication.member.pauses import Pauses
+from bftkit.replication.member.reads import Read, Readers
+from bftkit.replication.member.requests import Requests
+from bftkit.replication.member.signing import SigningQueue
+from bftkit.replication.member.skip_gate import ApplyJob, SkipGate
+from bftkit.replication.replica import outputs, reports
+from bftkit.replication.replica.engine_io import ENGINE_TIMER
+from bftkit.replication.replica.inputs import ConfirmationsWanted, LinkDown, LinkUp, ReplicaInput
+from bftkit.replication.replica.messages import Ping
+from bftkit.replication.replica.replica import Replica
+from bftkit.replication.signer.messages import SignAnswer
+
+_ABOUT_THE_LEAD = (reports.ViewReport, reports.ChangeReport, reports.DivergedReport, reports.ForgotReport)
+"""Reports after which the leader is determined at once, and not at the next check of health."""
+
+
+class StepObserver(Protocol):
+    """Sees what passes between a member and its replica; for the checks and the faults of the simulator."""
+
+    def stepped(self, event: ReplicaInput | None, produced: list[Any]) -> list[Any]:
+        """Return the outputs of a step, or others in their place; `event` is None for the start."""
+        ...
+
+    def performing(self, released: list[Any]) -> None:
+        """See outputs that the durability gate has released."""
+        ...
+
+
+class MemberMachine:
+    """One run of one member. After an exception from any method it must not be used: effects were lost."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        executor: Executor,
+        world: Environment,
+        now: int,
+        durable_index: int,
+        *,
+        lanes: int = 0,
+        fewest_for_lanes: int = FEWEST,
+        observer: StepObserver | None = None,
+    ) -> None:
+        """Take a recovered replica, whose log is durable up to its end, `durable_index`.
+
+        `lanes` is the number of worker processes. The member only reads the executor's sessions; the driver executes.
+        """
+        self.replica = replica
+        self._world = world
+        self._observer = observer
+        self._done: deque[Any] = deque()
+        context = MemberContext(replica.settings, world.codec_in(replica.settings), now)
+        self.context: MemberContext = context
+        self.counters: Counters = context.counters
+        self.disk: Disk = Disk(context, durable_index)
+        self.lanes: Lanes | None = Lanes(context, world.verifier, lanes, fewest_for_lanes) if lanes else None
+        self.accounts: Accounts = Accounts(context, world.verifier)
+        self.ingress: Ingress = Ingress(
+            context, replica, executor, world.verifier, self.accounts, self.lanes, self._take
+        )
+        self.egress: Egress = Egress(context, world, replica.bodies, self.accounts)
+        self.signing: SigningQueue | None = (
+            SigningQueue(context, replica, self.egress, world.verifier) if world.has_signer else None
+        )
+        self.reads: Readers = Readers(context, replica, world.first_read_token)
+        self._checks = Checks(context, self.reads)
+        self.requests: Requests = Requests(
+            context, replica, executor, world.verifier, self.disk, self.lanes, self._checks
+        )
+        self.handover: Handover = Handover(context, replica, self.disk)
+        self.leadership: Leadership = Leadership(context, replica, self.egress, self.requests, world.read_clock)
+        self.skip_gate: SkipGate = SkipGate(context, replica, executor.runner.skip, executor.height)
+        self.health: Health = Health(
+            context,
+            replica,
+            self.egress,
+            self.handover,
+            self.leadership,
+            self.requests,
+            self.disk,
+            self.signing,
+            self.skip_gate,
+        )
+        self.pauses: Pauses = Pauses(context, replica, self.leadership)
+        served = MemberLog(context, replica, self.egress)
+        self.observers: GossipServer = GossipServer(
+            context, served, MEMBER_PLACES, self.requests.on_passed, self._on_nonce
+        )
+        self._performers = self._output_handlers()
+        self._results = self._result_handlers()
+        if self.skip_gate.height is not None:
+            self._performers |= dict.fromkeys(ApplyJob.__args__, self.skip_gate.put)
+        if (signing := self.signing) is not None:
+            self._performers |= {Send: signing.put, Broadcast: signing.put}
+            self._results |= {SignAnswer: signing.on_answer, effects.SignerConnection: signing.on_connection}
+
+    def _output_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
+        """Return what becomes of each output of the replica; any other one is an effect as it is."""
+        return {
+            Send: self.egress.send,
+            Broadcast: self.egress.broadcast,
+            outputs.SendBody: self.egress.send_body,
+            SetTimer: self._set_timer,
+            CancelTimer: self._cancel_timer,
+            outputs.SendConfirmation: self._send_confirmation,
+            outputs.Trim: self.disk.trim,
+            outputs.Refuse: self.requests.on_refuse,
+            ReadIndexReady: self.reads.on_ready,
+            outputs.SendSnapshotChunk: self._read_chunk,
+            outputs.StoreChunk: self._store_chunk,
+            outputs.EnterEpoch: self._enter_epoch,
+            **dict.fromkeys(_ABOUT_THE_LEAD, self._report_lead),
+        }
+
+    def _result_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
+        """Return what becomes of each result; anything else that `done` has taken is an input of the replica."""
+        return {
+            effects.Synced: self._on_synced,
+            effects.Applied: self._on_applied,
+            effects.ChunkRead: self._on_chunk_read,
+            GossipChunkRead: self.observers.on_chunk_read,
+            effects.ChunkStored: self._on_chunk_stored,
+            effects.Verified: self._on_verified,
+            effects.Queried: self.reads.on_queried,
+            effects.Checked: self._checks.on_checked,
+            effects.Sampled: self.health.check,
+            partial: lambda call: call(),
+        }
+
+    # -- what has happened ------------------------------------------------------------------------
+
+    def start(self, run: bytes) -> None:
+        """Let the next turn start the replica; see `Replica.start`."""
+
+        def start() -> None:
+            produced = self.replica.start(
+                self.context.now, self.egress.sign_batch, run, self._world.read_clock, self._world.secret
+            )
+            self.health.replays_to = self.replica.commits.executing
+            if self._observer is not None:
+                produced = self._observer.stepped(None, produced)
+            self._perform(self.disk.gate.submit(produced))
+
+        self._done.append(partial(start))
+
+    def link(self, peer: str, *, is_up: bool) -> None:
+        """Take note that a connection to a peer has begun or ended."""
+        self.ingress.drop(peer, only_in_debt=not is_up)
+        self._done.append(partial(self._on_link, peer, is_up))
+
+    def read(self, read: Read) -> None:
+        """Take a read that is not ordered in the log."""
+        self._done.append(partial(self.reads.add, read))
+
+    def done(self, *results: effects.Result | GossipChunkRead | ReplicaInput) -> None:
+        """Take results of effects, and other inputs of the replica."""
+        self._done.extend(results)
+
+    def hand_over(self) -> None:
+        """Prepare a planned stop; the effect `HandedOver` follows in any case. The driver refuses new requests."""
+        self.leadership.is_due = True
+        self._done.append(partial(self.handover.stop))
+
+    # -- turns ------------------------------------------------------------------------------------
+
+    def deadline(self) -> int | None:
+        """Return when the next turn is due even if nothing happens, in milliseconds; None for never."""
+        if self._done or (self.ingress.waiting and self.ingress.is_ready) or self.requests.is_ready:
+            return self.context.now
+        return self.context.timers.next_deadline()
+
+    def turn(self, now: int, *, only_results: bool = False) -> list[Any]:
+        """Handle what has happened, in a bounded time; return the effects (`member.effects`), in order.
+
+        `now` is the monotonic clock in milliseconds. A driver that has finished work within its own turn passes
+        `only_results`, so that it gets back to its sockets although frames and requests still wait.
+        """
+        context, done = self.context, self._done
+        context.now = now
+        self.counters.turns += 1
+        # Results come first: the outputs that a sync releases are older than all others.
+        while done:
+            result = done.popleft()
+            handler = self._results.get(type(result))
+            if handler is None:
+                context.inputs.append(result)
+            else:
+                handler(result)
+            if context.inputs:
+                self._step()
+        if not only_results:
+            if self.ingress.waiting:
+                self.ingress.take()
+                if context.inputs:
+                    self._step()
+            if self.requests.waiting:
+                self.requests.take()
+                self._step()
+            # Last: after a pause of the process, the leader's messages must arrive before its timeout.
+            if context.timers.is_due(now):
+                self._fire()
+        self._end_turn()
+        produced, context.effects = context.effects, []
+        return produced
+
+    def _end_turn(self) -> None:
+        if self.skip_gate.height is not None:
+            self.skip_gate.end_turn()
+        if self.lanes is not None:
+            self.lanes.end_turn()
+        if self.reads.has_readers:
+            self.reads.end_turn()
+        if self.requests.replies:
+            self.requests.end_turn()
+        if self.leadership.is_due:
+            self.leadership.update()
+        if self.pauses.is_measuring or self.replica.epoch_end.position is not None:
+            self.pauses.end_turn()
+        if self.signing is not None:
+            self.signing.end_turn()
+        self.disk.end_turn()
+        if self.observers.visitors:
+            self.observers.end_turn(is_busy=self.ingress.is_ready or self.requests.is_ready)
+
+    def _take(self, event: Received) -> None:
+        """Pass a message of another member to the replica, unless the disk lags."""
+        if type(event.message) is Ping:
+            self.leadership.on_ping(event)
+        elif self.disk.drops(event.message):
+            self.counters.deferred += 1
+        else:
+            self.context.inputs.append(event)
+            self._step()
+
+    def _step(self) -> None:
+        """Step the replica with the queued inputs, and with those that they lead to."""
+        context = self.context
+        inputs, step, gate = context.inputs, self.replica.step, self.disk.gate
+        while inputs:
+            event = inputs.popleft()
+            self.counters.steps += 1
+            produced = step(event if event.now == context.now else replace(event, now=context.now))
+            if self._observer is not None:
+                produced = self._observer.stepped(event, produced)
+            if produced:
+                self._perform(gate.submit(produced))
+
+    def _perform(self, released: list[Any]) -> None:
+        if self._observer is not None:
+            self._observer.performing(released)
+        for output in released:
+            performer = self._performers.get(type(output))
+            if performer is None:
+                self.context.effects.append(output)
+            else:
+                performer(output)
+
+    def _report_lead(self, report: reports.Report) -> None:
+        self.context.effects.append(report)
+        self.leadership.is_due = True
+
+    # -- timers -----------------------------------------------------------------------------------
+
+    def _set_timer(self, output: SetTimer) -> None:
+        self.context.timers.set(
+            output.timer, self.context.now + self._world.draw_delay(output.delay_ms, output.jitter_ms)
+        )
+
+    def _cancel_timer(self, output: CancelTimer) -> None:
+        self.context.timers.cancel(output.timer)
+
+    def _fire(self) -> None:
+        context = self.context
+        for timer in context.timers.expire(context.now):
+            if not isinstance(timer, str):
+                timer()
+            elif self.disk.stops_timers:
+                context.timers.set(timer, context.now + FULL_DISK_RETRY_MS)
+            else:
+                context.inputs.append(TimerFired(context.now, timer))
+            self._step()
+
+    # -- results ----------------------------------------------------------------------------------
+
+    def _on_synced(self, result: effects.Synced) -> None:
+        self._perform(self.disk.synced(result.index))
+
+    def _on_applied(self, result: effects.Applied) -> None:
+        self.requests.answer(result.batches)
+        if self.pauses.is_measuring:
+            self.pauses.on_applied(result)
+        self.context.inputs.extend(result.events)
+
+    def _on_verified(self, result: effects.Verified) -> None:
+        if self.lanes is not None:
+            self.lanes.verified(result)
+
+    def _on_link(self, peer: str, is_up: bool) -> None:
+        # The replica's own epoch, which it may have entered before the context.
+        index = self.replica.settings.membership.index(peer)
+        if index is not None:
+            self.context.inputs.append((LinkUp if is_up else LinkDown)(self.context.now, index))
+            self.leadership.on_link(peer, is_up=is_up)
+
+    # -- snapshots and epochs ---------------------------------------------------------------------
+
+    def _read_chunk(self, output: outputs.SendSnapshotChunk) -> None:
+        if self.disk.chunks < MOST_CHUNKS:  # else the peer requests it again, here or from another member
+            self.disk.chunks += 1
+            snapshot = self.replica.serving.snapshot_at(output.position)
+            self.context.effects.append(effects.ReadChunk(self.context.settings.epoch, output, snapshot))
+
+    def _on_chunk_read(self, result: effects.ChunkRead) -> None:
+        self.disk.chunks -= 1
+        settings = self.context.settings
+        if result.chunk is not None and result.job.epoch == settings.epoch:  # a new epoch may change the indices
+            self.egress.answer(settings.membership.name(result.job.request.to), result.chunk)
+
+    def _store_chunk(self, output: outputs.StoreChunk) -> None:
+        self.disk.chunks += 1
+        self.context.effects.append(output)
+
+    def _on_chunk_stored(self, result: effects.ChunkStored) -> None:
+        self.disk.chunks -= 1
+        if result.lost is not None:
+            self.context.inputs.append(result.lost)
+
+    def _on_nonce(self, observer: bytes, message: FetchConfirmations) -> None:
+        # An observer's own nonces have a share of their own, which the nonces that it relays cannot use up.
+        self._done.append(ConfirmationsWanted(0, message.nonce, observer, (observer, message.hops > 0), True))
+
+    def _send_confirmation(self, output: outputs.SendConfirmation) -> None:
+        if isinstance(output.requester, bytes):
+            self.observers.send_confirmation(output.requester, output.confirmation)
+        else:
+            self.context.effects.append(output)
+
+    def _enter_epoch(self, output: outputs.EnterEpoch) -> None:
+        context, before = self.context, self.context.settings.membership
+        self.requests.drop_revoked(output.settings.genesis.config)
+        context.settings, context.codec = output.settings, self._world.codec_in(output.settings)
+        for timer in context.timers:
+            # The replica's own timers continue, because catching up does not end with the epoch.
+            if isinstance(timer, str) and timer.startswith(ENGINE_TIMER):
+                context.timers.cancel(timer)
+        context.effects.append(output)
+        self.egress.enter_epoch()
+        if self.signing is not None:
+            self.signing.enter_epoch()
+        self.ingress.enter_epoch(before)
+        self.reads.enter_epoch()
+        self.pauses.enter_epoch()
+        self.leadership.is_due = True

@@ -1,0 +1,519 @@
+"""Client requests at one member: check them, submit them to the replica, and route the replies back.
+
+Form, size and signature of a request are checked before it costs the other members anything. The client gets the reason
+of a refusal. Clients take turns, so one that sends many requests delays only other clients, and no vote.
+"""
+
+from abc import ABC, abstractmethod
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from bftkit.app.execution.checks import state_check_of
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.requests import (
+    OBSERVERS_HOLDER,
+    OVERLOADED,
+    SESSION_NOT_OPEN_YET,
+    AnyReply,
+    AnyRequest,
+    Busy,
+    CloseSession,
+    OpenSession,
+    ReadReply,
+    ReadRequest,
+    Reason,
+    RefusalCode,
+    SessionClosed,
+    SessionId,
+    SessionOpened,
+    SignedCommands,
+    decode_commands,
+    decode_request,
+    length_problem,
+    missing_session_problem,
+    request_claims,
+    request_key,
+    request_statement,
+)
+from bftkit.app.execution.user_code import failure_of, shown
+from bftkit.core.channel import CLIENTS
+from bftkit.core.epoch import EpochConfig, Limits
+from bftkit.core.ids import DECODE_ERRORS
+from bftkit.errors import Rejected
+from bftkit.protocol.wire.codec import Codec
+from bftkit.protocol.wire.framing import FrameType, message_header
+from bftkit.protocol.wire.permissions import ALLOWED, SenderRole, denial
+from bftkit.replication.member.checks import Checks
+from bftkit.replication.member.context import MemberContext, TurnContext, Verifier
+from bftkit.replication.member.disk import FULL_DISK_RETRY_MS, HIGH_BYTES, Disk
+from bftkit.replication.member.effects import BatchAnswers, Connection, Disconnect, PauseClient, Respond
+from bftkit.replication.member.gossip.messages import PassOn
+from bftkit.replication.member.lanes import Item, Lanes, Ticket
+from bftkit.replication.replica.inputs import Submission, Submitted
+from bftkit.replication.replica.outputs import Refuse
+from bftkit.replication.replica.replica import Replica
+
+MAX_TOKENS = 65_536
+"""Newest submissions whose client is kept, to send it a refusal by the replica."""
+
+TURN_REPLY_BYTES = 32 << 20
+"""Bytes of replies to one connection in one turn from which on further replies are dropped; clients retransmit."""
+
+LAGGING_RETRY_MS = 100
+"""Delay before a client repeats a request with an unknown session: this member may lag behind the one that opened
+it."""
+
+CLOSED_RETRY_MS = 1000
+"""Delay before a client repeats a request that a stopping member has refused."""
+
+SLOW_DISK_RETRY_MS = 50
+"""Delay before a client repeats a request that was refused because the disk lags."""
+
+PER_CLIENT = 8
+"""Requests of one client that are checked before the next client has its turn."""
+
+PER_TURN = 128
+"""Requests of all clients after which a turn ends: each costs a signature, and the messages of members wait."""
+
+MAX_PASSED = 512
+MAX_PASSED_BYTES = 2 << 20
+"""Waiting requests of one observer, and their bytes, from which on further ones are dropped."""
+
+LITTLE_BYTES = 16_384
+"""Longest request whose signature is left to a lane: hashing a longer one costs more than verifying it."""
+
+
+def check_problem(check: Callable[[bytes], None] | None, commands: Sequence[bytes]) -> Reason | None:
+    """Return why a state machine's `check` rejects one of these commands; None if it accepts all or does not exist."""
+    if check is None:
+        return None
+    for command in commands:
+        try:
+            check(command)
+        except Rejected as refusal:
+            return Reason.invalid(failure_of(refusal).reason)
+        except Exception as error:
+            return Reason(RefusalCode.UNCHECKABLE, f"the command cannot be checked: {shown(error)}")
+    return None
+
+
+_encode_reply = Codec[Any](AnyReply).encode
+
+
+class ConnectedClient:
+    """One connection of a client."""
+
+    __slots__ = (
+        "connection",
+        "holder",
+        "is_held",
+        "is_observer",
+        "is_paused",
+        "one_suffices",
+        "public_key",
+        "reply_bytes",
+        "requests",
+        "tag",
+        "ticket",
+    )
+
+    def __init__(self, connection: Connection, *, is_observer: bool) -> None:
+        self.is_observer: bool = is_observer
+        """Whether it passes on what other keys have signed. It gets no reply: an observer executes the commands."""
+        self.connection: Connection | None = None if is_observer else connection
+        """None once it has ended: it must not stay in memory, with all its buffers, until its tokens expire."""
+        self.public_key: bytes = b"" if is_observer else connection.public_key
+        self.holder: bytes = connection.holder
+        self.tag: bytes | None = None
+        self.one_suffices: bool = False
+        self.requests: deque[bytes | memoryview] = deque()
+        self.reply_bytes: int = 0
+        """Length of its replies in this turn."""
+        self.is_paused: bool = False
+        self.is_held: bool = False
+        """Whether some of its requests are in `Checks`. The later ones wait, so that none overtakes them."""
+        self.ticket: Ticket | None = None
+        """For the waiting requests, once lanes were given them."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Return whether its requests wait only for a turn."""
+        return not self.is_held and (self.ticket is None or not self.ticket.left)
+
+
+class _Token(msgspec.Struct, frozen=True):
+    # Not `gc=False`: the client's connection leads back here, and the collector would never free that cycle.
+    client: ConnectedClient
+    request: "RequestId"
+
+
+class ClientRequests(ABC):
+    """The clients of a member or an observer. Their valid requests become `Submitted` in the inputs of the context."""
+
+    _session_holder = b""
+    """The holder of the sessions of all clients; empty for the name in the certificate of each."""
+
+    def __init__(self, context: TurnContext, executor: Executor, verifier: Verifier, checks: Checks) -> None:
+        self._context = context
+        self._executor = executor
+        self._verifier = verifier
+        self._limits = executor.limits
+        self._check: Callable[[bytes], None] | None = getattr(executor.application, "check", None)
+        self._checks = checks if state_check_of(executor.application) is not None else None
+        self.domain: bytes = executor.domain
+        """What the signatures of clients are bound to."""
+        self._clients: dict[Connection, ConnectedClient] = {}
+        self._listeners: dict[bytes, dict[bytes | None, list[ConnectedClient]]] = {}
+        """The clients by key, and then by their tag."""
+        self._tokens: OrderedDict[int, _Token] = OrderedDict()
+        self._next_token = 0
+        self.waiting: dict[ConnectedClient, None] = {}
+        """The clients that have requests here; the one whose turn it is comes first."""
+        self.replies: dict[ConnectedClient, list[bytes]] = {}
+        """The frames of this turn."""
+        self.closed: str = ""
+        """Why all requests are refused; empty while they are accepted."""
+        self.is_stopping: bool = False
+        """Whether it is `closed` for an orderly stop, before which sessions can still be closed."""
+        self.last_refusal: str = ""
+        self.refusals: Counter[RefusalCode] = Counter()
+        """Refused requests since the start, by reason."""
+
+    # -- connections ------------------------------------------------------------------------------
+
+    def connect(self, connection: Connection) -> None:
+        """Add a connection. It gets all replies to its key, until it says which ones it waits for."""
+        self._clients[connection] = client = ConnectedClient(connection, is_observer=False)
+        self._add_listener(client)
+
+    def listen(self, connection: Connection, tag: bytes | None, *, one_suffices: bool) -> None:
+        """Send a connection only the replies with its client's tag, see `bftkit.client.admin_messages.Listen`."""
+        client = self._clients[connection]
+        self._remove_listener(client)
+        client.tag, client.one_suffices = tag, one_suffices
+        self._add_listener(client)
+
+    def disconnect(self, connection: Connection) -> None:
+        """Remove a connection, and drop its requests that still wait."""
+        client = self._clients.pop(connection)
+        self._remove_listener(client)
+        self.waiting.pop(client, None)
+        if self._checks is not None:
+            self._checks.drop(client)
+        client.connection = None
+        client.requests.clear()
+
+    def _add_listener(self, client: ConnectedClient) -> None:
+        self._listeners.setdefault(client.public_key, {}).setdefault(client.tag, []).append(client)
+
+    def _remove_listener(self, client: ConnectedClient) -> None:
+        by_tag = self._listeners[client.public_key]
+        by_tag[client.tag].remove(client)
+        if not by_tag[client.tag]:
+            del by_tag[client.tag]
+        if not by_tag:
+            del self._listeners[client.public_key]
+
+    @property
+    def clients(self) -> int:
+        """Return the number of keys with which clients are connected."""
+        return len(self._listeners)
+
+    # -- requests ---------------------------------------------------------------------------------
+
+    def receive(self, connection: Connection, requests: Iterable[bytes | memoryview]) -> None:
+        """Queue encoded requests for the next turn."""
+        client = self._clients[connection]
+        client.requests.extend(requests)
+        self.waiting[client] = None
+
+    @property
+    def depth(self) -> int:
+        """Return the number of requests that wait for a turn."""
+        return sum(len(client.requests) for client in self.waiting)
+
+    @property
+    def is_ready(self) -> bool:
+        """Return whether some requests wait only for the next turn."""
+        return bool(self.waiting) and any(client.is_ready for client in self.waiting)
+
+    def _take_turns(self, limits: Limits) -> None:
+        """Check a bounded number of requests, and submit the valid ones together; pause the clients that have more."""
+        context, waiting, self._limits = self._context, self.waiting, limits
+        accepted: list[Submission] = []
+        ready = deque([client for client in waiting if client.is_ready])
+        left = PER_TURN
+        while ready and left > 0:
+            client = ready.popleft()
+            count = min(PER_CLIENT, len(client.requests))
+            left -= count
+            before = len(accepted)
+            self._check_some(client, count, accepted)
+            if self._checks is not None and len(accepted) > before:
+                self._hold(self._checks, client, accepted[before:])
+                del accepted[before:]
+            del waiting[client]
+            if client.requests:
+                waiting[client] = None
+                if not client.is_held:
+                    ready.append(client)
+                continue
+            client.ticket = None
+            if client.is_paused:
+                self._pause(client, is_paused=False)
+        for client in waiting:
+            if not client.is_paused:
+                self._pause(client, is_paused=True)
+        if accepted:
+            context.inputs.append(Submitted(context.now, tuple(accepted)))
+
+    def _hold(self, checks: Checks, client: ConnectedClient, held: list[Submission]) -> None:
+        client.is_held = True
+        requests = [submission.data for submission in held]
+        checks.add(client, client.holder or client.public_key, requests, partial(self._release, client, held))
+
+    def _release(self, client: ConnectedClient, held: list[Submission], refusals: Sequence[Reason | None]) -> None:
+        """Submit the requests that have passed the checks that read the state, and refuse the others."""
+        client.is_held = False
+        for submission, reason in zip(held, refusals, strict=True):
+            if reason is not None:
+                self.on_refuse(Refuse(submission.token, reason, LAGGING_RETRY_MS if reason.is_temporary else 0))
+        if passed := tuple(submission for submission, reason in zip(held, refusals, strict=True) if reason is None):
+            self._context.inputs.append(Submitted(self._context.now, passed))
+
+    def _pause(self, client: ConnectedClient, *, is_paused: bool) -> None:
+        client.is_paused = is_paused
+        if client.connection is not None:
+            self._context.effects.append(PauseClient(client.connection, is_paused))
+
+    def _check_some(self, client: ConnectedClient, count: int, accepted: list[Submission]) -> None:
+        """Add the valid ones of a client's next requests to a list, and refuse the others."""
+        for _ in range(count):
+            data = client.requests.popleft()
+            try:
+                request = decode_request(data)
+            except DECODE_ERRORS as error:
+                client.requests.clear()
+                if client.connection is not None:
+                    self._context.effects.append(Disconnect(client.connection, f"not a request: {error}"))
+                return
+            self._context.counters.requests += 1
+            key, place = request_key(request), request_id(request)
+            # Before the signature is verified: under overload, a refusal must cost less than the request.
+            closed = "" if self.is_stopping and isinstance(request, CloseSession) else self.closed
+            busy_ms = 0 if closed else self._overload_ms(client, key, len(data))
+            if busy_ms:
+                self._refuse(client, place, OVERLOADED, busy_ms)
+            elif problem := (Reason.unavailable(closed) if closed else self._problem(client, request)):
+                retry_ms = LAGGING_RETRY_MS if problem.is_temporary else 0
+                self._refuse(client, place, problem, CLOSED_RETRY_MS if closed else retry_ms)
+            else:
+                self._next_token += 1
+                self._tokens[self._next_token] = _Token(client, place)
+                if len(self._tokens) > MAX_TOKENS:
+                    self._tokens.popitem(last=False)
+                commands, is_read = place.count or 1, type(request) is ReadRequest
+                accepted.append(Submission(self._next_token, key, bytes(data), commands, client.holder, is_read))
+
+    @abstractmethod
+    def _overload_ms(self, client: ConnectedClient, key: bytes, size: int) -> int:
+        """Return after which delay a client may repeat a request, or 0 if it is accepted now."""
+
+    @abstractmethod
+    def _lacks_state(self) -> bool:
+        """Return whether a snapshot is about to replace the state, which may be false."""
+
+    def _problem(self, client: ConnectedClient, request: AnyRequest) -> Reason | None:
+        # Readers and operators have no further rights here, so a member does not tell them from clients.
+        role = SenderRole.OBSERVER if client.is_observer else SenderRole.CLIENT
+        if (asked := (role, type(request).__name__)) not in ALLOWED:
+            return Reason.invalid(denial(*asked))
+        signer, holder = client.public_key, self._session_holder or client.holder
+        if client.is_observer:
+            owner_of, holder = self._executor.sessions.owner_of, OBSERVERS_HOLDER
+            signer = (owner_of(request.session) or b"") if isinstance(request, SignedCommands) else request.public_key
+        if isinstance(request, SignedCommands):
+            problem = self._envelope_problem(signer, request)
+            if problem:
+                return problem
+        elif request.public_key != signer:
+            return Reason.invalid("the request is signed with another key than the connection")
+        elif isinstance(request, OpenSession) and request.holder != holder:
+            return Reason.invalid("the session is requested in another name than that of the certificate")
+        elif isinstance(request, ReadRequest):
+            size, limits = len(request.request or b""), self._limits
+            if size > limits.max_command_bytes:
+                return Reason.too_long("a query", size, limits)
+        # The signature comes last, because it costs more than all other checks.
+        statement = request_statement(self.domain, request)
+        if not self._verifier.verify(signer, statement, request.signature):
+            return Reason.invalid("the signature is not valid")
+        return None
+
+    def _envelope_problem(self, signer: bytes, envelope: SignedCommands) -> Reason | None:
+        limits = self._limits
+        if envelope.count > limits.session_window:
+            return Reason.invalid("the sequences are out of range")
+        try:
+            commands = decode_commands(envelope.commands)
+        except DECODE_ERRORS:
+            return Reason.invalid("the commands are not a list of byte strings")
+        if len(commands) != envelope.count:
+            return Reason.invalid("the envelope does not hold as many commands as it says")
+        problem = length_problem(envelope, commands, limits) or check_problem(self._check, commands)
+        if problem:
+            return problem
+        # Read the height before the owner: the executor's thread may open the session in between.
+        executed = self._executor.height
+        owner = self._executor.sessions.owner_of(envelope.session)
+        if self._executor.is_unverified or (owner not in (None, signer) and self._lacks_state()):
+            return SESSION_NOT_OPEN_YET
+        if owner is None:
+            return missing_session_problem(envelope.session, executed)
+        # Requests are deduplicated by session and sequence: a request in another client's session would suppress its
+        # own.
+        return None if owner == signer else Reason.invalid("the session belongs to another client")
+
+    # -- replies ----------------------------------------------------------------------------------
+
+    def _refuse(self, client: ConnectedClient, place: "RequestId", reason: Reason, retry_after_ms: int) -> None:
+        self.last_refusal = reason.text
+        self.refusals[reason.code] += 1
+        self.replies.setdefault(client, []).append(self._frame(place.busy(reason, retry_after_ms)))
+
+    def on_refuse(self, refuse: Refuse) -> None:
+        """Send a client the replica's refusal of its request."""
+        token = self._tokens.pop(refuse.token, None)
+        if token is not None:
+            self._refuse(token.client, token.request, refuse.reason, refuse.retry_after_ms)
+
+    def _frame(self, reply: AnyReply) -> bytes:
+        """Return a reply with its header. A connection over the network cuts a long one into pieces."""
+        payload = _encode_reply(reply)
+        return message_header(FrameType.REPLY, len(payload)) + payload
+
+    def end_turn(self) -> None:
+        """Write to each client once."""
+        replies, self.replies = self.replies, {}
+        for client, frames in replies.items():
+            client.reply_bytes = 0
+            if client.connection is not None:
+                self._context.effects.append(Respond(client.connection, frames))
+
+
+class Requests(ClientRequests):
+    """Serves all clients of one member."""
+
+    _context: MemberContext
+
+    def __init__(
+        self,
+        context: MemberContext,
+        replica: Replica,
+        executor: Executor,
+        verifier: Verifier,
+        disk: Disk,
+        lanes: Lanes | None,
+        checks: Checks,
+    ) -> None:
+        super().__init__(context, executor, verifier, checks)
+        self._replica = replica
+        self._disk = disk
+        self._lanes = lanes
+        self._observers: dict[bytes, ConnectedClient] = {}
+        """The observers whose requests wait, by name. Each counts as one client."""
+
+    def on_passed(self, connection: Connection, message: PassOn) -> None:
+        """Queue the requests that an observer passes on; drop them if too many wait, for their clients repeat them."""
+        self._observers = {name: each for name, each in self._observers.items() if each.requests or each.is_held}
+        client = self._observers.setdefault(connection.holder, ConnectedClient(connection, is_observer=True))
+        if message.requests and len(client.requests) < MAX_PASSED and sum(map(len, client.requests)) < MAX_PASSED_BYTES:
+            client.requests.extend(message.requests)
+            self.waiting[client] = None
+
+    def drop_revoked(self, config: EpochConfig) -> None:
+        """Drop the waiting requests of the names that a later epoch revokes; valid clients repeat theirs.
+
+        The driver closes their connections only once that epoch is durable, and that takes a moment too.
+        """
+        revoked = config.revoked_after(self._context.settings.epoch)
+        for client in self.waiting:
+            if client.holder in revoked:
+                client.requests.clear()
+
+    def take(self) -> None:
+        """Check a bounded number of requests, and submit the valid ones together."""
+        context, waiting, lanes = self._context, self.waiting, self._lanes
+        if self._replica.settings.epoch != context.settings.epoch:
+            self.drop_revoked(self._replica.settings.genesis.config)
+        if lanes is not None and not self.closed and self.depth >= lanes.fewest:
+            for client in waiting:
+                client.ticket = client.ticket or lanes.submit(self._items(client))
+        self._take_turns(self._replica.settings.limits)
+
+    def _lacks_state(self) -> bool:
+        return self._replica.commits.lacks_state
+
+    def _overload_ms(self, client: ConnectedClient, key: bytes, size: int) -> int:
+        """Return after which delay a client may repeat a request, or 0 if the replica accepts it now."""
+        if self._disk.is_full:
+            return FULL_DISK_RETRY_MS
+        if self._disk.unsynced_bytes > HIGH_BYTES:
+            self._context.counters.deferred += 1
+            return SLOW_DISK_RETRY_MS
+        return self._replica.dissemination.overload_ms(client.holder, key, size)
+
+    def _items(self, client: ConnectedClient) -> Iterator[Item]:
+        """Yield the signatures of short requests that are not refused for overload: only those repay a lane."""
+        for data in client.requests:
+            with suppress(*DECODE_ERRORS):  # `_check_some` finds that too
+                request = decode_request(data) if len(data) <= LITTLE_BYTES else None
+                if request is not None and not self._overload_ms(client, request_key(request), 0):
+                    for claim in request_claims((request,), self.domain, self._executor.sessions.owner_of):
+                        yield claim[2][:4], CLIENTS, claim
+
+    def answer(self, batches: Sequence[BatchAnswers]) -> None:
+        """Send each reply of executed batches to the connections that wait for it."""
+        replica, listeners = self._replica, self._listeners
+        for batch in () if replica.commits.lacks_state else batches:
+            # A client that needs one reply gets it from the member that has taken its request. While a change is open
+            # it may learn of an epoch in which it needs more.
+            origin = batch.trusted_origin if batch.epoch == replica.settings.epoch else None
+            is_answered = origin not in (None, replica.settings.own) and replica.changes.state.open is None
+            for answer in batch.answers:
+                by_tag, frame = listeners.get(answer.public_key), b""
+                for client in (*by_tag.get(answer.tag, ()), *by_tag.get(None, ())) if by_tag else ():
+                    if not (is_answered and client.one_suffices) and client.reply_bytes < TURN_REPLY_BYTES:
+                        frame = frame or self._frame(answer.reply)
+                        client.reply_bytes += len(frame)
+                        self.replies.setdefault(client, []).append(frame)
+
+
+class RequestId(msgspec.Struct, frozen=True, gc=False):
+    """Identifies a request to its client: session and first sequence, or the nonce of a read; else empty."""
+
+    session: SessionId = (0, 0)
+    first: int = 0
+    nonce: bytes = b""
+    count: int = 0
+
+    def busy(self, reason: Reason, retry_after_ms: int) -> Busy:
+        """Return the refusal of the request."""
+        return Busy(
+            self.session, self.first, Reason(reason.code, reason.text[:200]), retry_after_ms, self.nonce, self.count
+        )
+
+
+def request_id(message: AnyRequest | AnyReply) -> RequestId:
+    """Return the identifier of a request, from the request or from a reply to it."""
+    match message:
+        case OpenSession() | SessionOpened() | CloseSession() | SessionClosed():
+            return RequestId()
+        case ReadRequest() | ReadReply():
+            return RequestId(nonce=message.nonce)
+    return RequestId(message.session, message.first, count=message.count)

@@ -1,0 +1,254 @@
+"""Signatures from a signer outside the node: the messages that wait for them, and the state of that signer.
+
+Only messages that lack their signature wait, in order. All else goes on, so a member without its signer still follows
+the group. One request is open at a time; all that is queued meanwhile costs one further round trip and one sync.
+"""
+
+from collections import OrderedDict
+from itertools import islice
+
+from msgspec.structs import replace
+
+from bftkit.core.outputs import Broadcast, Send
+from bftkit.core.statement import SignedMessage, Statement, statement_bytes
+from bftkit.replication.member.context import MemberContext, Verifier
+from bftkit.replication.member.effects import SignerConnection
+from bftkit.replication.member.egress import Egress
+from bftkit.replication.replica.messages import first_links
+from bftkit.replication.replica.replica import Replica
+from bftkit.replication.replica.reports import Report
+from bftkit.replication.signer.messages import (
+    MOST_STATEMENTS,
+    SignAnswer,
+    SignerState,
+    SignerStatus,
+    SignRefusal,
+    SignRequest,
+)
+
+RETRY_MS = 500
+"""Pause before a request is repeated."""
+
+PROBE_MS = 1_000
+"""Pause after which an idle member asks whether its signer is still there."""
+
+SILENT_MS = 2_000
+"""How long an answer may take before the signer counts as silent."""
+
+EXPLAINED_MS = 60_000
+"""How long a refusal stays in the member's explanation and state."""
+
+REFUSALS_IN_A_ROW = 4
+"""Refused votes after which the signer counts as refusing. Single ones are normal after a restart."""
+
+SPARE_PLACES = 1_024
+"""Statements that may wait besides four for each position of the engine's window. Then the oldest is dropped."""
+
+
+class SignerReport(Report, frozen=True, tag="signer"):
+    """The signer is in another state."""
+
+    state: SignerState
+
+
+class SignerRefusedReport(Report, frozen=True, tag="signer refused"):
+    """The signer has refused statements that the replica's own guard allowed; this is the first of one answer."""
+
+    statement: Statement
+
+
+class SigningQueue:
+    """Stands between the durability gate and the egress of a member that has a signer."""
+
+    def __init__(self, context: MemberContext, replica: Replica, egress: Egress, verifier: Verifier) -> None:
+        self._context = context
+        self._replica = replica
+        self._egress = egress
+        self._verifier = verifier
+        self._waiting: dict[Statement, dict[tuple[type, int | None], Send | Broadcast]] = {}
+        """The messages of each statement by type and receiver: a retransmission takes no further place."""
+        self._signatures = OrderedDict[Statement, bytes]()
+        """The newest ones, so that a peer that asks for retransmissions cannot keep the signer busy."""
+        self._open: SignRequest | None = None
+        self._number = 0
+        self._asked_at = context.now
+        self._signer_epoch = context.settings.epoch
+        self._refusal, self._refused_at = "", 0
+        self._refused_in_a_row = 0
+        self._refusals = self._dropped = self._answers = self._latency_ms = self._total_latency_ms = 0
+        self._state = SignerState.READY
+        self.problem: str = ""
+        """Why the member gets no signatures in time; empty if it does."""
+        self.enter_epoch()
+
+    def enter_epoch(self) -> None:
+        """Drop what waits, and lead the signer to the context's epoch. The end of the last one is certified already."""
+        self._dropped += len(self._waiting)
+        self._waiting.clear()
+        self._signatures.clear()
+        self._refused_in_a_row = 0
+        self._places = 4 * self._context.settings.window + SPARE_PLACES
+        self._genesis = self._context.settings.genesis.digest()
+        self._must_ask = True
+
+    def put(self, output: Send | Broadcast) -> None:
+        """Let a message wait if it lacks its signature, and else send it now."""
+        message = output.message
+        if not isinstance(message, SignedMessage) or getattr(message, "signature", None):
+            self._send(output)
+        elif (statement := message.statement()) in self._signatures:
+            self._send(output, self._signatures[statement])
+        else:
+            receiver = output.to if isinstance(output, Send) else None
+            self._waiting.setdefault(statement, {})[type(message), receiver] = output
+            if len(self._waiting) > self._places:
+                self._drop_obsolete()
+            if len(self._waiting) > self._places:
+                self._dropped += 1
+                del self._waiting[next(iter(self._waiting))]
+
+    def _send(self, output: Send | Broadcast, signature: bytes = b"") -> None:
+        if signature:
+            output = replace(output, message=replace(output.message, signature=signature))
+        if isinstance(output, Send):
+            self._egress.send(output)
+        else:
+            self._egress.broadcast(output)
+
+    def _drop_obsolete(self) -> None:
+        """Drop the statements that the replica's guard has deleted at a stable checkpoint: the engine is past them."""
+        for statement in list(filter(self._replica.guard.is_new, self._waiting)):
+            self._dropped += 1
+            del self._waiting[statement]
+
+    # -- requests ---------------------------------------------------------------------------------
+
+    def probe(self) -> None:
+        """Let this turn ask the signer, if the last request is long ago."""
+        self._must_ask |= self._open is None and self._context.now - self._asked_at >= PROBE_MS
+
+    def end_turn(self) -> None:
+        """Request the signatures that wait, unless a request is open or the last one has just failed."""
+        context, settings = self._context, self._context.settings
+        if not (self._waiting or self._must_ask) or self._retry in context.timers or self._replica.halted:
+            return
+        if len(self._waiting) > MOST_STATEMENTS:
+            self._drop_obsolete()
+        self._number += 1
+        statements = tuple(islice(self._waiting, MOST_STATEMENTS))
+        links = first_links(self._replica.transitions[self._signer_epoch : settings.epoch])
+        group = settings.genesis.config.group
+        self._open = SignRequest(group, self._number, settings.epoch, self._genesis, statements, links)
+        self._asked_at, self._must_ask = context.now, False
+        self._retry()
+
+    def _retry(self) -> None:
+        context = self._context
+        if self._open is not None and not self._replica.halted:
+            context.effects.append(self._open)
+            context.timers.set(self._retry, context.now + RETRY_MS)
+            if context.now - self._asked_at >= SILENT_MS and self._state is not SignerState.SILENT:
+                self._enter(SignerState.SILENT, "its signer does not answer")
+
+    def on_connection(self, event: SignerConnection) -> None:
+        """Note that the signer is gone, or ask it at once if it is back."""
+        if event.problem:
+            self._enter(SignerState.SILENT, f"its signer is not available: {event.problem}")
+        else:
+            self._asked_at, self._must_ask = self._context.now, True
+            self._retry()
+
+    # -- answers ----------------------------------------------------------------------------------
+
+    def on_answer(self, answer: SignAnswer) -> None:
+        """Send the messages that are signed, and drop those that are refused."""
+        context, request = self._context, self._open
+        if request is None or answer.number != request.number:
+            return
+        self._open = None
+        context.timers.cancel(self._retry)
+        needs_links = self._signer_epoch != answer.epoch < request.epoch
+        self._signer_epoch = answer.epoch
+        if needs_links or request.epoch != context.settings.epoch:
+            self._must_ask = True
+        elif problem := answer.problem or self._invalid(request, answer):
+            self._enter(SignerState.REFUSING, f"its signer cannot sign: {problem}")
+            self._must_ask = True
+            context.call_later(RETRY_MS, self._retry)
+        else:
+            latency_ms = context.now - self._asked_at
+            if request.statements:
+                self._answers += 1
+                self._latency_ms, self._total_latency_ms = latency_ms, self._total_latency_ms + latency_ms
+                self._release(request, answer)
+            if latency_ms >= SILENT_MS:
+                self._enter(SignerState.SILENT, "its signer takes seconds to answer")
+                self._must_ask = True
+            # For a limited time: in an idle group no vote could show that the refusals are over.
+            elif self._refused_in_a_row >= REFUSALS_IN_A_ROW and context.now - self._refused_at < EXPLAINED_MS:
+                self._enter(SignerState.REFUSING, "its signer refuses its votes")
+            else:
+                self._enter(SignerState.READY, "")
+
+    def _invalid(self, request: SignRequest, answer: SignAnswer) -> str:
+        """Return what is wrong with an answer. With an invalid signature, peers would take this member for faulty."""
+        if len(answer.results) != len(request.statements):
+            return "its answer does not fit the request"
+        settings, verify = self._context.settings, self._verifier.verify
+        key = settings.membership.public_key(settings.own)
+        for statement, result in zip(request.statements, answer.results, strict=True):
+            if not isinstance(result, SignRefusal) and not verify(
+                key, statement_bytes(settings.domain, statement), result
+            ):
+                return "its signatures are not valid"
+        return ""
+
+    def _release(self, request: SignRequest, answer: SignAnswer) -> None:
+        context, earlier, rules = self._context, self._refusals, self._context.settings.spec.signing
+        for statement, result in zip(request.statements, answer.results, strict=True):
+            outputs = self._waiting.pop(statement, {})
+            if statement.kind in rules or not rules:  # a signer in a far later view still signs checkpoints
+                self._refused_in_a_row = self._refused_in_a_row + 1 if isinstance(result, SignRefusal) else 0
+            if isinstance(result, SignRefusal):
+                if self._refusals == earlier:
+                    self._refusal, self._refused_at = result.reason, context.now
+                    context.effects.append(SignerRefusedReport(result.reason, statement))
+                self._refusals += 1
+                continue
+            context.counters.signatures += 1
+            for output in outputs.values():
+                self._send(output, result)
+            self._signatures[statement] = result
+            if len(self._signatures) > self._places:
+                self._signatures.popitem(last=False)
+
+    # -- the state of the signer ------------------------------------------------------------------
+
+    def _enter(self, state: SignerState, problem: str) -> None:
+        if state is not self._state:
+            self._context.effects.append(SignerReport(problem or "its signer signs again", state))
+        self._state, self.problem = state, problem
+
+    def vote_problem(self) -> str:
+        """Return why the signer keeps the engine from voting.
+
+        An engine that signs nothing, as Raft, goes on until its window is full for lack of a stable checkpoint.
+        """
+        replica = self._replica
+        is_full = replica.commits.position >= replica.guard.low_watermark + replica.settings.window
+        return self.problem if replica.settings.spec.signing or is_full else ""
+
+    def status(self) -> SignerStatus:
+        """Return the figures for status and metrics."""
+        counts = self._refusals, self._dropped, self._answers, self._latency_ms, self._total_latency_ms
+        return SignerStatus(self._state, self.problem, len(self._waiting), *counts)
+
+    def explain(self) -> list[str]:
+        """Return sentences about a signer that is not ready, or has lately refused a statement."""
+        sentences = [f"It waits for signatures, because {self.problem}."] if self.problem else []
+        if self._refusal and self._context.now - self._refused_at < EXPLAINED_MS:
+            sentences.append(
+                f"Its signer has refused a vote: {self._refusal}. If that goes on, another node has used the signer, "
+                "or this node's data were restored."
+            )
+        return sentences

@@ -1,0 +1,52 @@
+"""Keep a member from skipping a log entry alone.
+
+A member that skips an entry which the others execute gets a different state. The handshake connects only members with
+the same `node.skip`, but a member needs no connection to replay its own log. So execution pauses before the first
+skipped entry until a quorum is connected, which shows that a quorum has the same setting.
+"""
+
+from collections.abc import Iterable
+
+from bftkit.core.skip import READS
+from bftkit.replication.member.context import MemberContext
+from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
+from bftkit.replication.replica.replica import Replica
+
+ApplyJob = Execute | SaveSnapshot | InstallSnapshot
+
+
+class SkipGate:
+    """Holds back the jobs of the apply loop, in their order. The replica bounds their number, as for a slow loop."""
+
+    def __init__(
+        self, context: MemberContext, replica: Replica, skip: Iterable[tuple[int, int]], executed: int
+    ) -> None:
+        """`skip` holds height and index of the skipped entries; the state already has the height `executed`."""
+        self._context = context
+        self._replica = replica
+        self.height: int | None = min((at for at, index in skip if at > executed and index != READS), default=None)
+        """The first height that needs a quorum; None if there is none, or once a quorum has been connected."""
+        self.held: list[ApplyJob] = []
+
+    def put(self, job: ApplyJob) -> None:
+        """Pass a job on to the driver, or hold it."""
+        skips = self.height is not None and isinstance(job, Execute) and job.first_height + len(job.refs) > self.height
+        (self.held if self.held or skips else self._context.effects).append(job)
+
+    @property
+    def held_to(self) -> int:
+        """Return the last position that waits here, or 0."""
+        return max((job.position for job in self.held if isinstance(job, Execute)), default=0)
+
+    def end_turn(self) -> None:
+        """Release the held jobs if a quorum is connected."""
+        settings, connected = self._replica.settings, self._replica.peers.connected
+        present = settings.has_vote + sum(connected[member] for member in settings.other_members)
+        if present >= settings.membership.quorum.quorum:
+            self._context.effects += self.held
+            self.height, self.held = None, []
+
+    def reason(self) -> str:
+        """Return why execution waits here, for operators; an empty string if it does not."""
+        reason = f"it waits for a quorum of members with the same node.skip before it executes height {self.height}"
+        return reason if self.held else ""

@@ -1,0 +1,90 @@
+"""What proves that something is part of the group's history. An observer takes nothing on the word of its source."""
+
+from collections.abc import Iterable
+
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.epoch import Genesis
+from bftkit.core.membership import Membership
+from bftkit.core.statement import MemberSignature, VerifySignature, statement_bytes
+from bftkit.protocol.reconfig.epoch_chain import BrokenChain, EpochTransition, epoch_at, verify_epoch_chain
+from bftkit.protocol.reconfig.trust import includes_correct_member
+from bftkit.replication.member.gossip.messages import CommitRun
+from bftkit.replication.replica.messages import (
+    Commits,
+    EpochConfirmation,
+    checkpoint_problem,
+    message_claims,
+    message_problem,
+)
+from bftkit.replication.replica.settings import ReplicaSettings
+from bftkit.replication.replica.sync.serving import fit_one_message
+
+FORGED = "a signature is not valid"
+
+
+class KnownEpochs:
+    """The verified chain of epochs. Each method that returns a text says why something is false, or None."""
+
+    def __init__(self, first: Genesis, verify: VerifySignature) -> None:
+        self._verify = verify
+        self.links: tuple[EpochTransition, ...] = ()
+        self.geneses: list[Genesis] = [first]
+        self._signers: list[tuple[Membership, bytes]] = [(first.config.membership(), first.domain())]
+        """Members and domain of each epoch."""
+
+    def add(self, link: EpochTransition) -> None:
+        """Append a verified transition."""
+        genesis = link.genesis()
+        self.links += (link,)
+        self.geneses.append(genesis)
+        self._signers.append((genesis.config.membership(), genesis.domain()))
+
+    def link_problem(self, link: EpochTransition) -> str | None:
+        """Judge the transition out of the newest epoch."""
+        try:
+            verify_epoch_chain(self.geneses[-1], (link,), self._verify)
+        except BrokenChain as error:
+            return str(error)
+        return None
+
+    def certificate_problem(self, certificate: CheckpointCertificate) -> str | None:
+        """Judge a checkpoint of any known epoch, or the start of one."""
+        if certificate.certificate is None:
+            is_start = any(genesis.start == certificate.checkpoint for genesis in self.geneses)
+            return None if is_start else "a checkpoint without its certificate"
+        epoch = epoch_at(self.links, certificate.position)
+        problem = checkpoint_problem(self._signers[epoch][0], certificate)
+        return problem or self._claims_problem(epoch, certificate.certificate.claims())
+
+    def proofs_problem(self, settings: ReplicaSettings, run: CommitRun) -> str | None:
+        """Judge the form of a run, and the engine's proofs in it, as a member that catches up does."""
+        if len(fit_one_message(run.entries)) < len(run.entries):
+            return "a run is too long"  # with its bodies it might not fit into an answer to the next observer
+        message = Commits(run.entries, 0, run.epoch)
+        problem = message_problem(settings.context, settings.spec, message)
+        return problem or self._claims_problem(run.epoch, message_claims(settings.spec, 0, message))
+
+    def signature_problem(self, run: CommitRun) -> str | None:
+        """Judge the signature of a member under a run of a crash-tolerant epoch."""
+        members, domain = self._signers[run.epoch]
+        if run.signer >= len(members):
+            return "a run is not signed by a member"
+        return None if self._verify(members.public_key(run.signer), run.statement(domain), run.signature) else FORGED
+
+    def has_correct_signer(self, certificate: CheckpointCertificate) -> bool:
+        """Return whether a transition, or a member that is correct in the newest epoch, backs a valid certificate."""
+        votes, then = certificate.certificate, self.geneses[epoch_at(self.links, certificate.position)]
+        return votes is None or includes_correct_member(votes.signers, then.config, self.geneses[-1].config)
+
+    def is_signed(self, confirmation: EpochConfirmation) -> bool:
+        """Return whether a member of the newest epoch has signed a confirmation."""
+        return confirmation.is_signed(*self._signers[-1], self._verify)
+
+    def _claims_problem(self, epoch: int, claims: Iterable[MemberSignature]) -> str | None:
+        members, domain = self._signers[epoch]
+        for signer, statement, signature in claims:
+            if signer >= len(members):
+                return "a signer is not a member"
+            if not self._verify(members.public_key(signer), statement_bytes(domain, statement), signature):
+                return FORGED
+        return None

@@ -1,0 +1,229 @@
+"""Fetch what the sources announce: each block from one of them, and a snapshot if none has the log."""
+
+from dataclasses import dataclass
+
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.merkle import MerkleRoot
+from bftkit.protocol.state.stream import certifies_bytes, is_stream_of, verify_chunk
+from bftkit.replication.member.context import MemberContext
+from bftkit.replication.member.gossip.messages import FetchSupply, Reached, Supply
+from bftkit.replication.observer.chain import ObservedChain
+from bftkit.replication.observer.lease import ObserverLease
+from bftkit.replication.observer.sources import REST_MS, SILENCE_MS, VISIT_MS, Neighbour, Sources
+from bftkit.replication.replica.inputs import ChunksLost, SnapshotInstalled
+from bftkit.replication.replica.messages import FetchSnapshot, SnapshotChunk
+from bftkit.replication.replica.outputs import InstallSnapshot, StoreChunk
+from bftkit.replication.replica.reports import BehindReport
+from bftkit.replication.replica.sync.state_transfer import WRONG_CHUNK
+
+HEDGE_MS = 250
+"""Least time after which a request also goes to a second source."""
+
+
+NOT_SUPPLIED = "it does not supply what it has announced"
+
+
+@dataclass
+class _Download:
+    certificate: CheckpointCertificate
+    head: MerkleRoot
+    source: Neighbour
+    began_at: int
+    stored: int = 0
+
+
+class Fetcher:
+    """The requests of one observer: at most one to each source, and usually one in all."""
+
+    def __init__(self, context: MemberContext, chain: ObservedChain, sources: Sources, lease: ObserverLease) -> None:
+        self._lease = lease
+        self._context = context
+        self._chain = chain
+        self._sources = sources
+        self._download: _Download | None = None
+        self.installing: Neighbour | None = None
+        """The source of the snapshot that the application is installing."""
+        self._download_at: int | None = None
+        """When to fetch a snapshot unless a source supplies the log before; None while one does."""
+        self._turn_ms = SILENCE_MS
+        """How long a source may take for a snapshot while another one offers its own. It doubles with each turn."""
+
+    def take_answers(self) -> None:
+        """Verify what the sources have answered, and replace those whose answers are false or useless."""
+        for source in self._sources.placed:
+            request, answer = source.request, source.answer
+            if request is None or answer is None or self.installing is not None:
+                continue
+            source.request = source.answer = None
+            source.took_ms = self._context.now - source.requested_at
+            source.waited_ms += source.took_ms + 1
+            if isinstance(request, FetchSnapshot):
+                problem = self._on_chunk(source, request, answer)
+            else:
+                problem = self._on_supply(source, request, answer) if isinstance(answer, Supply) else WRONG_CHUNK
+            if problem is not None:
+                self._sources.drop(source, problem, is_fault=True)
+
+    def _on_supply(self, source: Neighbour, request: FetchSupply, supply: Supply) -> str | None:
+        chain, source.offer = self._chain, None
+        before = chain.commits.executing
+        if problem := chain.take_links(supply.links):
+            return problem
+        if chain.reached.epoch > request.after.epoch:
+            for other in self._sources.placed:
+                other.offer = None  # its certificate was judged without the later epochs
+        if not self._lease.is_valid:  # the gate: all but the transitions is fetched again under the next lease
+            return NOT_SUPPLIED if chain.reached.epoch == request.after.epoch < source.announced_epoch else None
+        if self._lease.has_other_schema:
+            # The log would lead to another state here. The installation of a snapshot compares the schemas.
+            source.offer = supply.snapshot
+            return None if supply.snapshot is None else self._offer_problem(*supply.snapshot)
+        if problem := chain.take(supply):
+            return problem
+        if chain.commits.executing > before:
+            source.useful_at = self._context.now
+            if self._download is None:
+                self._download_at = None
+        elif supply.snapshot is not None and supply.snapshot[0].position > chain.reached.position:
+            needed = chain.request()
+            if (needed.after.position, needed.digests, needed.through) == (
+                request.after.position,
+                request.digests,
+                request.through,
+            ):
+                source.offer = supply.snapshot
+                return self._offer_problem(*supply.snapshot)
+        return NOT_SUPPLIED if chain.request() == request else None
+
+    def _offer_problem(self, certificate: CheckpointCertificate, head: MerkleRoot) -> str | None:
+        settings = self._chain.settings
+        if head.size < 1 or head.chunk_bytes != settings.tuning.snapshot_chunk_bytes:
+            return "a snapshot of impossible size"
+        if settings.is_typed != is_stream_of(certificate.checkpoint, head):
+            return "a snapshot of another kind of application"
+        if certificate.checkpoint.snapshot_root not in (b"", head.root):
+            return "a snapshot other than the certified one"
+        return self._chain.epochs.certificate_problem(certificate)
+
+    def _is_proven(self, certificate: CheckpointCertificate, head: MerkleRoot) -> bool:
+        """Return whether the length and the hash of an offered snapshot are true; see `StateTransfer`."""
+        is_certified = certifies_bytes(certificate.checkpoint, head) and self._chain.epochs.has_correct_signer(
+            certificate
+        )
+        is_begun = self._download is not None and (self._download.certificate, self._download.head) == (
+            certificate,
+            head,
+        )
+        return is_begun or (self._lease.is_valid and (is_certified or self._lease.confirms_snapshot(certificate, head)))
+
+    def _can_supply(self, has: Reached, request: FetchSupply) -> bool:
+        if has.epoch > request.after.epoch:
+            return True
+        return has.exceeds(request.after) and has.position >= request.through and self._lease.is_valid
+
+    def ask(self) -> None:
+        """Send the next requests."""
+        now, reached, placed = self._context.now, self._chain.reached, self._sources.placed
+        for source in placed:
+            if source.offer is not None and source.offer[0].position <= reached.position:
+                source.offer = None
+        if self._download is not None and self._download.certificate.position <= reached.position:
+            self._download = self._download_at = None
+        if offering := [source for source in placed if source.offer is not None and self._is_proven(*source.offer)]:
+            self._ask_for_chunk(offering)
+        asked_at = [source.requested_at for source in placed if type(source.request) is FetchSupply]
+        awaits_snapshot = self._lease.has_other_schema
+        request = FetchSupply(reached, needs_state=True) if awaits_snapshot else self._chain.request()
+        able = [
+            source
+            for source in placed
+            if source.request is None and source.have is not None and self._can_supply(source.have.reached, request)
+            if (source.offer is None and not awaits_snapshot) or now >= source.requested_at + REST_MS
+            if not asked_at or now >= max(asked_at) + max(HEDGE_MS, 2 * source.took_ms)
+        ]
+        if able:
+            # Each source gets the same share of the time, so one that trickles cannot keep the others from their turn.
+            self._request(min(able, key=lambda source: source.waited_ms), request)
+
+    def _request(self, source: Neighbour, request: FetchSupply | FetchSnapshot) -> None:
+        source.request, source.requested_at = request, self._context.now
+        source.announced_epoch = source.have.reached.epoch if source.have else 0
+        self._sources.send(source, request)
+
+    # -- snapshots --------------------------------------------------------------------------------
+
+    def _ask_for_chunk(self, offering: list[Neighbour]) -> None:
+        now, commits = self._context.now, self._chain.commits
+        if self._download_at is None:
+            # A snapshot leaves a gap in the history here, so first look for a neighbour that has the log.
+            self._download_at = now + (VISIT_MS if commits.executed and not commits.lacks_state else 0)
+            self._sources.hurry()
+        if now < self._download_at:
+            return
+        download = self._continued(offering) or self._begin(offering)
+        if download.source.request is None:
+            self._request(download.source, FetchSnapshot(download.certificate.position, download.head, download.stored))
+
+    def _continued(self, offering: list[Neighbour]) -> _Download | None:
+        """Return the present download, unless its source is gone, or another one has its turn."""
+        download = self._download
+        if download is None or download.source not in offering:
+            return None
+        if len(offering) > 1 and self._context.now > download.began_at + self._turn_ms:
+            self._turn_ms *= 2
+            self._sources.drop(download.source, "its snapshot takes too long", is_fault=True)
+            offering.remove(download.source)
+            return None
+        return download
+
+    def _begin(self, offering: list[Neighbour]) -> _Download:
+        """Choose a snapshot: the one that is begun, else that of a member, else the newest."""
+        old = self._download
+        begun = None if old is None else (old.certificate.checkpoint, old.head)
+        offers = [(source, *source.offer) for source in offering if source.offer is not None]
+        source, certificate, head = max(
+            offers,
+            key=lambda one: ((one[1].checkpoint, one[2]) == begun, self._sources.is_member(one[0]), one[1].position),
+        )
+        stored = old.stored if old is not None and (certificate.checkpoint, head) == begun else 0
+        self._download = _Download(certificate, head, source, self._context.now, stored)
+        detail = f"fetching the snapshot at position {certificate.position} ({head.size} bytes)"
+        self._chain.outputs.append(BehindReport(detail))
+        return self._download
+
+    def _on_chunk(self, source: Neighbour, request: FetchSnapshot, chunk: Supply | SnapshotChunk) -> str | None:
+        download, chain = self._download, self._chain
+        if download is None or (request.head, request.number) != (download.head, download.stored):
+            return None
+        if isinstance(chunk, Supply):
+            return "it does not have the snapshot that it has offered"
+        certificate, head = download.certificate, download.head
+        if not verify_chunk(certificate.checkpoint, head, request.number, chunk.data, chunk.path):
+            return WRONG_CHUNK
+        chain.outputs.append(StoreChunk(certificate.checkpoint.height, head, request.number, chunk.data))
+        download.stored, source.useful_at = download.stored + 1, self._context.now
+        if download.stored == head.chunks:
+            self._download = None
+            if certificate.position > chain.reached.position:
+                self.installing = source
+                chain.outputs.append(
+                    InstallSnapshot(certificate, head, chain.transitions, True, chain.certified_height)
+                )
+        return None
+
+    def on_chunks_lost(self) -> None:
+        """Begin the download again after a pause: the disk may be full."""
+        self._download, self._download_at = None, self._context.now + VISIT_MS
+
+    def on_installed(self, event: SnapshotInstalled | ChunksLost) -> None:
+        """Continue from an installed snapshot, or replace the source of a false one."""
+        source, self.installing = self.installing, None
+        if isinstance(event, ChunksLost):
+            self.on_chunks_lost()
+        elif not event.problem:
+            self._turn_ms = SILENCE_MS
+            self._chain.on_installed(event)
+            for other in self._sources.placed:
+                other.offer = None
+        elif source is not None:
+            self._sources.drop(source, f"a snapshot: {event.problem}", is_fault=True)

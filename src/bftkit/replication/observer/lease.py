@@ -1,0 +1,109 @@
+"""The epoch lease of an observer, and the requests that it relays for other observers; see `reconfig.lease`.
+
+An observer accepts no position and no snapshot without a lease, with any engine: only a lease shows that it knows all
+epochs, and so which keys it may still trust. It renews the lease while it is idle too, because the lease is also its
+only evidence that it is not cut off from the members.
+"""
+
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.ids import ReplicaIndex
+from bftkit.core.merkle import MerkleRoot
+from bftkit.protocol.reconfig.lease import ConfirmationRelay, EpochLease
+from bftkit.replication.member.context import MemberContext
+from bftkit.replication.member.gossip.messages import MAX_HOPS, FetchConfirmations
+from bftkit.replication.observer.chain import ObservedChain
+from bftkit.replication.observer.evidence import FORGED
+from bftkit.replication.observer.sources import VISIT_MS, Neighbour, ObserverEnvironment, Sources
+from bftkit.replication.replica.messages import EpochConfirmation, snapshot_digest
+
+RETRY_MS = 500
+"""Pause between two requests. It doubles while no lease follows, up to `VISIT_MS`."""
+
+
+class ObserverLease:
+    """Collects signed confirmations of the newest known epoch through the neighbours."""
+
+    def __init__(
+        self, context: MemberContext, chain: ObservedChain, sources: Sources, world: ObserverEnvironment
+    ) -> None:
+        self._context = context
+        self._chain = chain
+        self._sources = sources
+        self._draw = world.draw
+        self._lease = EpochLease(world.secret, world.read_clock, chain.settings.tuning.lease_ms)
+        self._relay = ConfirmationRelay[bytes]()
+        self._enter_epoch()
+
+    def _enter_epoch(self) -> None:
+        self._config = self._chain.newest.config
+        self._lease.enter_epoch(self._config.epoch, self._config.quorum.quorum)
+        self._snapshots: dict[ReplicaIndex, tuple[bytes, ...]] = {}
+        self._other_schema: set[ReplicaIndex] = set()
+        self._asked: list[Neighbour] = []
+        self._asked_at, self._attempts = self._context.now - VISIT_MS, 0
+
+    @property
+    def is_valid(self) -> bool:
+        """Return whether a quorum has recently confirmed the newest known epoch."""
+        return self._config is self._chain.newest.config and self._lease.is_valid(self._context.now)
+
+    @property
+    def has_other_schema(self) -> bool:
+        """Return whether the observer has only its own first state, and a correct member began with another schema."""
+        return not self._chain.commits.position and len(self._other_schema) >= self._config.quorum.weak
+
+    def confirms_snapshot(self, certificate: CheckpointCertificate, head: MerkleRoot) -> bool:
+        """Return whether f + 1 members have listed a snapshot; if not, request their present lists."""
+        digest = snapshot_digest(certificate, head)
+        if sum(digest in listed for listed in self._snapshots.values()) >= self._config.quorum.weak:
+            return True
+        self._request()
+        return False
+
+    def update(self) -> list[tuple[bytes, EpochConfirmation]]:
+        """Count the confirmations that have arrived, and renew the lease; return those to relay, by observer name."""
+        if self._config is not self._chain.newest.config:
+            self._enter_epoch()
+        relayed, before = list[tuple[bytes, EpochConfirmation]](), self._lease.renew_at
+        for neighbour, message in self._sources.take_confirmations():
+            if message.epoch != self._config.epoch:
+                continue
+            if not self._chain.epochs.is_signed(message):
+                self._sources.drop(neighbour, FORGED, is_fault=True)
+            elif self._lease.is_own(message.nonce):
+                known = self._lease.confirmed.get(message.signer)
+                self._lease.add(message.signer, message.nonce)
+                if self._lease.confirmed[message.signer] != known:
+                    self._snapshots[message.signer] = message.snapshots
+                if message.first_schema not in (b"", self._chain.settings.first_schema):
+                    self._other_schema.add(message.signer)
+            else:
+                relayed += [(name, message) for name in self._relay.take_requesters(message.nonce, message.signer)]
+        if self._lease.renew_at > before:
+            self._attempts = 0
+        if self._context.now >= self._lease.renew_at or not self.is_valid:
+            self._request()
+        return relayed
+
+    def _request(self) -> None:
+        """Ask the nearest neighbour. After a failure, ask all neighbours, and each new one at once."""
+        now, neighbours = self._context.now, sorted(self._sources.neighbours.values(), key=self._sources.distance)
+        if neighbours and now >= self._asked_at + min(VISIT_MS, RETRY_MS << max(0, min(self._attempts - 1, 8))):
+            receivers = neighbours if self._attempts else neighbours[:1]
+            if self._attempts == 1:
+                self._sources.hurry()
+            self._asked_at, self._attempts = now, self._attempts + 1
+        else:
+            receivers = [each for each in neighbours if self._attempts and each not in self._asked]
+        self._asked = neighbours
+        for neighbour in receivers:
+            self._sources.request_confirmations(neighbour, FetchConfirmations(self._lease.nonce(now)))
+
+    def relay(self, name: bytes, message: FetchConfirmations) -> None:
+        """Forward the nonce of another observer to a neighbour that is near the members."""
+        ways = [each for each in self._sources.neighbours.values() if each.connection.holder != name]
+        share = name, message.hops > 0
+        if ways and message.hops < MAX_HOPS and self._relay.admit(message.nonce, share, name, self._context.now):
+            # Not always the nearest: it may misreport its distance, or drop requests.
+            way = min(ways, key=self._sources.distance) if self._draw(4) else ways[self._draw(len(ways))]
+            self._sources.request_confirmations(way, FetchConfirmations(message.nonce, message.hops + 1))

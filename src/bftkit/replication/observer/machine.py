@@ -1,0 +1,165 @@
+"""The observer: its log, its sources, its clients and the observers that it serves, as one state machine.
+
+It is driven as `bftkit.replication.member.member.MemberMachine` is, and most of its effects are those of a member:
+
+    observer.sources.receive(connection, payloads)
+    observer.observers.receive(connection, payloads)
+    observer.requests.receive(connection, requests)
+    observer.done(result)
+    for effect in observer.turn(now): ...
+    observer.deadline()
+"""
+
+from collections import deque
+from typing import Any
+
+from bftkit.app.execution.executor import Executor
+from bftkit.replication.member import effects
+from bftkit.replication.member.checks import Checks
+from bftkit.replication.member.codec import PeerCodec
+from bftkit.replication.member.context import Counters, MemberContext
+from bftkit.replication.member.disk import HIGH_BYTES, MOST_CHUNKS, Disk
+from bftkit.replication.member.gossip.effects import GossipChunkRead
+from bftkit.replication.member.gossip.messages import MAX_HOPS
+from bftkit.replication.member.gossip.server import OBSERVER_PLACES, SUPPLY_POSITIONS, GossipServer
+from bftkit.replication.observer.chain import ObservedChain
+from bftkit.replication.observer.fetching import Fetcher
+from bftkit.replication.observer.lease import ObserverLease
+from bftkit.replication.observer.relay import RelayedRequests
+from bftkit.replication.observer.sources import TICK_MS, ObserverEnvironment, Sources
+from bftkit.replication.replica.epochs.commit_gate import NO_LEASE
+from bftkit.replication.replica.inputs import ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
+from bftkit.replication.replica.outputs import StoreChunk, Trim
+
+
+class ObserverMachine:
+    """One run of one observer. After an exception from any method it must not be used: effects were lost."""
+
+    def __init__(
+        self, chain: ObservedChain, executor: Executor, world: ObserverEnvironment, now: int, durable_index: int
+    ) -> None:
+        """Take a recovered chain, whose log is durable up to its end, `durable_index`. The driver executes."""
+        self.chain = chain
+        context = MemberContext(chain.settings, PeerCodec(chain.settings), now)
+        self.context: MemberContext = context
+        self.counters: Counters = context.counters
+        self.disk: Disk = Disk(context, durable_index)
+        self.sources: Sources = Sources(context, chain, world)
+        self.lease: ObserverLease = ObserverLease(context, chain, self.sources, world)
+        self._fetcher = Fetcher(context, chain, self.sources, self.lease)
+        self._checks = Checks(context, None)
+        self.requests: RelayedRequests = RelayedRequests(
+            context, executor, world.verifier, self._checks, chain, self.sources
+        )
+        self.observers: GossipServer = GossipServer(
+            context, chain, OBSERVER_PLACES, self.requests.on_passed, self.lease.relay
+        )
+        self._done: deque[Any] = deque()
+        context.call_later(0, self._tick)
+
+    def why_unavailable(self) -> str:
+        """Return why clients must get nothing from the state; empty if they may."""
+        return self.chain.why_unavailable() or ("it installs a snapshot" if self._fetcher.installing else "")
+
+    @property
+    def problem(self) -> str:
+        """Return why the observer is not in step with the group, as far as it knows; empty if it is."""
+        sources = self.sources
+        if all(each.have is None for each in sources.neighbours.values()):
+            return self.why_unavailable() or "it reaches no member and no observer"
+        if not self.lease.is_valid:
+            return self.why_unavailable() or NO_LEASE
+        if self.lease.has_other_schema:
+            return (
+                "its program has another schema than the group, so it waits for the group's first snapshot or for "
+                "`bftkit cluster upgrade`; `bftkit check-app --cluster` names the difference"
+            )
+        is_behind = sources.is_behind or self._is_busy or not sources.was_in_step
+        return self.why_unavailable() or ("it catches up" if is_behind else "")
+
+    @property
+    def _is_busy(self) -> bool:
+        """Return whether the application or the disk must catch up before more is fetched."""
+        commits, disk = self.chain.commits, self.disk
+        lags = disk.is_full or disk.unsynced_bytes > HIGH_BYTES or disk.chunks >= MOST_CHUNKS
+        is_executing = commits.executing - commits.executed >= SUPPLY_POSITIONS and not commits.lacks_state
+        return lags or is_executing or self._fetcher.installing is not None
+
+    def done(self, *results: effects.Result | GossipChunkRead) -> None:
+        """Take results of effects."""
+        self._done.extend(results)
+
+    def deadline(self) -> int | None:
+        """Return when the next turn is due even if nothing happens, in milliseconds; None for never."""
+        if self.chain.halted:
+            return None
+        return self.context.now if self._done or self.requests.is_ready else self.context.timers.next_deadline()
+
+    def turn(self, now: int, *, only_results: bool = False) -> list[Any]:
+        """Handle what has happened; return the effects, in order. The arguments are those of `MemberMachine.turn`."""
+        context = self.context
+        context.now = now
+        self.counters.turns += 1
+        while self._done and not self.chain.halted:
+            self._on_result(self._done.popleft())
+        if not self.chain.halted:
+            self._work(only_results=only_results)
+        outputs, self.chain.outputs = self.chain.outputs, []
+        for output in self.disk.gate.submit(outputs):
+            if type(output) is Trim:
+                self.disk.trim(output)
+            else:
+                self.disk.chunks += type(output) is StoreChunk
+                context.effects.append(output)
+        if self.observers.visitors:  # after the outputs: it sends bodies that those append
+            ways = self.sources.placed or self.sources.neighbours.values()
+            nearest = min(map(self.sources.distance, ways), default=MAX_HOPS)
+            self.observers.end_turn(hops=min(MAX_HOPS, nearest + 1), records=self.sources.member_records)
+        self.requests.end_turn()
+        self.disk.end_turn()
+        produced, context.effects = context.effects, []
+        return produced
+
+    def _work(self, *, only_results: bool) -> None:
+        context = self.context
+        self._fetcher.take_answers()
+        for name, confirmation in self.lease.update():
+            self.observers.send_confirmation(name, confirmation)
+        if not only_results:
+            if self.requests.waiting:
+                self.requests.take()
+            for timer in context.timers.expire(context.now):
+                if callable(timer):
+                    timer()
+        while context.inputs:
+            self.requests.pass_on([submission.data for submission in context.inputs.popleft().submissions])
+        if not self._is_busy:
+            self._fetcher.ask()
+
+    def _tick(self) -> None:
+        self.sources.tick(is_busy=self._is_busy)
+        self.context.call_later(TICK_MS, self._tick)
+
+    def _on_result(self, result: Any) -> None:
+        match result:
+            case effects.Applied(batches, events):
+                self.requests.answer(batches)
+                self._done.extendleft(reversed(events))
+            case Executed():
+                self.chain.on_executed(result)
+            case effects.Synced(index):
+                self.disk.synced(index)
+            case effects.Checked():
+                self._checks.on_checked(result)
+            case SnapshotSaved():
+                self.chain.on_saved(result)
+            case SnapshotInstalled() | ChunksLost():
+                self._fetcher.on_installed(result)
+            case effects.ChunkStored(lost):
+                self.disk.chunks -= 1
+                if lost is not None:
+                    self._fetcher.on_chunks_lost()
+            case GossipChunkRead():
+                self.observers.on_chunk_read(result)
+            case _:
+                raise TypeError(f"an observer has no effect whose result is {type(result).__name__}")

@@ -1,0 +1,139 @@
+"""Requests of clients at an observer: check them, pass them towards a member, and answer once they are executed here.
+
+No refusal travels back, because another observer could forge one. A request that is lost or refused on its way is
+repeated by its client, and then takes another way.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from hashlib import sha256
+
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.requests import OBSERVERS_HOLDER, AnyRequest, ReadRequest, Reason, decode_request
+from bftkit.core.ids import DECODE_ERRORS
+from bftkit.replication.member.checks import Checks
+from bftkit.replication.member.context import MemberContext, Verifier
+from bftkit.replication.member.effects import BatchAnswers, Connection
+from bftkit.replication.member.gossip.messages import MAX_HOPS, PassOn
+from bftkit.replication.member.gossip.server import HEARTBEAT_MS, ITEM_BYTES, RECEIVED_BYTES, SUPPLY_BYTES
+from bftkit.replication.member.requests import TURN_REPLY_BYTES, ClientRequests, ConnectedClient
+from bftkit.replication.observer.chain import ObservedChain
+from bftkit.replication.observer.sources import VISIT_MS, Neighbour, Sources, put_bounded
+
+SHARE_BYTES = RECEIVED_BYTES // 5
+"""What an observer passes on between two heartbeats for its own clients, and as much for other observers."""
+
+USED_PER_LEFT = 4
+"""One other observer may use so many times what it leaves of that share, so that its flood shuts out no second one."""
+
+SUSPICION_MS = 30_000
+"""How long a neighbour is avoided after a request that it was given has come again."""
+
+RECENT = 16_384
+"""Requests whose way is remembered."""
+
+
+class RelayedRequests(ClientRequests):
+    """Serves the clients of one observer, and passes on the requests of the observers behind it."""
+
+    _session_holder = OBSERVERS_HOLDER
+
+    def __init__(
+        self,
+        context: MemberContext,
+        executor: Executor,
+        verifier: Verifier,
+        checks: Checks,
+        chain: ObservedChain,
+        sources: Sources,
+    ) -> None:
+        super().__init__(context, executor, verifier, checks)
+        self._chain = chain
+        self._sources = sources
+        self._ways: dict[bytes, bytes] = {}
+        """The identity of the neighbour that was given each recent request, by digest."""
+        self._own_bytes = self._period_ends_at = 0
+        self._passed_bytes = Counter[bytes]()
+        """What each observer, by name, has had passed on in this period."""
+
+    def take(self) -> None:
+        """Check a bounded number of requests; the valid ones become `Submitted`."""
+        self._take_turns(self._chain.settings.limits)
+
+    def _lacks_state(self) -> bool:
+        return self._chain.commits.lacks_state
+
+    def _begin_period(self) -> None:
+        if self._context.now >= self._period_ends_at:
+            self._own_bytes, self._period_ends_at = 0, self._context.now + HEARTBEAT_MS
+            self._passed_bytes.clear()
+
+    def _overload_ms(self, client: ConnectedClient, key: bytes, size: int) -> int:
+        self._begin_period()
+        if self._own_bytes + size > SHARE_BYTES:
+            return self._period_ends_at - self._context.now
+        self._own_bytes += size + 2 * ITEM_BYTES
+        return 0
+
+    def _problem(self, client: ConnectedClient, request: AnyRequest) -> Reason | None:
+        if isinstance(request, ReadRequest) and request.request is not None:
+            return Reason.invalid("an observer answers queries from its own state, and has none ordered")
+        if problem := self._chain.why_unavailable() or (
+            "" if self._sources.neighbours else "it reaches no member and no observer"
+        ):
+            return Reason.unavailable(problem)
+        return super()._problem(client, request)
+
+    def on_passed(self, connection: Connection, message: PassOn) -> None:
+        """Pass on the requests of another observer, unless they go in circles or are too many."""
+        self._begin_period()
+        size = sum(map(len, message.requests)) + 2 * ITEM_BYTES * len(message.requests)
+        used, left = self._passed_bytes[connection.holder] + size, SHARE_BYTES - self._passed_bytes.total() - size
+        if message.hops < MAX_HOPS and used <= USED_PER_LEFT * left:
+            self._passed_bytes[connection.holder] = used
+            self.pass_on(list(filter(_is_request, message.requests)), message.hops + 1)
+
+    def pass_on(self, requests: Sequence[bytes], hops: int = 0) -> None:
+        """Send requests to the neighbour that is nearest to the members and has not lost any lately."""
+        sources, now = self._sources, self._context.now
+        digests = [sha256(request).digest() for request in requests]
+        tried = set(map(self._ways.get, digests))
+        for neighbour in sources.neighbours.values():
+            if sources.identity(neighbour.connection) in tried:
+                neighbour.suspected_until = now + SUSPICION_MS
+                sources.hurry()
+
+        def rank(each: Neighbour) -> tuple[int, bool, int]:
+            return max(now, each.suspected_until), not each.has_place, sources.distance(each)
+
+        way = min(sources.neighbours.values(), key=rank, default=None)
+        if way is None:
+            return
+        if all(each.suspected_until > now for each in sources.placed):
+            sources.keep_guests(SUSPICION_MS)
+        way.needed_until, who = now + VISIT_MS, sources.identity(way.connection)
+        for digest in digests:
+            put_bounded(self._ways, digest, who, RECENT)
+        count = max(1, SUPPLY_BYTES // (ITEM_BYTES + max(map(len, requests), default=0)))
+        for first in range(0, len(requests), count):
+            sources.send(way, PassOn(tuple(requests[first : first + count]), hops))
+
+    def answer(self, batches: Sequence[BatchAnswers]) -> None:
+        """Send each reply of executed batches to the connections that wait for it; none from a discarded state."""
+        for batch in batches if self._listeners and not self._chain.why_unavailable() else ():
+            for answer in batch.answers:
+                by_tag = self._listeners.get(answer.public_key, {})
+                for client in (*by_tag.get(answer.tag, ()), *by_tag.get(None, ())):
+                    if client.reply_bytes < TURN_REPLY_BYTES:
+                        frame = self._frame(answer.reply)
+                        client.reply_bytes += len(frame)
+                        self.replies.setdefault(client, []).append(frame)
+
+
+def _is_request(data: bytes) -> bool:
+    """Return whether a request can be decoded. For any other, a member would drop all that wait behind it."""
+    try:
+        decode_request(data)
+    except DECODE_ERRORS:
+        return False
+    return len(data) <= SUPPLY_BYTES + 2 * ITEM_BYTES

@@ -1,0 +1,417 @@
+"""The neighbours of an observer: whom it dials, where it claims a place, and whom it replaces.
+
+An observer keeps places at a few sources, and visits one more address every few seconds, a member's every other time.
+If the visited one has blocks that no source delivers in time, the observer claims a place there. That one rule ends
+every kind of isolation: sources that withhold or delay, and observers that only follow each other.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.merkle import MerkleRoot
+from bftkit.core.quorum import Quorum
+from bftkit.errors import MalformedMessage
+from bftkit.protocol.reconfig.lease import RELAYED_PER_SECOND
+from bftkit.replication.member.context import MemberContext, Verifier
+from bftkit.replication.member.effects import Connection
+from bftkit.replication.member.gossip.effects import CloseGossip, DialSource, SendGossip
+from bftkit.replication.member.gossip.messages import (
+    MAX_HOPS,
+    TO_OBSERVER,
+    BeginVisit,
+    ClaimPlace,
+    FetchConfirmations,
+    FetchSupply,
+    Have,
+    PlaceState,
+    Reached,
+    Referral,
+    Supply,
+)
+from bftkit.replication.observer.chain import ObservedChain
+from bftkit.replication.replica.messages import EpochConfirmation, FetchSnapshot, SnapshotChunk
+
+SOURCES = 3
+"""Places that an observer keeps, at most one of them at a member, and visits that it makes at a time."""
+
+TICK_MS = 250
+VISIT_MS = 4_000
+"""Least and greatest time between two visits. It doubles while all is well."""
+
+PATIENCE_MS = 1_500
+"""Time in which the sources must deliver what a neighbour has announced."""
+
+SILENCE_MS = 10_000
+"""Time without a message, or without the answer to a request, after which a neighbour is replaced."""
+
+REST_MS = 1_000
+LONGEST_REST_MS = 64_000
+"""Time before an address is dialled again. It doubles with each fault of its owner."""
+
+INFORMANTS = 16
+"""Neighbours whose last referrals are kept. Each is used equally often, so none can crowd out the others."""
+
+REMEMBERED = 1_024
+"""Most addresses that rest, and most neighbours whose faults count."""
+
+_K = TypeVar("_K")
+_V = TypeVar("_V")
+
+
+class SignedAddress(Protocol):
+    """A verified address record."""
+
+    @property
+    def public_key(self) -> bytes:
+        """Return the key that has signed."""
+
+    @property
+    def counter(self) -> int:
+        """Return what orders the records of that key."""
+
+    @property
+    def client_address(self) -> str:
+        """Return where observers reach it; empty if they cannot."""
+
+
+class ObserverEnvironment(msgspec.Struct, frozen=True, kw_only=True):
+    """Who an observer is, where it begins, and what it cannot compute itself."""
+
+    verifier: Verifier
+    draw: Callable[[int], int]
+    """Returns a random number from 0 to below its argument."""
+    secret: bytes
+    """Random bytes for the nonces of the epoch lease."""
+    read_clock: Callable[[], int]
+    """Returns the wall clock in Unix milliseconds."""
+    public_key: bytes
+    record: bytes
+    """Its own encoded address record; empty if it cannot be dialled."""
+    open_record: Callable[[bytes], SignedAddress | None]
+    """Decodes an address record; None if it is malformed or forged."""
+    seeds: tuple[str, ...]
+    members: tuple[str, ...] = ()
+    """Addresses of members that the configuration names."""
+    discovers: bool = True
+    """Whether it dials other addresses than its seeds."""
+
+
+@dataclass(eq=False)
+class Neighbour:
+    """A member or an observer that this observer has dialled. Times are those of the monotonic clock."""
+
+    connection: Connection
+    address: str
+    heard_at: int | None = None
+    """None if a message has come since the last tick."""
+    have: Have | None = None
+    has_place: bool = False
+    has_claimed: bool = False
+    owes_referral: bool = True
+    promised: Reached = field(default_factory=Reached)
+    promised_at: int = 0
+    """An announcement that the observer has yet to reach, and its time."""
+    is_ahead: bool = False
+    """Whether the observer has not reached the last such announcement in time."""
+    useful_at: int = 0
+    needed_until: int = 0
+    """Requests of clients have taken this connection, and it stays open for them."""
+    suspected_until: int = 0
+    """It may have dropped requests of clients."""
+    request: FetchSupply | FetchSnapshot | None = None
+    requested_at: int = 0
+    announced_epoch: int = 0
+    """The epoch in its last announcement before the request."""
+    answer: Supply | SnapshotChunk | None = None
+    """The answer to `request`, until the next turn."""
+    owed_confirmations: int = 0
+    """How many it may still send. Each costs a verification."""
+    took_ms: int = 0
+    waited_ms: int = 0
+    """How long its last answer took, and its recent ones together."""
+    offer: tuple[CheckpointCertificate, MerkleRoot] | None = None
+    """The snapshot that it has sent in place of its log."""
+
+
+def put_bounded(table: dict[_K, _V], key: _K, value: _V, most: int) -> None:
+    """Make an entry the newest one of a table, and remove the oldest if there are more than `most`."""
+    table.pop(key, None)
+    table[key] = value
+    if len(table) > most:
+        del table[next(iter(table))]
+
+
+class Sources:
+    """The connections that one observer has dialled, and the addresses that it knows."""
+
+    def __init__(self, context: MemberContext, chain: ObservedChain, world: ObserverEnvironment) -> None:
+        self._context = context
+        self._chain = chain
+        self._world = world
+        self.neighbours: dict[Connection, Neighbour] = {}
+        self.faults: int = 0
+        """Neighbours that were replaced because they sent something false, or too little."""
+        self.was_in_step: bool = False
+        """Whether the observer has reached an announcement, other than that of an empty observer that is cut off."""
+        self._keeps_guests_until = 0
+        self._confirmations: list[tuple[Neighbour, EpochConfirmation]] = []
+        self._referred: dict[bytes, dict[bytes, SignedAddress]] = {}
+        """For each informant its last records, by their encoding."""
+        self._members: dict[bytes, tuple[SignedAddress, bytes]] = {}
+        """The newest record of each member's key, with its encoding."""
+        self._rests_until: dict[str, int] = {}
+        self._barred: dict[bytes, tuple[int, int]] = {}
+        """For each `identity` with a fault: until when it is not used, and for how long that was."""
+        self._pause_ms, self._visit_at, self._visits_member = TICK_MS, context.now, False
+        self._settled = self._settling = self._settles_at = 0
+        """Positions that the observer had one and two periods ago: a source below `_settled` withholds or lags."""
+
+    # -- what others read -------------------------------------------------------------------------
+
+    @property
+    def placed(self) -> list[Neighbour]:
+        """Return the neighbours that serve this observer."""
+        return [each for each in self.neighbours.values() if each.has_place]
+
+    @property
+    def names(self) -> list[str]:
+        """Return their names."""
+        return [each.connection.holder.decode() for each in self.placed]
+
+    @property
+    def known(self) -> list[str]:
+        """Return the addresses of the members and the sources, which can serve as seeds after a restart."""
+        return list(dict.fromkeys((*self._member_addresses(), *(each.address for each in self.placed))))
+
+    @property
+    def member_records(self) -> list[bytes]:
+        """Return the encoded address records of the members."""
+        return [encoded for _, encoded in self._members.values()]
+
+    def _member_addresses(self) -> list[str]:
+        return list(filter(None, (*(each.client_address for each, _ in self._members.values()), *self._world.members)))
+
+    def _is_member_key(self, key: bytes) -> bool:
+        return any(member.public_key == key for member in self._chain.newest.config.members)
+
+    def is_member(self, neighbour: Neighbour) -> bool:
+        """Return whether a neighbour is a member of the newest known epoch."""
+        return self._is_member_key(neighbour.connection.public_key)
+
+    def identity(self, connection: Connection) -> bytes:
+        """Return a member's key, or else the name in the certificate: an observer can make new keys at will."""
+        return connection.public_key if self._is_member_key(connection.public_key) else connection.holder
+
+    @property
+    def is_behind(self) -> bool:
+        """Return whether the observer is late for announcements. Those may be false, so one alone rarely counts."""
+        chain, placed = self._chain, self.placed
+        members = sum(each.is_ahead and self.is_member(each) for each in self.neighbours.values())
+        sources = sum(each.is_ahead for each in placed)
+        config = chain.newest.config
+        is_certified = max(chain.checkpoints.newest, chain.newest.start.position) > chain.commits.executing
+        is_vouched = members >= Quorum.of(config.fault_model, len(config.members)).weak
+        return bool(members or sources) and (is_certified or is_vouched or sources == len(placed))
+
+    def distance(self, neighbour: Neighbour) -> int:
+        """Return how many observers are on the way to a member through a neighbour, by its own word."""
+        return 0 if self.is_member(neighbour) else MAX_HOPS if neighbour.have is None else max(1, neighbour.have.hops)
+
+    # -- connections ------------------------------------------------------------------------------
+
+    def connect(self, connection: Connection, address: str) -> None:
+        """Add the connection that a `DialSource` has led to."""
+        who = self.identity(connection)
+        is_barred = who in self._barred and self._context.now < self._barred[who][0]
+        if is_barred or connection.public_key == self._world.public_key or who in map(self.identity, self.neighbours):
+            self._context.effects.append(CloseGossip(connection, "the connection is not needed"))
+            return
+        guests = [each for each in self.neighbours.values() if not each.has_place]
+        # A wait in line at a member neither ends for a visit, nor prevents one: that member may never give a place.
+        visited = [each for each in guests if not (each.has_claimed and self.is_member(each))]
+        self.neighbours[connection] = added = Neighbour(connection, address)
+        self.send(added, BeginVisit(self._world.record))
+        if len(visited) >= SOURCES:
+            self.drop(visited[0], "the visit is over")
+
+    def disconnect(self, connection: Connection) -> None:
+        """Forget a connection that has ended."""
+        neighbour = self.neighbours.pop(connection, None)
+        if neighbour is not None and neighbour.has_place:
+            self.hurry()
+
+    def drop(self, neighbour: Neighbour, reason: str, *, is_fault: bool = False) -> None:
+        """Close a connection; after a fault, avoid the neighbour for a time."""
+        connection, now = neighbour.connection, self._context.now
+        if connection in self.neighbours:
+            self.disconnect(connection)
+            self._context.effects.append(CloseGossip(connection, reason, is_fault))
+        if is_fault:
+            until, rest_ms = self._barred.get(self.identity(connection), (now, REST_MS))
+            rest_ms = min(LONGEST_REST_MS, 2 * (rest_ms if now < until + LONGEST_REST_MS else REST_MS))
+            put_bounded(self._barred, self.identity(connection), (now + rest_ms, rest_ms), REMEMBERED)
+            put_bounded(self._rests_until, neighbour.address, now + rest_ms, REMEMBERED)
+            self.faults += 1
+
+    def send(self, neighbour: Neighbour, message: Any) -> None:
+        """Send a message to a neighbour."""
+        self._context.effects.append(SendGossip(neighbour.connection, message))
+
+    def request_confirmations(self, neighbour: Neighbour, request: FetchConfirmations) -> None:
+        """Send a nonce to a neighbour, and stay connected for the answers."""
+        members = len(self._chain.newest.config.members)
+        neighbour.owed_confirmations = min(neighbour.owed_confirmations + members, members * RELAYED_PER_SECOND)
+        if not request.hops:
+            neighbour.needed_until = max(neighbour.needed_until, self._context.now + PATIENCE_MS)
+        self.send(neighbour, request)
+
+    def take_confirmations(self) -> list[tuple[Neighbour, EpochConfirmation]]:
+        """Remove and return the confirmations that have arrived, each with its sender. They are not verified."""
+        taken, self._confirmations = self._confirmations, []
+        return taken
+
+    def receive(self, connection: Connection, payloads: Iterable[bytes | memoryview]) -> None:
+        """Take the messages of a neighbour; the next turn verifies an answer."""
+        for payload in payloads:
+            neighbour = self.neighbours.get(connection)
+            if neighbour is None:
+                return
+            neighbour.heard_at = None
+            try:
+                self._take(neighbour, TO_OBSERVER.decode(payload))
+            except MalformedMessage as error:
+                self.drop(neighbour, f"a malformed message: {error}", is_fault=True)
+
+    def _take(self, neighbour: Neighbour, message: object) -> None:
+        match message:
+            case Have():
+                self._on_have(neighbour, message)
+            case EpochConfirmation():
+                if neighbour.owed_confirmations:  # a surplus is no fault: a later epoch may have more members
+                    neighbour.owed_confirmations -= 1
+                    self._confirmations.append((neighbour, message))
+            case Referral(records) if neighbour.owes_referral:
+                self._on_referral(neighbour, records)
+            case Supply() | SnapshotChunk() if neighbour.request is not None and neighbour.answer is None:
+                neighbour.answer = message
+            case _:
+                self.drop(neighbour, "an answer without a request", is_fault=True)
+
+    def _on_referral(self, neighbour: Neighbour, records: Sequence[bytes]) -> None:
+        neighbour.owes_referral, valid = False, {}
+        known = {encoded: record for some in self._referred.values() for encoded, record in some.items()}
+        for encoded in records:
+            record = known.get(encoded) or self._world.open_record(encoded)
+            if record is not None and record.public_key != self._world.public_key:
+                valid[encoded], held = record, self._members.get(record.public_key)
+                if held is None or held[0].counter < record.counter:
+                    self._members[record.public_key] = record, encoded
+        self._members = {key: held for key, held in self._members.items() if self._is_member_key(key)}
+        put_bounded(self._referred, neighbour.connection.holder, valid, INFORMANTS)
+
+    # -- places -----------------------------------------------------------------------------------
+
+    def _on_have(self, neighbour: Neighbour, have: Have) -> None:
+        if neighbour.have is None:
+            neighbour.promised, neighbour.promised_at = have.reached, self._context.now
+        neighbour.have = have
+        if neighbour.has_place:
+            return
+        others = self.placed
+        # A further member takes the place of the present one; a further observer that of the least useful source.
+        rivals = list(filter(self.is_member, others)) if self.is_member(neighbour) else None
+        if have.place is PlaceState.YOURS and neighbour.has_claimed:
+            neighbour.has_place, neighbour.useful_at = True, self._context.now
+            if rivals or len(others) >= SOURCES:
+                worst = min(rivals or others, key=lambda each: (self.is_member(each), each.useful_at))
+                self.drop(worst, "another source has taken its place")
+        elif have.place is PlaceState.FREE and have.reached.position >= self._settled:
+            has_room = len(others) < SOURCES if rivals is None else not rivals
+            if has_room:
+                self._claim(neighbour)
+
+    def _claim(self, neighbour: Neighbour) -> None:
+        if not neighbour.has_claimed:
+            neighbour.has_claimed, neighbour.needed_until = True, self._context.now + REST_MS
+            self.send(neighbour, ClaimPlace())
+
+    def tick(self, *, is_busy: bool) -> None:
+        """Judge all neighbours, and visit the next one when due. No source is to blame while the observer `is_busy`."""
+        now = self._context.now
+        if now >= self._settles_at:
+            self._settles_at = now + VISIT_MS
+            self._settled, self._settling = self._settling, self._chain.commits.executed
+        if self._chain.why_unavailable():
+            self._settled = self._settling = 0  # those positions may be false
+        for neighbour in list(self.neighbours.values()):
+            self._judge(neighbour, is_busy=is_busy)
+        if not self.neighbours:
+            self.hurry()
+        if now >= self._visit_at:
+            self._visit()
+            self._visit_at = now + self._pause_ms // 2 + self._world.draw(self._pause_ms)
+            self._pause_ms = min(VISIT_MS, 2 * self._pause_ms)
+
+    def _judge(self, neighbour: Neighbour, *, is_busy: bool) -> None:
+        now, have, reached = self._context.now, neighbour.have, self._chain.reached
+        neighbour.waited_ms = neighbour.waited_ms * 7 // 8
+        if neighbour.heard_at is None:
+            neighbour.heard_at = now
+        is_awaited = neighbour.request is not None and neighbour.answer is None
+        if now - (neighbour.requested_at if is_awaited else neighbour.heard_at) > SILENCE_MS:
+            self.drop(neighbour, "it does not answer", is_fault=True)
+        elif have is None:
+            return
+        elif neighbour.has_place and have.reached.position < self._settled and not have.reached.exceeds(reached):
+            self.drop(neighbour, "it lags, or withholds blocks")
+        elif not neighbour.promised.exceeds(reached):
+            neighbour.is_ahead = now - neighbour.promised_at > PATIENCE_MS
+            self.was_in_step |= neighbour.promised.position > 0 or self.distance(neighbour) < MAX_HOPS
+            neighbour.promised, neighbour.promised_at = have.reached, now
+            is_needed = now < max(neighbour.needed_until, self._keeps_guests_until) or not self.placed
+            if not (neighbour.has_place or neighbour.is_ahead or is_needed):
+                self.drop(neighbour, "the visit is over")
+        elif now - neighbour.promised_at > PATIENCE_MS:
+            neighbour.is_ahead = True
+            if not is_busy:
+                self._claim(neighbour)
+
+    # -- visits -----------------------------------------------------------------------------------
+
+    def hurry(self) -> None:
+        """Visit other addresses soon, a member's first: the present sources may not suffice."""
+        if self._pause_ms == VISIT_MS:
+            self._visits_member = False
+        self._pause_ms, self._visit_at = TICK_MS, min(self._visit_at, self._context.now + TICK_MS)
+
+    def keep_guests(self, for_ms: int) -> None:
+        """End no visit for a time: requests of clients need another way than the sources."""
+        self._keeps_guests_until = self._context.now + for_ms
+
+    def _visit(self) -> None:
+        world, now = self._world, self._context.now
+        self._visits_member = not self._visits_member
+        connected = {each.address for each in self.neighbours.values()}
+
+        def usable(addresses: Iterable[str]) -> list[str]:
+            return [one for one in addresses if one and one not in connected and self._rests_until.get(one, now) <= now]
+
+        lists = [usable(world.seeds)]
+        if world.discovers:
+            members = usable(self._member_addresses())
+            lists += [usable(record.client_address for record in some.values()) for some in self._referred.values()]
+            is_first = not self._rests_until  # the seed comes first: the members may be out of reach
+            lists = [members] if members and ((self._visits_member and not is_first) or not any(lists)) else lists
+            if informants := [each for each in self.neighbours.values() if not each.owes_referral]:
+                informant = informants[world.draw(len(informants))]
+                informant.owes_referral = True
+                self.send(informant, BeginVisit(world.record))
+        if lists := list(filter(None, lists)):
+            addresses = lists[world.draw(len(lists))]
+            address = addresses[world.draw(len(addresses))]
+            put_bounded(self._rests_until, address, now + REST_MS, REMEMBERED)
+            self._context.effects.append(DialSource(address))

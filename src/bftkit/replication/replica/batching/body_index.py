@@ -1,0 +1,237 @@
+"""Index of batch bodies: which are here, which are being fetched, and where each batch was committed.
+
+The bytes themselves are in the shell; the replica handles only references. A requested body is accepted from any peer:
+a proposal or a commit names it, and its digest proves that it is the right one.
+"""
+
+from collections import deque
+from collections.abc import Container, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import accumulate, takewhile
+
+from bftkit.core.batch import BatchBody, BatchRef
+from bftkit.core.ids import ReplicaIndex
+from bftkit.core.outputs import Send
+from bftkit.protocol.reconfig.commands import AnyControl, decode_control
+from bftkit.replication.replica.messages import MAX_LISTED, FetchBodies
+from bftkit.replication.replica.outputs import SendBody
+from bftkit.replication.replica.settings import ReplicaSettings
+
+RETRY_EACH_BELOW = 32
+"""Missing bodies up to which each is requested at every tick; with more, they are probably on their way."""
+
+TICKS_WHILE_FLOWING = 8
+"""Ticks after which a committed body is requested again although many others are arriving."""
+
+RENEWED_BYTES = 16_777_216
+"""Bytes of old bodies that are appended to the log again at a time: a quarter of what may wait for the disk."""
+
+
+@dataclass(eq=False, slots=True)
+class _Fetch:
+    """A missing body."""
+
+    sources: deque[ReplicaIndex]
+    """The peers to request it from; the next one comes first."""
+    ticks: int = 0
+    """Ticks since the last request."""
+
+
+class BodyIndex:
+    """References to batch bodies. Methods that request bodies return the messages to send."""
+
+    def __init__(self, settings: ReplicaSettings) -> None:
+        self._settings = settings
+        self._held: dict[bytes, BatchRef] = {}
+        """Bodies that are here, by digest."""
+        self._wanted: dict[bytes, _Fetch] = {}
+        """Bodies that are being fetched, by digest."""
+        self.commands: dict[bytes, AnyControl] = {}
+        """Reconfiguration command of each control batch whose body is here, by batch digest."""
+        self._arrived = False
+        """Whether a missing body has arrived since the last tick."""
+        self._index: dict[bytes, int] = {}
+        """Index of each body in the durable log, in ascending order."""
+        self._decided_at: dict[bytes, int] = {}
+        """Position of each decided batch that is not void."""
+        self._needed_before = 0
+        """Lowest log index that anything but bodies needed at the last snapshot."""
+
+    def enter_epoch(self, settings: ReplicaSettings) -> tuple[bytes, ...]:
+        """Discard the undecided batches, and return the digests of those that were here."""
+        self._settings = settings
+        gone = self.discard([digest for digest in (*self._held, *self._wanted) if digest not in self._decided_at])
+        for wanted in self._wanted.values():
+            wanted.sources = self._sources(())  # the indices may mean other replicas now
+        return gone
+
+    def holds(self, ref: BatchRef) -> bool:
+        """Return whether a body is here, and matches all fields of the reference."""
+        # The digest alone does not suffice: a Byzantine leader can name a batch correctly and claim a false size.
+        return self._held.get(ref.digest) == ref
+
+    def ref_of(self, digest: bytes) -> BatchRef | None:
+        """Return the batch with a digest, if its body is here."""
+        return self._held.get(digest)
+
+    @property
+    def held(self) -> Iterable[BatchRef]:
+        """Return the batches whose bodies are here."""
+        return self._held.values()
+
+    def is_known(self, digest: bytes) -> bool:
+        """Return whether a body with this digest is here."""
+        return digest in self._held
+
+    def is_wanted(self, digest: bytes) -> bool:
+        """Return whether a body is being fetched."""
+        return digest in self._wanted
+
+    def is_committed(self, digest: bytes) -> bool:
+        """Return whether a batch takes effect, at a position that is not discarded yet."""
+        return digest in self._decided_at
+
+    def is_undecided(self, digest: bytes) -> bool:
+        """Return whether a body is here, and waits for a decision."""
+        return digest in self._held and digest not in self._decided_at
+
+    def store(self, body: BatchBody, index: int) -> None:
+        """Add a body that was appended to the log at an index."""
+        digest = body.ref.digest
+        self._held[digest] = body.ref
+        self._index.pop(digest, None)  # keeps `_index` sorted, so that its first entry is the lowest
+        self._index[digest] = index
+        if body.ref.control and (command := decode_control(body.blob)) is not None:
+            self.commands[digest] = command
+        # Only requested bodies count: they show that peers are answering, so that `ask_again` need not repeat every
+        # request.
+        self._arrived |= self._wanted.pop(digest, None) is not None
+
+    def rewritten(self, digest: bytes, index: int) -> None:
+        """Record that a body was appended to the log again."""
+        del self._index[digest]
+        self._index[digest] = index
+
+    # -- fetch and serve ------------------------------------------------------------------------------------------
+
+    def want(self, refs: Sequence[BatchRef], sources: tuple[ReplicaIndex, ...]) -> list[Send]:
+        """Request the missing bodies from the first source now; later from the others, and then from all peers."""
+        missing = [ref.digest for ref in refs if ref.digest not in self._held]
+        for digest in missing:
+            self._wanted[digest] = _Fetch(self._sources(sources))
+        return self._request(missing)
+
+    def _sources(self, first: tuple[ReplicaIndex, ...]) -> deque[ReplicaIndex]:
+        """Return the peers to ask in turn. Learners come last: they may be members by now, and all that is up."""
+        own = self._settings.own
+        return deque(peer for peer in dict.fromkeys((*first, *self._settings.others)) if peer != own)
+
+    def ask_again(self, executed: int, requested: Container[bytes]) -> list[Send]:
+        """Request missing bodies from their next source. Call this at every tick.
+
+        A body is abandoned unless a position above `executed` needs it, or the engine has `requested` it.
+        """
+        self._wanted = {
+            digest: wanted
+            for digest, wanted in self._wanted.items()
+            if digest in requested or self._decided_at.get(digest, 0) > executed
+        }
+        flows, self._arrived = self._arrived and len(self._wanted) > RETRY_EACH_BELOW, False
+        return self._request([digest for digest in self._wanted if not (flows and self._is_coming(digest))])
+
+    def _is_coming(self, digest: bytes) -> bool:
+        """Return whether to wait for a body while others arrive: a committed one, so no vote depends on it."""
+        self._wanted[digest].ticks += 1
+        return digest in self._decided_at and self._wanted[digest].ticks < TICKS_WHILE_FLOWING
+
+    def _request(self, digests: list[bytes]) -> list[Send]:
+        by_source: dict[ReplicaIndex, list[bytes]] = {}
+        for digest in digests:
+            wanted = self._wanted[digest]
+            wanted.ticks = 0
+            if wanted.sources:
+                by_source.setdefault(wanted.sources[0], []).append(digest)
+                wanted.sources.rotate(-1)
+        return [
+            Send(source, FetchBodies(tuple(asked[start : start + MAX_LISTED])))
+            for source, asked in by_source.items()
+            for start in range(0, len(asked), MAX_LISTED)
+        ]
+
+    def serve(self, sender: ReplicaIndex, digests: tuple[bytes, ...]) -> list[SendBody]:
+        """Return the outputs that send a peer the requested bodies, each once."""
+        # Without `dict.fromkeys`, one small request that repeats a digest would make this replica send the body many
+        # times.
+        return [SendBody(sender, self._held[digest]) for digest in dict.fromkeys(digests) if digest in self._held]
+
+    # -- commit and discard ---------------------------------------------------------------------------------------
+
+    def record_commits(self, refs: Iterable[BatchRef], position: int) -> list[BatchRef]:
+        """Keep batches until a durable snapshot lies above their position; return those that are missing."""
+        missing: list[BatchRef] = []
+        for ref in refs:
+            self._decided_at[ref.digest] = position
+            if ref.digest not in self._held:
+                missing.append(ref)
+        return missing
+
+    def forget_commits(self, refs: Iterable[BatchRef]) -> None:
+        """Forget that batches were committed: that was behind the end of their epoch."""
+        for ref in refs:
+            self._decided_at.pop(ref.digest, None)
+
+    def discard_through(self, position: int) -> tuple[bytes, ...]:
+        """Discard the batches that were committed up to a position; return the digests of those that were here."""
+        return self.discard([digest for digest, decided in self._decided_at.items() if decided <= position])
+
+    def discard(self, digests: Sequence[bytes]) -> tuple[bytes, ...]:
+        """Forget everything about batches; return the digests of those that were here."""
+        here = tuple(digest for digest in digests if digest in self._held)
+        for digest in digests:
+            for known in (self._wanted, self._decided_at, self._held, self._index, self.commands):
+                known.pop(digest, None)
+        return here
+
+    # -- the durable log ------------------------------------------------------------------------------------------
+
+    def indices(self) -> Iterator[tuple[bytes, int]]:
+        """Yield digest and log index of each body that is here."""
+        return iter(self._index.items())
+
+    @property
+    def oldest_index(self) -> int | None:
+        """Return the lowest log index of a body that is here."""
+        return next(iter(self._index.values()), None)
+
+    def note_needed(self, needed: int) -> int:
+        """Record the lowest log index that anything but bodies needs; return the lowest one with the bodies."""
+        self._needed_before = needed
+        return min(needed, self.oldest_index or needed)
+
+    def stale_bodies(self) -> tuple[BatchRef, ...]:
+        """Return old bodies that alone keep the log from being trimmed, at most `RENEWED_BYTES`.
+
+        A body is stale if it is older than all else that the last snapshot needed: its batch has waited for long.
+        """
+        before = self._needed_before
+        refs = [self._held[digest] for digest in takewhile(lambda digest: self._index[digest] < before, self._index)]
+        sizes = accumulate(ref.size for ref in refs)
+        return tuple(ref for ref, size in zip(refs, sizes, strict=True) if size <= RENEWED_BYTES)
+
+    @property
+    def missing(self) -> tuple[bytes, ...]:
+        """Return the digests of the bodies that are being fetched."""
+        return tuple(self._wanted)
+
+    @property
+    def is_fetching(self) -> bool:
+        """Return whether any body is being fetched."""
+        return bool(self._wanted)
+
+    @property
+    def decided_count(self) -> int:
+        """Return the number of batches whose position is stored."""
+        return len(self._decided_at)
+
+    def __len__(self) -> int:
+        return len(self._held)

@@ -1,0 +1,149 @@
+"""Client requests that wait for a batch, in one queue per client: clients take turns, and the busiest makes room."""
+
+from collections import OrderedDict, deque
+from collections.abc import Iterator
+
+from bftkit.replication.replica.inputs import Submission
+
+TURN_BYTES = 65_536
+"""Bytes that one client may add to batches per turn; a longer request waits for several turns."""
+
+
+class _ClientQueue:
+    """The waiting requests of one client."""
+
+    __slots__ = ("credit", "requests", "returned", "size")
+
+    def __init__(self) -> None:
+        self.requests: deque[Submission] = deque()
+        self.returned = 0
+        """How many of the first requests have come back from a batch."""
+        self.size = 0
+        """Length of its requests in bytes."""
+        self.credit = 0
+        """Bytes that it may still add to batches before its turn ends."""
+
+
+class RequestQueue:
+    """Requests by client, served by deficit round robin (Shreedhar and Varghese, SIGCOMM 1995).
+
+    The requests of one client keep their order, and a single client is served like a plain queue. A client that sends
+    ten times as much as another gets no more than the other once there is not enough room for both.
+    """
+
+    __slots__ = ("_queues", "commands", "count", "size")
+
+    def __init__(self) -> None:
+        self._queues: OrderedDict[bytes, _ClientQueue] = OrderedDict()
+        self.count: int = 0
+        """Number of requests."""
+        self.size: int = 0
+        """Length of all requests in bytes."""
+        self.commands: int = 0
+        """Commands in all requests."""
+
+    def __len__(self) -> int:
+        return self.count
+
+    def __iter__(self) -> Iterator[Submission]:
+        for queue in self._queues.values():
+            yield from queue.requests
+
+    def append(self, request: Submission) -> None:
+        """Add a request behind the others of its client."""
+        queue = self._queues.get(request.client)
+        if queue is None:
+            queue = self._queues[request.client] = _ClientQueue()
+        queue.requests.append(request)
+        queue.size += len(request.data)
+        self.size += len(request.data)
+        self.commands += request.count
+        self.count += 1
+
+    def put_back(self, request: Submission) -> None:
+        """Add a request that comes back from a batch, before those of its client that have been in none."""
+        self.append(request)
+        queue = self._queues[request.client]
+        queue.requests.insert(queue.returned, queue.requests.pop())
+        queue.returned += 1
+
+    def appendleft(self, request: Submission) -> None:
+        """Undo the `popleft` of a request: it is the very next one again."""
+        self.append(request)
+        queue = self._queues[request.client]
+        queue.requests.rotate()
+        queue.returned += 1
+        queue.credit += len(request.data)
+        self._queues.move_to_end(request.client, last=False)
+
+    def first(self) -> Submission:
+        """Return the next request without removing it; the queue must not be empty."""
+        while True:
+            client, queue = next(iter(self._queues.items()))
+            # A single client needs no credit, as no other client waits for a turn. With several, each pass over the
+            # queues adds credit, so the loop ends even if every request is longer than one turn.
+            if len(self._queues) == 1 or len(queue.requests[0].data) <= queue.credit:
+                return queue.requests[0]
+            self._queues.move_to_end(client)
+            queue.credit += TURN_BYTES
+
+    def popleft(self) -> Submission:
+        """Remove and return the next request."""
+        request = self.first()
+        queue = self._queues[request.client]
+        queue.requests.popleft()
+        queue.returned -= queue.returned > 0
+        # A client that was alone may have spent more than its credit. It must not owe the difference once others
+        # arrive.
+        queue.credit = max(0, queue.credit - len(request.data))
+        self._removed(request, queue)
+        return request
+
+    def is_heaviest(self, client: bytes, size: int) -> bool:
+        """Return whether a client that adds `size` bytes has at least the average amount waiting."""
+        queue = self._queues.get(client)
+        return ((queue.size if queue is not None else 0) + size) * max(1, len(self._queues)) >= self.size
+
+    def evict_for(self, client: bytes, size: int, max_bytes: int) -> list[Submission]:
+        """Remove the newest requests of the busiest client until another client's request fits within `max_bytes`.
+
+        Return them. Nothing is removed if that client would then be the busiest itself.
+        """
+        excess = self.size + size - max_bytes
+        if excess <= 0 or self.is_heaviest(client, size):
+            return []
+        longest = max(self._queues.values(), key=lambda queue: queue.size)
+        own = self._queues.get(client)
+        if longest.size - excess < (own.size if own is not None else 0) + size:
+            return []
+        taken: list[Submission] = []
+        while excess > 0:
+            request = longest.requests.pop()
+            longest.returned = min(longest.returned, len(longest.requests))
+            excess -= len(request.data)
+            taken.append(request)
+            self._removed(request, longest)
+        return taken
+
+    def remove_client(self, client: bytes) -> list[Submission]:
+        """Remove all requests of a client, and return them."""
+        queue = self._queues.pop(client, None) or _ClientQueue()
+        self.size -= queue.size
+        self.commands -= sum(request.count for request in queue.requests)
+        self.count -= len(queue.requests)
+        return list(queue.requests)
+
+    def _removed(self, request: Submission, queue: _ClientQueue) -> None:
+        queue.size -= len(request.data)
+        self.size -= len(request.data)
+        self.commands -= request.count
+        self.count -= 1
+        # This also deletes the unused credit of the client: deficit round robin gives credit only to clients with
+        # waiting requests.
+        if not queue.requests:
+            del self._queues[request.client]
+
+    def clear(self) -> None:
+        """Remove all requests."""
+        self._queues.clear()
+        self.count = self.size = self.commands = 0

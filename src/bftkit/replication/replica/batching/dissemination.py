@@ -1,0 +1,420 @@
+"""Dissemination of batches: put requests into batches, broadcast their bodies, and fetch missing ones.
+
+The engine orders short references to batches; this module brings the bodies to every replica (as in Narwhal,
+EuroSys'22). `bftkit.replication.replica.batching.tracks` says which ones are stored, and when the engine gets them.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from bftkit.app.execution.requests import OVERLOADED, Reason
+from bftkit.core.batch import BatchBody, BatchRef, make_batch, matches_digest
+from bftkit.core.ids import ReplicaIndex
+from bftkit.core.inputs import BatchesAvailable, SuspectLeader
+from bftkit.core.log import CommitEntry
+from bftkit.core.outputs import Broadcast, FetchBatches, ForwardBatches, Send
+from bftkit.protocol.reconfig.commands import AnyControl, CommitChange, encode_control
+from bftkit.replication.replica.batching.body_index import BodyIndex
+from bftkit.replication.replica.batching.leader_watch import LeaderWatch
+from bftkit.replication.replica.batching.mempool import Mempool
+from bftkit.replication.replica.batching.tracks import Tracks
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.engine_io import EngineHost
+from bftkit.replication.replica.inputs import Submitted
+from bftkit.replication.replica.messages import FetchBodies, OfferBodies, Probe
+from bftkit.replication.replica.outputs import DeleteBodies, Refuse
+from bftkit.replication.replica.records import RecordKind
+from bftkit.replication.replica.sync.commit_log import CommitLog
+from bftkit.replication.replica.sync.log_budget import LogBudget
+from bftkit.replication.replica.sync.serving import SyncServer
+from bftkit.replication.replica.time.readings import ClockReadings, SignBytes
+
+FETCH_TIMER = "replica/fetch"
+"""Requests missing bodies from the next source, and looks at the batches that wait for a place."""
+
+REQUEST_TICKS = 64
+"""Ticks of that timer after which a request of the engine is dropped; it asks again for what it still needs."""
+
+NO_VOTE = Reason.unavailable("this replica is a learner: members take commands")
+"""Reason for which a learner refuses requests."""
+
+
+@dataclass(eq=False, slots=True)
+class _Request:
+    """A batch that the engine waits for."""
+
+    sources: tuple[ReplicaIndex, ...]
+    proposer: ReplicaIndex | None
+    position: int
+    is_fetched: bool = False
+    ticks: int = 0
+
+
+@dataclass(eq=False)
+class Dissemination:
+    """The batches of one replica: their bodies here, and how the engine learns of them."""
+
+    _context: ReplicaContext
+    _host: EngineHost
+    _commits: CommitLog
+    _bodies: BodyIndex
+    _tracks: Tracks
+    _mempool: Mempool
+    _serving: SyncServer
+    _budget: LogBudget
+    _readings: ClockReadings
+
+    def __post_init__(self) -> None:
+        self.requested: dict[BatchRef, _Request] = {}
+        """What the engine has requested and not received, by the whole reference: a leader may falsify a field."""
+        self.has_news: bool = False
+        """Whether a body, a decision or a free place has come since the last call of `inform_engine`."""
+        self.held_since: int | None = None
+        """Since when the next batch waits for clock readings; None if it does not."""
+        self._begin_watch()
+
+    def _begin_watch(self) -> None:
+        settings = self._context.settings
+        self._watch = LeaderWatch(self._context, self._host)
+        has_leader = settings.spec.suspects_leaders and not settings.spec.view_for_each_position
+        self._is_watching = has_leader and settings.distrusts and settings.has_vote
+
+    def handlers(self) -> dict[type[Any], Callable[[ReplicaIndex, Any], None]]:
+        """Return the handler of each message about bodies, by message type."""
+        return {
+            BatchBody: self.on_body,
+            FetchBodies: self._on_fetch_bodies,
+            OfferBodies: self._on_offer_bodies,
+            Probe: self._on_probe,
+        }
+
+    def start(self, sign: SignBytes) -> None:
+        """Continue with the batches of the log; fetch those whose position was logged while they were on their way."""
+        self._sign = sign
+        self._fetch([ref for _, ref in self._commits.batches()], ())
+        self.has_news = True
+
+    def enter_epoch(self) -> None:
+        """Discard all undecided batches. The requests in the own ones wait again, unless this is a learner now."""
+        self._delete(self._bodies.enter_epoch(self._context.settings))
+        self._tracks.enter_epoch()
+        self._mempool.take_back(lambda ref: True)
+        # Not for good: the name may have a certificate that is still valid.
+        self._refuse(self._mempool.drop_revoked(), Reason.unavailable("a certificate of this client was revoked"))
+        self.requested.clear()
+        self.held_since = None
+        self._begin_watch()
+        if not self._context.settings.has_vote:
+            self._refuse(self._mempool.drain(), NO_VOTE)
+
+    # -- Make batches from requests -----------------------------------------------------------------
+
+    def on_submitted(self, event: Submitted, divergence: str) -> None:
+        """Add client requests to the mempool; refuse them under overload, and while the members' states differ.
+
+        `divergence` describes that difference; it is empty otherwise.
+        """
+        for submission in event.submissions:
+            if not self._context.settings.has_vote:
+                problem: Reason | None = NO_VOTE
+            elif divergence:
+                problem = Reason.unavailable(divergence)
+            else:
+                # While execution lags, further requests would only lengthen the queue of decided batches.
+                problem = OVERLOADED if self._is_overloaded() else self._mempool.admit(submission)
+            if problem is not None:
+                self._refuse((submission.token,), problem)
+        if self._mempool.evicted:
+            self._refuse(self._mempool.evicted, OVERLOADED)
+            self._mempool.evicted.clear()
+
+    def _refuse(self, tokens: Sequence[int], reason: Reason) -> None:
+        retry_ms = self._context.settings.tuning.progress_ms if reason.is_temporary else 0
+        self._context.emit(*(Refuse(token, reason, retry_ms) for token in tokens if token))
+
+    def _is_overloaded(self) -> bool:
+        """Return whether so many commits wait for execution that new requests must be refused."""
+        return self._commits.waiting > self._context.settings.tuning.execution_lag
+
+    def overload_ms(self, client: bytes, key: bytes, size: int) -> int:
+        """Return after how long a client may retry a request that would be refused now; 0 if it would be accepted.
+
+        The check is cheap, so it comes before the signature of the request is verified.
+        """
+        is_taken = not self._is_overloaded() and self._mempool.has_room_for(client, key, size)
+        return 0 if is_taken else self._context.settings.tuning.progress_ms
+
+    def next_number(self) -> int:
+        """Return the number of the batch that is due now; 0 if the waiting requests have to wait on.
+
+        They wait in the mempool, where clients take turns, and not behind a long queue of decided batches.
+        """
+        is_due = not self._host.guard.epoch_closed and self._mempool.is_batch_due(self._budget.room_in_flight())
+        return self._tracks.free_number() if is_due else 0
+
+    def close_batches(self) -> None:
+        """Make batches from waiting requests, store them, and broadcast them."""
+        while self._mempool.waiting_requests and (number := self.next_number()):
+            now = self._context.now
+            if now >= self._readings.refresh_at and not self._mempool.is_read_next:
+                self.held_since = now if self.held_since is None else self.held_since
+                if not self._readings.refresh(self.held_since):
+                    return
+            self.held_since = None
+            self._mempool.close_batch(self._budget.room_in_flight(), partial(self._make, number))
+
+    @property
+    def has_own_undecided(self) -> bool:
+        """Return whether a batch of this replica waits for its decision."""
+        return any(ref.origin == self._context.settings.own for ref in self._tracks.undecided)
+
+    def order_empty(self) -> BatchRef | None:
+        """Broadcast a batch that only advances the time; return it, or None if it has no place now."""
+        number = 0 if self._host.guard.epoch_closed else self._tracks.free_number()
+        return self._make(number, [], 0) if number else None
+
+    def order(self, command: AnyControl) -> bytes:
+        """Broadcast a command in a batch of its own; return its digest, or nothing if too many of them wait."""
+        number = self._tracks.free_number(is_control=True)
+        if not number:
+            return b""
+        # Members judge the end of an epoch by its own batch, even if the agreed time is later already.
+        is_timed = isinstance(command, CommitChange) and command.change.not_before_ms > 0
+        return self._make(number, [encode_control(command)], 1, control=True, is_timed=is_timed).digest
+
+    def _make(
+        self,
+        number: int,
+        data: Sequence[bytes],
+        count: int,
+        reads: bool = False,
+        *,
+        control: bool = False,
+        is_timed: bool = False,
+    ) -> BatchRef:
+        settings, clocks = self._context.settings, self._readings
+        # Against the executed time, not that of an own batch in flight: this one may be decided before it.
+        advances = clocks.time_ms > clocks.agreed_ms and settings.limits.clock_ms and not reads
+        readings = clocks.highest if advances or is_timed else ()
+        signer = (settings.domain, partial(self._sign, settings)) if settings.distrusts else None
+        body = make_batch(
+            settings.epoch,
+            settings.own,
+            data,
+            count,
+            control=control,
+            reads=reads,
+            number=number,
+            readings=readings,
+            signer=signer,
+        )
+        self._store(body)
+        # Peers may receive it before it is durable here (decision 0007): a number that is used twice does no harm.
+        self._context.emit(Broadcast(body, early=True))
+        return body.ref
+
+    # -- Receive bodies -----------------------------------------------------------------------------
+
+    def needs(self, ref: BatchRef) -> bool:
+        """Return whether a body would be stored: it is the first one of its number, or a commit or a vote needs it."""
+        if self._tracks.takes(ref.epoch, ref.origin, ref.number):
+            return not self._bodies.is_known(ref.digest)
+        # Its own turn must have come: a leader can have any digest fetched, under a false number that has a place.
+        request = self.requested.get(ref)
+        is_due = request is not None and request.is_fetched and request.position <= self._commits.position + 1
+        is_for_vote = is_due and ref not in self._commits.used
+        return self._bodies.is_wanted(ref.digest) and (is_for_vote or self._bodies.is_committed(ref.digest))
+
+    def on_body(self, sender: ReplicaIndex, body: BatchBody) -> None:
+        """Store a body that is needed. Its origin's signature is verified, so its sender does not matter."""
+        if self.needs(ref := body.ref):
+            proposer = self.requested[ref].proposer if ref in self.requested else None
+            if proposer is not None and not self._tracks.takes(ref.epoch, ref.origin, ref.number):
+                self._context.append(RecordKind.NAMED, (proposer, ref), barrier=False)
+            self._store(body)
+
+    def _store(self, body: BatchBody) -> None:
+        """Append a body to the log. The record is a barrier, so no message of the engine that uses it overtakes it."""
+        self._bodies.store(body, self._context.next_index)
+        self._context.append_body(body.ref, (body.header, body.blob))
+        if not self._bodies.is_committed(body.ref.digest):
+            self._tracks.add(body.ref)
+        self.has_news = True
+
+    def rewrite_old_bodies(self, needed: int) -> int:
+        """Append old bodies to the log again if only they keep it from being trimmed; return the first needed index.
+
+        Everything else is needed from index `needed` on. Without this, a batch behind a gap in its track could make the
+        log grow without bound.
+        """
+        for named in self._tracks.further_versions:
+            self._context.append(RecordKind.NAMED, named, barrier=True)
+        for ref in self._bodies.stale_bodies():
+            # The new record is a barrier, so the `Trim` that deletes the old copy cannot become effective before it.
+            self._bodies.rewritten(ref.digest, self._context.next_index)
+            self._context.append_body(ref)
+        return self._bodies.note_needed(needed)
+
+    # -- Inform the engine --------------------------------------------------------------------------
+
+    def want(self, output: FetchBatches) -> None:
+        """Take note of batches that the engine needs for a vote."""
+        settings = self._context.settings
+        proposer = output.proposer if settings.distrusts and output.proposer != settings.own else None
+        for ref in output.refs:
+            known = self.requested.get(ref)
+            # A faulty member may have proposed it before, and withhold it: that must delay no other leader.
+            if known is not None and known.proposer == proposer:
+                known.ticks, known.position = 0, min(known.position, output.position)
+            elif ref.epoch == settings.epoch and (proposer is None or self._may_name(proposer, ref)):
+                self.requested[ref] = _Request(output.sources, proposer, output.position)
+        self.has_news = True
+
+    def _may_name(self, proposer: ReplicaIndex, ref: BatchRef) -> bool:
+        """Return whether to take note of a proposed batch. That is bounded for each proposer; the engine asks again."""
+        if ref in self._commits.used or self._bodies.holds(ref):
+            return True
+        if not self._tracks.is_in_range(ref.origin, ref.number):
+            return False
+        is_first = self._tracks.may_name(proposer, ref)
+        if not is_first and self._context.settings.spec.suspects_leaders:
+            self._host.queue(SuspectLeader(self._context.now, proposer))
+        return is_first
+
+    def inform_engine(self) -> None:
+        """Give the engine the batches that have opened, and those that it has requested."""
+        self.has_news = False
+        tracks, settled = self._tracks, list[BatchRef]()
+        pending = tracks.open() if tracks.closed else []
+        if self._is_watching:
+            self._watch.on_opened(pending)
+        for ref in self._answer_requests() if self.requested else ():
+            if not tracks.is_pending(ref):
+                settled.append(ref)
+            elif ref not in pending:
+                pending.append(ref)
+        if pending:
+            self._host.queue(BatchesAvailable(self._context.now, tuple(pending)))
+        if settled:
+            self._settle(settled)
+        # The last condition: a batch behind a gap waits for a decision, and must not keep an idle replica awake.
+        if self.requested or (tracks.closed and self._commits.waiting):
+            self._arm()
+
+    def _answer_requests(self) -> list[BatchRef]:
+        """Remove and return the requested batches for which the engine may vote now; fetch those whose turn it is."""
+        answered: list[BatchRef] = []
+        missing: dict[tuple[ReplicaIndex, ...], list[BatchRef]] = {}
+        for ref, request in tuple(self.requested.items()):
+            if ref in self._commits.used:
+                del self.requested[ref]
+                # Engines know batches by their digests: with a used number, a leader could make them forget a real one.
+                answered += [ref] * matches_digest(ref)
+            elif request.proposer is not None and not request.is_fetched and not self._tracks.has_place(ref):
+                continue
+            elif self._bodies.holds(ref):
+                del self.requested[ref]
+                answered.append(ref)
+            elif request.position > self._commits.position + 1 and not self.needs(ref):
+                continue
+            elif not request.is_fetched:
+                request.is_fetched = True
+                missing.setdefault(request.sources, []).append(ref)
+        for sources, refs in missing.items():
+            self._fetch(refs, sources)
+        return answered
+
+    def _settle(self, refs: Sequence[BatchRef]) -> None:
+        """Tell the engine that it must neither propose these batches nor wait for their decision."""
+        if refs:
+            self._host.queue(BatchesAvailable(self._context.now, tuple(refs), decided=True))
+
+    # -- Fetch, offer and serve bodies --------------------------------------------------------------
+
+    def _fetch(self, refs: Sequence[BatchRef], sources: tuple[ReplicaIndex, ...]) -> None:
+        """Request missing bodies from these sources, or from any peer if there are none."""
+        self._context.emit(*self._bodies.want(refs, sources))
+        if self._bodies.is_fetching:
+            self._arm()
+
+    def _arm(self) -> None:
+        self._context.arm(FETCH_TIMER, self._context.settings.tuning.fetch_retry_ms)
+
+    def on_fetch_timeout(self) -> None:
+        """Request bodies that are still missing from the next source."""
+        for ref, request in tuple(self.requested.items()):
+            request.ticks += 1
+            if request.ticks >= REQUEST_TICKS:
+                del self.requested[ref]  # perhaps no peer has it, and the view has changed
+        self._context.emit(*self._bodies.ask_again(self._commits.executed, {ref.digest for ref in self.requested}))
+        self.has_news = True
+        if self._bodies.is_fetching:
+            self._arm()
+
+    def offer(self, output: ForwardBatches) -> None:
+        """Offer a member the batches that the engine forwards; it may have missed that some are void."""
+        used = self._commits.used
+        self._settle([ref for ref in output.refs if ref in used])
+        refs = tuple(ref for ref in output.refs if ref not in used)
+        # Engines forward batches to the leader, which may be this replica itself.
+        if refs and output.to != self._context.settings.own:
+            self._context.emit(Send(output.to, OfferBodies(refs)))
+
+    def _on_offer_bodies(self, sender: ReplicaIndex, message: OfferBodies) -> None:
+        """Request the offered batches that would be stored. The sender repeats its offer while they are undecided."""
+        digests = tuple(ref.digest for ref in message.refs if self._tracks.takes(ref.epoch, ref.origin, ref.number))
+        if digests:
+            self._context.emit(Send(sender, FetchBodies(digests)))
+
+    def _on_fetch_bodies(self, sender: ReplicaIndex, message: FetchBodies) -> None:
+        """Send a peer the bodies that it requests, and offer a snapshot if some are discarded here."""
+        self._context.emit(*self._bodies.serve(sender, message.digests))
+        if not all(map(self._bodies.is_known, message.digests)):
+            # The missing ones may be discarded here because a snapshot contains their effect.
+            self._serving.offer_state(sender)
+
+    def _on_probe(self, sender: ReplicaIndex, probe: Probe) -> None:
+        self._watch.on_probe(sender, probe)
+
+    # -- Follow the log -----------------------------------------------------------------------------
+
+    def on_decided(self, entry: CommitEntry, refs: tuple[BatchRef, ...]) -> None:
+        """Record that these batches take effect at a position; fetch missing bodies from the signers of its proof."""
+        if missing := self._bodies.record_commits(refs, entry.position):
+            signers = entry.proof.certificate.signers if entry.proof.certificate else ()
+            self._fetch([ref for ref in missing if not ref.reads], signers)
+        if void := self._tracks.on_decided(entry.position, refs):
+            self._discard(void)
+            self._settle(void)
+        if self._is_watching:
+            self._watch.on_decided(refs)
+        self.has_news |= bool(self.requested or self._tracks.closed)
+
+    def on_executed(self) -> None:
+        """Pass on the places of executed batches."""
+        self._tracks.on_executed()
+        self.has_news |= bool(self.requested or self._tracks.closed)
+
+    def on_snapshot_installed(self) -> tuple[BatchRef, ...]:
+        """Discard and return the batches whose numbers an installed snapshot has used."""
+        used = self._tracks.on_snapshot_installed()
+        self._discard(used)
+        self._watch.forget(used)
+        # Sessions filter the requests that were executed, and their clients get the replies that they have missed.
+        self._mempool.take_back(self._commits.used.__contains__)
+        self.has_news = True
+        return tuple(used)
+
+    def _discard(self, refs: Sequence[BatchRef]) -> None:
+        self._delete(self._bodies.discard([ref.digest for ref in refs]))
+        self._mempool.take_back(refs.__contains__)
+
+    def trim(self, position: int) -> None:
+        """Discard the bodies of batches that were committed up to a position."""
+        self._delete(self._bodies.discard_through(position))
+
+    def _delete(self, digests: tuple[bytes, ...]) -> None:
+        if digests:
+            self._context.emit(DeleteBodies(digests))

@@ -1,0 +1,112 @@
+"""Replace a leader that is slow just within its engine's timeout.
+
+A Byzantine leader could delay every batch for nearly a whole timeout (Clement et al., "Aardvark", NSDI'09). As in Prime
+(Amir et al., TDSC'11), each member compares the time from the opening of a batch to its decision with its round trips
+to the others, which the leader cannot prolong. It suspects a leader that is late for long, and the engine replaces a
+leader that f + 1 members suspect. Engines whose leaders take turns judge them by themselves.
+"""
+
+from collections.abc import Sequence
+
+from bftkit.core.batch import BatchRef
+from bftkit.core.ids import ReplicaIndex
+from bftkit.core.inputs import SuspectLeader
+from bftkit.core.outputs import Broadcast, Send
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.engine_io import EngineHost
+from bftkit.replication.replica.messages import OfferBodies, Probe
+
+PROMPT_MS = 100
+"""A decision within this time is never late, and costs no probe."""
+
+ROUND_TRIPS = 6
+"""Round trips that it may take besides: for the body, a fetch, a proposal that is under way, and its own votes."""
+
+PATIENCE_MS = 1_600
+"""Lateness after which a leader is suspected."""
+
+PART = 16
+"""Lateness is forgiven at this part (1/16) of the time that passes."""
+
+MEMORY_MS = 60_000
+"""For how long a late track, and a slow leader, are remembered."""
+
+
+class LeaderWatch:
+    """Measures how late the leader of one epoch is."""
+
+    def __init__(self, context: ReplicaContext, host: EngineHost) -> None:
+        self._context = context
+        self._host = host
+        self._opened: dict[tuple[ReplicaIndex, int], tuple[int, bool]] = {}
+        """For each open number: since when, and whether this member knows that the leader was sent its batch."""
+        self._offered_until: dict[ReplicaIndex, int] = {}
+        """Until when the batches of each late track are offered to the leader at once."""
+        self._round_trips_ms: dict[ReplicaIndex, int] = {}
+        self._probed_at = self._judged_at = self._view_since = context.now - MEMORY_MS
+        self._view = 0
+        self._late_ms = 0.0
+        self._replaced = self._replaced_at = 0
+        """How many leaders were replaced for being slow, and when the last one was."""
+
+    def on_opened(self, refs: Sequence[BatchRef]) -> None:
+        """Start the time of batches."""
+        context, own = self._context, self._context.settings.own
+        for ref in refs:
+            # An origin may withhold its batches from the leader. So a leader is late only with those that it was sent.
+            is_offered = ref.origin != own and context.now < self._offered_until.get(ref.origin, 0)
+            self._opened[ref.origin, ref.number] = context.now, is_offered or ref.origin == own
+            if is_offered and (leader := self._host.engine.status().leader) not in (None, own):
+                context.emit(Send(leader, OfferBodies((ref,))))
+
+    def forget(self, refs: Sequence[BatchRef]) -> None:
+        """Stop the time of batches whose decision this member has missed."""
+        for ref in refs:
+            self._opened.pop((ref.origin, ref.number), None)
+
+    def on_decided(self, refs: Sequence[BatchRef]) -> None:
+        """Judge the leader by a decision with these batches."""
+        now = self._context.now
+        if self._host.engine.view != self._view:
+            self._enter_view()
+        # A decision without a batch is a waste of time too, but a new view may begin with a window of them.
+        late_ms = 0 if refs else PATIENCE_MS / (2 * self._context.settings.window)
+        for ref in refs:
+            since, is_known_to_leader = self._opened.pop((ref.origin, ref.number), (now, False))
+            took_ms = now - max(since, self._view_since)
+            if took_ms > PROMPT_MS and (excess_ms := took_ms - self._allowed_ms()) > 0:
+                self._offered_until[ref.origin] = now + MEMORY_MS
+                # Batches that wait together count once, and one long pause of the whole group is no evidence.
+                counted_ms = min(excess_ms, now - self._judged_at, PATIENCE_MS / 4)
+                late_ms = max(late_ms, counted_ms * is_known_to_leader)
+        if late_ms:
+            self._late_ms = max(0, self._late_ms - (now - self._judged_at) / PART) + late_ms
+            self._judged_at = now
+            if self._late_ms > PATIENCE_MS and (leader := self._host.engine.status().leader) is not None:
+                self._host.queue(SuspectLeader(now, leader))
+
+    def _enter_view(self) -> None:
+        now = self._context.now
+        if self._late_ms > PATIENCE_MS:
+            self._replaced, self._replaced_at = self._replaced * (now < self._replaced_at + MEMORY_MS) + 1, now
+        self._view, self._view_since, self._late_ms = self._host.engine.view, now, 0
+
+    def _allowed_ms(self) -> float:
+        """Return how long a decision may take, and measure the round trips again if they are old."""
+        context, quorum = self._context, self._context.settings.membership.quorum
+        if context.now >= self._probed_at + 2 * PROMPT_MS:
+            self._probed_at = context.now
+            context.emit(Broadcast(Probe(context.now)))
+        if len(self._round_trips_ms) < quorum.quorum:
+            return float("inf")
+        allowed_ms = PROMPT_MS + ROUND_TRIPS * sorted(self._round_trips_ms.values())[quorum.quorum - 1]
+        # One of f + 1 leaders is correct. If all of them were late, the measure is wrong: near members that answer
+        # probes and withhold their votes hide how far the others are.
+        return allowed_ms << (self._replaced // quorum.weak if context.now < self._replaced_at + MEMORY_MS else 0)
+
+    def on_probe(self, sender: ReplicaIndex, probe: Probe) -> None:
+        """Send a probe back, or note the round trip of an own one."""
+        if probe.is_echo:
+            self._round_trips_ms[sender] = max(0, self._context.now - probe.sent_ms)
+        elif self._context.settings.has_vote:  # a learner may not send one
+            self._context.emit(Send(sender, Probe(probe.sent_ms, is_echo=True)))

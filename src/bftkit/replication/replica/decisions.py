@@ -1,0 +1,70 @@
+"""Decided positions: log them, and give them to the application in order."""
+
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from bftkit.core.log import CommitEntry
+from bftkit.protocol.reconfig.epoch_chain import epoch_at
+from bftkit.replication.replica.batching.body_index import BodyIndex
+from bftkit.replication.replica.batching.dissemination import Dissemination
+from bftkit.replication.replica.batching.mempool import Mempool
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.epochs.epoch_end import EpochEnd
+from bftkit.replication.replica.records import RecordKind
+from bftkit.replication.replica.sync.checkpoints import Checkpoints, PendingSnapshots
+from bftkit.replication.replica.sync.commit_log import CommitLog
+from bftkit.replication.replica.sync.log_budget import LogBudget
+
+
+@dataclass(eq=False)
+class Decisions:
+    """Takes what the engine decided or a peer proved, and passes it on for execution."""
+
+    _context: ReplicaContext
+    _commits: CommitLog
+    _bodies: BodyIndex
+    _mempool: Mempool
+    _dissemination: Dissemination
+    _epoch_end: EpochEnd
+    _pending_snapshots: PendingSnapshots
+    _budget: LogBudget
+    _checkpoints: Checkpoints
+
+    def __post_init__(self) -> None:
+        self._old_reads = {ref.digest for ref in self._bodies.held if ref.reads}
+        """Batches of reads that were in the log at the start. A client that still waits sends its read again."""
+
+    def decide(self, entry: CommitEntry) -> None:
+        """Log the next decided position, whether the engine decided it or a peer proved it, and execute it."""
+        refs = self._commits.add(entry, self._context.append(RecordKind.COMMIT, entry, barrier=False))
+        self._budget.on_decided(refs)
+        self._dissemination.on_decided(entry, refs)
+        self.execute_ready()
+
+    def execute_ready(self) -> None:
+        """Give decided batches to the application, in order, up to the first one whose body is missing."""
+        commits, settings = self._commits, self._context.settings
+        while (refs := commits.next_refs) is not None:
+            held = 0
+            while held < len(refs) and self._bodies.holds(refs[held]):
+                held += 1
+            # If the epoch ends within the batches that are here, the missing ones behind them are not needed.
+            if held < len(refs) and not self._epoch_end.lies_within(refs[:held]):
+                return
+            self._epoch_end.follow(refs)
+            position, epoch = commits.next_position, settings.epoch
+            epoch = epoch if position > settings.start else epoch_at(self._context.transitions, position)
+            trusted = self._context.trusts_members(epoch)
+            stable = self._checkpoints.stable.position
+            # After a restart, no certificate comes for a state before the stable one: save this one in its place.
+            is_overdue = position == stable and self._pending_snapshots.has_before(stable)
+            execute = commits.execute_next(self._budget.schedule(), epoch, trusted, stable, is_overdue=is_overdue)
+            if execute.snapshot:
+                self._pending_snapshots.add(execute.position)
+            self._mempool.on_executing(execute.refs + execute.reads)
+            if execute.reads:
+                # Reads delay no command: the voters for their position have the bodies, and enough of them answer.
+                reads = (ref for ref in execute.reads if self._bodies.holds(ref) and ref.digest not in self._old_reads)
+                execute = replace(execute, reads=tuple(reads))
+            self._context.emit(execute)

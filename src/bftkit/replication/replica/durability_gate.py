@@ -1,0 +1,100 @@
+"""Hold outputs of a replica back until the log records that they depend on are durable.
+
+The runtime and the simulator both pass all outputs of a replica through this gate. It appends log records at once, and
+delays every later output until the log is durable up to the last barrier. Outputs that are marked `early` or invisible
+outside may pass the barrier. No message passes the start of an epoch, because the runtime must enter the epoch before
+it can sign, encode or decode messages of it.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable
+
+from bftkit.core.outputs import Broadcast, CancelTimer, Send, SetTimer
+from bftkit.replication.replica.outputs import Append, DeleteBodies, EnterEpoch, ReplicaOutput, SendBody
+
+# Timers are local, and batch bodies carry no signature of the replica that sends them.
+_HARMLESS = frozenset((SetTimer, CancelTimer, SendBody))
+
+_MESSAGES = frozenset((Send, Broadcast))
+
+
+class DurabilityGate:
+    """Orders outputs against the durability of the log.
+
+    `append` writes an `Append` and returns its log index. `durable_index` is the highest index that is on disk already.
+    """
+
+    __slots__ = ("_append", "_appended", "_barrier", "_durable", "_entering", "_waiting")
+
+    def __init__(self, append: Callable[[Append], int], durable_index: int) -> None:
+        self._append = append
+        self._appended = durable_index
+        self._barrier = durable_index
+        self._durable = durable_index
+        self._entering = 0
+        """Number of `EnterEpoch` outputs that wait."""
+        self._waiting: deque[tuple[int, ReplicaOutput]] = deque()
+        """Each output with the log index that must be durable before it."""
+
+    @property
+    def needs_sync(self) -> bool:
+        """Return whether any output waits for the disk."""
+        return bool(self._waiting)
+
+    @property
+    def has_unsynced(self) -> bool:
+        """Return whether the log has records that are not durable yet."""
+        return self._appended > self._durable
+
+    @property
+    def depth(self) -> int:
+        """Return the number of outputs that wait."""
+        return len(self._waiting)
+
+    def submit(self, outputs: Iterable[ReplicaOutput]) -> list[ReplicaOutput]:
+        """Take outputs in order; return those to perform now. `durable` returns the others later."""
+        ready: list[ReplicaOutput] = []
+        for output in outputs:
+            kind = type(output)
+            if kind is Append:
+                self._appended = self._append(output)  # type: ignore[arg-type]  # narrowed by the type test
+                # Outputs do not wait for records without a barrier. Commits are such records: after a crash, the engine
+                # or a peer supplies them again (decision 0007).
+                if output.barrier:  # type: ignore[union-attr]
+                    self._barrier = self._appended
+            # `DeleteBodies` never waits, just like `Append`: later, it would delete a body that was stored again
+            # meanwhile.
+            elif (
+                self._barrier <= self._durable
+                or kind is DeleteBodies
+                or (not self._entering and _bypasses_barrier(output))
+            ):
+                ready.append(output)
+            else:
+                # While an `EnterEpoch` waits, even timers and bodies behind it must wait: they belong to the new epoch.
+                self._entering += kind is EnterEpoch
+                self._waiting.append((self._barrier, output))
+        return ready
+
+    def durable(self, index: int) -> list[ReplicaOutput]:
+        """Note that the log is durable up to an index; return the outputs to perform now, in order."""
+        self._durable = max(self._durable, index)
+        ready: list[ReplicaOutput] = []
+        entering = self._entering
+        # The log indices in the queue ascend, so the first one that is not durable ends the search.
+        while self._waiting and self._waiting[0][0] <= self._durable:
+            output = self._waiting.popleft()[1]
+            self._entering -= type(output) is EnterEpoch
+            ready.append(output)
+        if entering and not self._entering:
+            # These outputs waited only for the epoch. Released later, an old `SetTimer` would undo a newer
+            # `CancelTimer`.
+            ready += [output for _, output in self._waiting if _bypasses_barrier(output)]
+            self._waiting = deque(entry for entry in self._waiting if not _bypasses_barrier(entry[1]))
+        return ready
+
+
+def _bypasses_barrier(output: ReplicaOutput) -> bool:
+    """Return whether an output is invisible to other members, promises nothing, or is marked `early` by its engine."""
+    kind = type(output)
+    return kind in _HARMLESS or (kind in _MESSAGES and output.early)  # type: ignore[union-attr]  # see `_MESSAGES`

@@ -1,0 +1,272 @@
+"""Deliver inputs to the engine, and turn the outputs of the engine into outputs of its replica.
+
+Votes of the replica itself (for checkpoints, for the end of an epoch) pass through here as well, so that the signing
+guard sees every statement before it is signed.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from msgspec.structs import replace
+
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.engine import ConsensusEngine
+from bftkit.core.ids import canonical
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, EngineInput, EpochEnded, Received
+from bftkit.core.outputs import (
+    Broadcast,
+    CancelTimer,
+    EngineOutput,
+    Persist,
+    Reject,
+    ReportEquivocation,
+    Send,
+    SetTimer,
+)
+from bftkit.core.statement import SignedMessage, Statement
+from bftkit.protocol.wire.permissions import ALLOWED, SenderRole
+from bftkit.replication.replica.batching.used_numbers import UsedNumbers
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.epochs.stall_detector import StallDetector
+from bftkit.replication.replica.records import RecordKind, StepRecord
+from bftkit.replication.replica.reports import (
+    AccusedReport,
+    RejectedReport,
+    UnsignedReport,
+    ViewReport,
+)
+from bftkit.replication.replica.rollback.tracker import IncarnationTracker
+from bftkit.replication.replica.signing_guard import SigningGuard
+from bftkit.replication.replica.sync.commit_log import CommitLog
+
+MAX_QUEUED_INPUTS = 4_096
+"""Inputs that may wait for a paused engine. Beyond this the replica drops messages; their senders repeat them."""
+
+ENGINE_TIMER = "engine/"
+"""Prefix of the engine's timers among the replica's."""
+
+_ABOUT_DECISIONS = (EpochEnded, CaughtUp, CheckpointStable)
+
+# Tested for every output: a lookup of the type in a set costs a tenth of an `isinstance` that returns False.
+_MESSAGES = frozenset((Send, Broadcast))
+
+
+@dataclass(eq=False)
+class EngineHost:
+    """The engine of the current epoch, with the inputs that it has not taken yet, and everything that is signed.
+
+    The queue is normally emptied within the step that filled it. It grows while the engine is paused: until the replica
+    knows that its disk was not rolled back, and while the group pauses voting to abandon an epoch without progress.
+    """
+
+    _context: ReplicaContext
+    engine: ConsensusEngine[Any]
+    guard: SigningGuard
+    _incarnations: IncarnationTracker
+    _stall: StallDetector
+    _commits: CommitLog
+    _requests: Mapping[type, Callable[[Any], None]]
+    """Handlers of the outputs that other parts of the replica take, such as `Commit` and `FetchBatches`."""
+
+    def __post_init__(self) -> None:
+        self.inputs: deque[EngineInput] = deque()
+        """Inputs that the engine has not taken yet."""
+        self._was_paused = False
+        self.is_pending: bool = False
+        """Whether the engine starts once enough members have returned this replica's marks."""
+        self._view, self._awaits_leader = -1, False
+        """The last view that was reported to the operator, and whether it had no leader yet."""
+        emit = self._context.emit
+        self._handlers: dict[type, Callable[[Any], None]] = {
+            Send: emit,
+            Broadcast: emit,
+            SetTimer: lambda output: emit(replace(output, timer=ENGINE_TIMER + output.timer)),
+            CancelTimer: lambda output: emit(CancelTimer(ENGINE_TIMER + output.timer)),
+            Reject: self.report_misbehaviour,
+            **self._requests,
+        }
+        """The handler of each engine output; `_perform` records `Persist` itself."""
+
+    # -- epochs ---------------------------------------------------------------------------------------------------
+
+    def enter_epoch(self) -> None:
+        """Replace the engine by that of the epoch that the replica has entered, and start it."""
+        settings = self._context.settings
+        start = CheckpointCertificate(settings.genesis.start, None)
+        self.engine = settings.build_engine(start, ())
+        self.guard.enter_epoch(settings.spec.signing)
+        self.guard.stable(start.position)
+        self.inputs.clear()
+        self._was_paused = False
+        self._view = -1
+        self.start()
+
+    def start(self) -> None:
+        """Start the engine, now or as soon as enough members have returned this replica's marks."""
+        self.is_pending = self._incarnations.awaits_marks
+        if not (self.is_pending or self.guard.epoch_closed):
+            self._perform(self.engine.start(self._context.now))
+
+    def close_epoch(self) -> None:
+        """Sign nothing more in this epoch, except its end, and inform the engine before any other input."""
+        self.guard.close_epoch()
+        self.inputs.appendleft(EpochEnded(self._context.now, self._commits.position))
+
+    # -- inputs ---------------------------------------------------------------------------------------------------
+
+    def queue(self, event: EngineInput) -> None:
+        """Queue an input for the engine, which takes it in the same step unless it is paused."""
+        self.inputs.append(event)
+
+    def receive(self, event: Received) -> None:
+        """Queue a message of another member's engine; drop it if too many wait, because engines repeat lost ones."""
+        if not self._stall.voting_paused and len(self.inputs) < MAX_QUEUED_INPUTS:
+            self.inputs.append(event)
+
+    def deliver(self) -> bool:
+        """Step the engine with each queued input and perform its outputs; return whether it took any.
+
+        After a pause, inputs about decisions come first. In order of arrival, a leader would learn of old batches
+        before it learns that they are decided, and would propose them again at positions that are taken.
+        """
+        delivered = False
+        queue, context = self.inputs, self._context
+        if self._was_paused and not (self.is_pending or self._stall.voting_paused):
+            self._was_paused = False
+            late = tuple(queue)
+            queue.clear()
+            # They count as having arrived now, because an engine's clock never goes back.
+            queue.extend(replace(event, now=context.now) for event in _decisions_first(late, self._commits.used))
+        while queue and not context.halted:
+            if self.is_pending or self._stall.voting_paused:
+                self._was_paused = True
+                break
+            event = queue.popleft()
+            if type(event) is CheckpointStable:
+                # Not earlier: until the engine knows of the checkpoint, it may repeat votes below it, and the guard
+                # must still have their slots to let them pass.
+                self.guard.stable(event.checkpoint.position)
+            outputs = self.engine.step(event)
+            # `_view` is -1 until the first view of an engine was reported. That report must not wait for an output.
+            if outputs or self._view < 0:
+                self._perform(outputs)
+            delivered = True
+        return delivered
+
+    # -- outputs --------------------------------------------------------------------------------------------------
+
+    def broadcast_signed(self, vote: SignedMessage) -> None:
+        """Sign and broadcast a vote of the replica itself, if its role and the signing guard allow it."""
+        has_vote = self._context.settings.has_vote
+        if (has_vote or (SenderRole.LEARNER, type(vote).__name__) in ALLOWED) and not self._incarnations.awaits_marks:
+            self._perform([Broadcast(vote)])
+
+    def report_misbehaviour(self, finding: Reject | ReportEquivocation) -> None:
+        """Report to the operator what a member did that a correct one would not do."""
+        if isinstance(finding, Reject):
+            self._context.emit(RejectedReport(finding.reason, finding.sender))
+        else:
+            evidence = finding.evidence
+            self._context.emit(AccusedReport(f"member {evidence.signer} signed two statements", evidence))
+
+    def _perform(self, outputs: list[EngineOutput]) -> None:
+        """Turn the outputs of one engine step into outputs of the replica, in the same order.
+
+        All `Persist` records of the step and the newly signed slots become one log record, so that a crash cannot keep
+        one without the other. It stands where the first of them stood: records that move forward only delay what lies
+        between. Messages that the signing guard refuses are dropped.
+        """
+        persists: list[Persist] = []
+        signed: list[Any] = []
+        for output in outputs:
+            if type(output) is Persist:
+                persists.append(output)
+            elif type(output) in _MESSAGES and isinstance(output.message, SignedMessage):  # type: ignore[union-attr]
+                signed.append(output)
+        refused, new_slots = self._admit_signatures(signed) if signed else ([], [])
+        recorded, handlers = not (persists or new_slots), self._handlers
+        for output in outputs:
+            kind = type(output)
+            if kind is Persist or (refused and any(output is one for one in refused)):
+                if kind is Persist and not recorded:
+                    recorded = True
+                    self._record_step(persists, new_slots)
+                continue
+            # The record moves in front of the first signature. Behind it, a crash could keep the signed message at the
+            # peers and lose the slot here, and the replica might then sign another content for the same slot.
+            if not recorded and any(output is one for one in signed):
+                recorded = True
+                self._record_step(persists, new_slots)
+            handlers[kind](output)
+        self._report_view()
+
+    def _report_view(self) -> None:
+        """Report a change of view, and again once its leader is known.
+
+        Where every position takes a view of its own, report only views that decided nothing.
+        """
+        settings = self._context.settings
+        decided = self._commits.position - settings.start if settings.spec.view_for_each_position else 0
+        failed_views = self.engine.view - decided
+        if failed_views > self._view or self._awaits_leader:
+            status = self.engine.status()
+            if failed_views > self._view or status.leader is not None:
+                self._view = failed_views
+                self._awaits_leader = status.leader is None
+                self._context.emit(ViewReport(f"view {status.view}, {status.mode}", status.view, status.leader))
+
+    def _admit_signatures(self, outputs: list[Any]) -> tuple[list[EngineOutput], list[Statement]]:
+        """Ask the signing guard about signed messages; return the refused outputs and the new statements."""
+        refused: list[EngineOutput] = []
+        new_slots: list[Statement] = []
+        for output in outputs:
+            # A message that bears a signature already is passed on, not signed.
+            if getattr(output.message, "signature", None):
+                continue
+            statement = output.message.statement()
+            # Ask before `admit`, which stores the slot: afterwards no statement is new.
+            is_new = self.guard.is_new(statement)
+            problem = self.guard.admit(statement)
+            if problem is not None:
+                refused.append(output)
+                self._context.emit(UnsignedReport(problem, statement))
+            elif is_new:
+                new_slots.append(statement)
+        return refused, new_slots
+
+    def _record_step(self, persists: list[Persist], new_slots: list[Statement]) -> None:
+        """Append the step's records and signed slots to the log as one record, which is a barrier."""
+        # A record that replaces earlier ones allows the log to be trimmed up to it. So it must hold every signed slot,
+        # and the engine records before it in the same step can be left out.
+        replaces, records = False, list[bytes]()
+        for persist in persists:
+            if persist.replaces_earlier:
+                replaces, records = True, []
+            records.append(canonical(persist.record))
+        self._context.append(
+            RecordKind.STEP,
+            StepRecord(
+                tuple(records),
+                replaces,
+                self.guard.min_view,
+                self.guard.low_watermark,
+                self.guard.snapshot() if replaces else self.guard.slots_of(new_slots),
+            ),
+            barrier=True,
+            replaces_earlier=replaces,
+        )
+
+
+def _decisions_first(late: Iterable[EngineInput], used: UsedNumbers) -> Iterator[EngineInput]:
+    yield from (event for event in late if isinstance(event, _ABOUT_DECISIONS))
+    for event in late:
+        if isinstance(event, BatchesAvailable) and not event.decided:
+            # Some of these batches may have been decided during the pause.
+            for decided in (False, True):
+                refs = tuple(ref for ref in event.refs if (ref in used) == decided)
+                if refs:
+                    yield BatchesAvailable(event.now, refs, decided=decided)
+        elif not isinstance(event, _ABOUT_DECISIONS):
+            yield event

@@ -1,0 +1,103 @@
+"""Follow the reconfiguration commands in the log, up to the one that ends the epoch (phases PREPARE and SEAL)."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from bftkit.core.batch import BatchRef
+from bftkit.core.checkpoint import Checkpoint
+from bftkit.protocol.reconfig.change import ChangeRequest, keeps_final_state
+from bftkit.protocol.reconfig.commands import AnyControl, ChangeStateMachine, OpenChange
+from bftkit.replication.replica.batching.body_index import BodyIndex
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.engine_io import EngineHost
+from bftkit.replication.replica.epochs.epoch_timer import arm_epoch_timer
+from bftkit.replication.replica.epochs.readiness import Readiness
+from bftkit.replication.replica.reports import (
+    ChangeReport,
+)
+from bftkit.replication.replica.sync.commit_log import CommitLog
+from bftkit.replication.replica.sync.serving import SyncServer
+
+
+@dataclass(eq=False)
+class EpochEnd:
+    """Where this epoch ends, and because of which request."""
+
+    _context: ReplicaContext
+    _host: EngineHost
+    _commits: CommitLog
+    _bodies: BodyIndex
+    _changes: ChangeStateMachine
+    _readiness: Readiness
+    _serving: SyncServer
+
+    def __post_init__(self) -> None:
+        self.enter_epoch()
+
+    def enter_epoch(self) -> None:
+        """Forget the end of the last epoch."""
+        self.position: int | None = None
+        """Last position of this epoch; None until the log contains its end."""
+        self.request: ChangeRequest | None = None
+        """The change that ended this epoch; None until then."""
+
+    @property
+    def takes_commits(self) -> bool:
+        """Return whether further positions of this epoch count."""
+        return self.position is None
+
+    def resume(self) -> None:
+        """Continue a reconfiguration that the recovered log or an installed snapshot contains."""
+        if self.position is None and self._changes.open is not None:
+            self._readiness.begin_change()
+
+    def follow(self, refs: Sequence[BatchRef]) -> None:
+        """Apply the reconfiguration commands of the next position to execute; end the epoch where one of them does.
+
+        Every replica applies them at the same height, so all of them end the epoch at the same batch.
+        """
+        position, height = self._commits.next_position, self._commits.next_height
+        if position <= self._context.settings.start:
+            return  # a position of an earlier epoch, executed again after a restart
+        changes = self._changes
+        for offset, ref in enumerate(refs):
+            before = changes.open
+            if changes.take(height + offset, self._command(height + offset, ref) if ref.control else None):
+                self._end(position, height + offset, before)
+                return
+            if changes.open is not before:
+                self._readiness.begin_change()
+
+    def lies_within(self, refs: Sequence[BatchRef]) -> bool:
+        """Return whether the epoch ends within these first batches of the next position to execute.
+
+        The batches behind the end are then not needed, and members in the next epoch may have discarded them already.
+        """
+        if self._commits.next_position <= self._context.settings.start:
+            return False
+        changes = ChangeStateMachine(self._changes.state)
+        return any(
+            changes.take(height, self._command(height, ref) if ref.control else None)
+            for height, ref in enumerate(refs, self._commits.next_height)
+        )
+
+    def _command(self, height: int, ref: BatchRef) -> AnyControl | None:
+        return None if self._context.settings.skips_batch(height) else self._bodies.commands.get(ref.digest)
+
+    def skip_to(self, checkpoint: Checkpoint) -> None:
+        """End the epoch at the start of a later one, whose state is still to be installed."""
+        self._bodies.forget_commits(self._commits.skip_to_checkpoint(checkpoint))
+
+    def _end(self, position: int, height: int, change: OpenChange | None) -> None:
+        """End the epoch with a height; batches that the engine committed behind it have no effect."""
+        if change is None:
+            raise ValueError("an epoch ends only because of a change")
+        settings = self._context.settings
+        self._bodies.forget_commits(self._commits.truncate_at_epoch_end(position, height))
+        self.request, self.position = change.request, position
+        self._commits.keep_state_at_end(keeps_final_state(settings.genesis.config, change.change.config))
+        # From here on this replica signs nothing in the old epoch but the transition.
+        self._host.close_epoch()
+        self._context.emit(ChangeReport(f"epoch {settings.epoch} has ended with height {height}"))
+        self._serving.send_last_commits()
+        arm_epoch_timer(self._context)

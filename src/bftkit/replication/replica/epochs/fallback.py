@@ -1,0 +1,135 @@
+"""Abandon an epoch whose engine commits nothing, and continue with the fallback engine of its configuration.
+
+The operators name the fallback when they sign a reconfiguration. It replaces an engine that makes no progress at all,
+for example because of a defect or of unsuitable options. Once a quorum has signed that the epoch ends where it began,
+the group enters the fallback epoch through the usual transition (`transition.py`).
+
+Safety rests on signatures alone. A member signs only if it has cast no vote that could have helped to commit anything,
+and signs nothing else in the epoch afterwards. Every quorum that could have committed shares an honest member with the
+quorum that signed, so nothing was committed.
+
+Liveness needs care. If the engine starts to work while members sign, some have signed, others have voted, and neither
+side has a quorum. So the members act in three steps, timed by `StallDetector`:
+
+1. Members without progress broadcast `NoProgress`, until a quorum has done so together for the agreed time.
+2. Each pauses its engine for a while, so that it casts no vote, and broadcasts that voting is paused.
+3. A member that sees a quorum of paused members signs the end of the epoch (`fall_back`).
+"""
+
+from dataclasses import dataclass
+
+from bftkit.core.epoch import Genesis
+from bftkit.core.ids import ReplicaIndex
+from bftkit.core.outputs import Broadcast
+from bftkit.core.votes import VoteTally
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition, fallback_request, fallen_back_genesis, thresholds
+from bftkit.replication.replica.batching.tracks import Tracks
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.engine_io import EngineHost
+from bftkit.replication.replica.epochs.epoch_timer import arm_epoch_timer
+from bftkit.replication.replica.epochs.stall_detector import StallDetector
+from bftkit.replication.replica.messages import NoProgress, TransitionVote
+from bftkit.replication.replica.reports import (
+    ChangeReport,
+)
+from bftkit.replication.replica.sync.commit_log import CommitLog
+
+
+@dataclass(eq=False)
+class EpochFallback:
+    """Watches an epoch that has no commits yet, and signs its end when the group agrees that it is stuck."""
+
+    _context: ReplicaContext
+    _host: EngineHost
+    _commits: CommitLog
+    _tracks: Tracks
+    _stall: StallDetector
+
+    def __post_init__(self) -> None:
+        self.has_signed: bool = False
+        """Whether this replica has signed that the epoch ends where it began."""
+
+    def enter_epoch(self) -> None:
+        """Watch the next epoch from its start."""
+        self.has_signed = False
+
+    def genesis(self) -> Genesis | None:
+        """Return the genesis of the fallback epoch; None without a fallback, and once this epoch has commits."""
+        settings, transitions = self._context.settings, self._context.transitions
+        # Only a reconfiguration can name a fallback, so the first epoch of a group has none.
+        if settings.genesis.config.fallback is None or self._commits.position > settings.start or not transitions:
+            return None
+        return fallen_back_genesis(settings.genesis)
+
+    def transition(self, genesis: Genesis, votes: VoteTally) -> EpochTransition | None:
+        """Return the transition to the fallback epoch once enough members have signed it, else None."""
+        needed = thresholds(self._context.settings.genesis.config, genesis.config).predecessors
+        certificate = votes.certificate(genesis.digest(), needed)
+        if certificate is None:
+            return None
+        request = fallback_request(self._context.settings.genesis.config, certificate)
+        return EpochTransition(request, genesis.start, genesis.parent, certificate, fell_back=True)
+
+    def on_timer(self) -> None:
+        """Broadcast that this replica sees no progress, and take the next of the three steps when it is due."""
+        config, genesis = self._context.settings.genesis.config, self.genesis()
+        if config.fallback is None or genesis is None:
+            self._stall.reset()  # the epoch has commits
+            return
+        if self.has_signed:
+            self._host.broadcast_signed(TransitionVote(genesis.digest()))
+            # This replica will not vote again in this epoch, so it counts as paused for good.
+            self._context.emit(Broadcast(NoProgress(voting_paused=True)))
+            return
+        stall, now = self._stall, self._context.now
+        # An epoch without commits is only stuck if a batch waits. Otherwise it is idle.
+        if not self._tracks.pending or not self._may_sign():
+            stall.reset()
+            return
+        voting_paused = stall.announcement(now)
+        if voting_paused is not None:
+            self._context.emit(Broadcast(NoProgress(voting_paused)))
+        if stall.update(now, thresholds(config, genesis.config).predecessors, config.fallback.after_ms):
+            self._sign(genesis)
+
+    def _may_sign(self) -> bool:
+        """Return whether no vote of this member can have helped to commit anything in this epoch."""
+        return not self._host.guard.epoch_closed and not self._host.engine.status().has_voted
+
+    def on_no_progress(self, sender: ReplicaIndex, message: NoProgress) -> None:
+        """Count a member that sees no progress, and whether it has paused its engine."""
+        self._stall.on_no_progress(sender, self._context.now, voting_paused=message.voting_paused)
+
+    def join(self, votes: VoteTally) -> None:
+        """Sign the end of the epoch without a pause if so many have signed it that one of them is honest.
+
+        That member will not vote in this epoch again, so waiting for the engine is pointless.
+        """
+        genesis, weak = self.genesis(), self._context.settings.membership.quorum.weak
+        if genesis is None or self.has_signed:
+            return
+        if len(votes.signatures(genesis.digest())) >= weak and self._may_sign():
+            self._sign(genesis)
+
+    def _sign(self, genesis: Genesis) -> None:
+        """Sign that this epoch ends where it began; from now on this replica signs nothing else in it."""
+        self.has_signed = True
+        self._stall.reset()
+        epoch, engine = self._context.settings.epoch, genesis.config.engine
+        reason = f"epoch {epoch} commits nothing: this replica votes to continue with {engine}"
+        self._context.emit(ChangeReport(reason))
+        # Before the signature: the guard now refuses every vote of the engine, so this member cannot help to commit a
+        # batch in an epoch that it has signed as empty.
+        self._host.close_epoch()
+        self._host.broadcast_signed(TransitionVote(genesis.digest()))
+        arm_epoch_timer(self._context)
+
+    def resume(self) -> None:
+        """Start to watch an epoch for progress, or continue a fallback that this replica signed before a restart."""
+        genesis = self.genesis()
+        if genesis is None:
+            return
+        if self._host.guard.epoch_closed:
+            self.has_signed = True
+            self._host.broadcast_signed(TransitionVote(genesis.digest()))
+        arm_epoch_timer(self._context)

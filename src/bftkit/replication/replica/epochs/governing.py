@@ -1,0 +1,136 @@
+"""Have the log order what the application needs: the change that it has requested, and evidence (decision 0076).
+
+A member signs a change only if its own executed state requests it. The signatures of a quorum take the place of the
+operators', and from there on the reconfiguration is the usual one.
+"""
+
+from dataclasses import dataclass
+
+from bftkit.core.certificate import QuorumCertificate
+from bftkit.core.ids import ReplicaIndex
+from bftkit.core.votes import Evidence
+from bftkit.protocol.reconfig.change import Change, ChangeRequest, request_statement
+from bftkit.protocol.reconfig.commands import ChangeStateMachine, ProposeChange, ReportEvidence, evidence_problem
+from bftkit.protocol.reconfig.governance import Agenda
+from bftkit.replication.replica.batching.body_index import BodyIndex
+from bftkit.replication.replica.batching.dissemination import Dissemination
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.engine_io import EngineHost
+from bftkit.replication.replica.messages import ChangeVote
+from bftkit.replication.replica.sync.commit_log import CommitLog
+
+GOVERNING_TIMER = "replica/governing"
+"""Runs while the application's change or evidence is not executed."""
+
+
+@dataclass(eq=False)
+class Governing:
+    """The votes for the application's change, and the evidence that this member has found."""
+
+    _context: ReplicaContext
+    _host: EngineHost
+    _commits: CommitLog
+    _changes: ChangeStateMachine
+    _bodies: BodyIndex
+    _dissemination: Dissemination
+
+    def __post_init__(self) -> None:
+        self.agenda: Agenda | None = None
+        """That of the executed state; None if the application neither governs nor takes evidence."""
+        self._forget()
+
+    def _forget(self) -> None:
+        self._votes: dict[ReplicaIndex, ChangeVote] = {}
+        """Newest vote of each member."""
+        self._proposal = b""
+        """Digest of the own batch for the change. Another origin might withhold its batch from the leader."""
+        self._evidence: dict[ReplicaIndex, tuple[Evidence, bytes]] = {}
+        """The first evidence against each member, and the digest of the own batch with it."""
+
+    def enter_epoch(self) -> None:
+        """Begin to act, at the start of a run or of an epoch. Votes and evidence have ended with their epoch."""
+        self._forget()
+        self._look_soon()
+
+    def on_state(self, agenda: Agenda | None) -> None:
+        """Take the agenda of a state that was executed or installed."""
+        if agenda != self.agenda:
+            self.agenda = agenda
+            self._look_soon()
+
+    def on_evidence(self, evidence: Evidence) -> None:
+        """Keep the engine's evidence for the log, if the application takes it."""
+        if self.agenda is None or not self.agenda.takes_evidence or evidence.signer in self._evidence:
+            return
+        if evidence_problem(evidence, self._context.settings.spec.signing) is None:
+            self._evidence[evidence.signer] = evidence, b""
+            self._look_soon()
+
+    def on_vote(self, sender: ReplicaIndex, message: ChangeVote) -> None:
+        """Count a vote, and order the change if it was the last one missing."""
+        self._votes[sender] = message
+        if (change := self._unordered_change()) is not None:
+            self._propose(change, at_once=False)
+
+    def on_timer(self) -> None:
+        """Sign the change, again if need be, and order what is missing in the log."""
+        if (change := self._unordered_change()) is not None:
+            self._host.broadcast_signed(ChangeVote(change.digest()))
+            self._propose(change, at_once=True)
+        if self._lacks_block() and not self._bodies.is_undecided(self._proposal):
+            ref = self._dissemination.order_empty()
+            self._proposal = b"" if ref is None else ref.digest
+        settings = self._context.settings
+        for signer in self._unreported():
+            evidence, batch = self._evidence[signer]
+            if not self._bodies.is_undecided(batch):
+                report = ReportEvidence(settings.epoch, settings.membership.public_key(signer), evidence)
+                self._evidence[signer] = evidence, self._dissemination.order(report)
+        if self._has_work():
+            delay_ms = settings.tuning.progress_ms
+            self._context.arm(GOVERNING_TIMER, delay_ms, delay_ms // 4)
+
+    def _look_soon(self) -> None:
+        if self._has_work():
+            self._context.disarm(GOVERNING_TIMER)
+            self._context.arm(GOVERNING_TIMER, 0)
+
+    def _has_work(self) -> bool:
+        return self._change() is not None or self._lacks_block() or bool(self._unreported())
+
+    def _lacks_block(self) -> bool:
+        """Return whether a request waits for the first block of this epoch, because the last one was abandoned."""
+        settings, agenda = self._context.settings, self.agenda
+        is_outdated = agenda is not None and agenda.change is not None and agenda.epoch < settings.epoch
+        return is_outdated and self._commits.height == settings.genesis.start.height and self._may_order()
+
+    def _may_order(self) -> bool:
+        return self._context.settings.has_vote and not self._host.guard.epoch_closed
+
+    def _change(self) -> Change | None:
+        """Return the requested change if it would end this epoch: the application may be behind or ahead of it."""
+        change = None if self.agenda is None else self.agenda.change
+        is_current = change is not None and change.config.epoch == self._context.settings.epoch + 1
+        return change if is_current and self._may_order() else None
+
+    def _unordered_change(self) -> Change | None:
+        change, log = self._change(), self._changes
+        return None if change is None or log.open is not None or log.is_closed(change.digest()) else change
+
+    def _unreported(self) -> list[ReplicaIndex]:
+        """Return the members against which this one has evidence, and the executed state has none."""
+        settings, agenda = self._context.settings, self.agenda
+        if agenda is None or not self._may_order():
+            return []
+        accused = agenda.accused if agenda.epoch == settings.epoch else ()
+        return [signer for signer in self._evidence if settings.membership.name(signer) not in accused]
+
+    def _propose(self, change: Change, *, at_once: bool) -> None:
+        """Order a change that a quorum has signed. The first signer does so at once, the others on their timer."""
+        settings, digest = self._context.settings, change.digest()
+        signatures = {member: vote.signature for member, vote in self._votes.items() if vote.change == digest}
+        if len(signatures) < settings.membership.quorum.quorum or self._bodies.is_undecided(self._proposal):
+            return
+        if at_once or min(signatures) == settings.own:
+            authority = QuorumCertificate.of(request_statement(digest), signatures, len(settings.membership))
+            self._proposal = self._dissemination.order(ProposeChange(settings.epoch, ChangeRequest(change, authority)))

@@ -1,0 +1,234 @@
+"""Prepare the next epoch: ready votes, and the command that ends the present epoch (phases PREPARE and READY).
+
+When the log has committed an operators' request, each replica builds the next engine once and signs a ready vote. Once
+enough replicas have voted, the first of them orders the end of the epoch; the others do so if it does not.
+
+If the request names a time of day, the batch with the end must have that time or a later one: the clocks of f + 1
+members have then reached it.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from bftkit.core.certificate import QuorumCertificate
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.engine import EngineSpec
+from bftkit.core.epoch import EpochConfig, Genesis, fallback_config
+from bftkit.core.ids import ReplicaIndex
+from bftkit.protocol.reconfig.commands import (
+    ChangeStateMachine,
+    CommitChange,
+    OpenChange,
+    ready_statement,
+    unready_problem,
+)
+from bftkit.replication.replica.batching.body_index import BodyIndex
+from bftkit.replication.replica.batching.dissemination import Dissemination
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.engine_io import EngineHost
+from bftkit.replication.replica.epochs.epoch_timer import arm_epoch_timer
+from bftkit.replication.replica.inputs import EngineLoaded, OrderControlCommand
+from bftkit.replication.replica.messages import ReadyVote
+from bftkit.replication.replica.outputs import LoadEngine
+from bftkit.replication.replica.reports import (
+    ChangeReport,
+    UnreadyReport,
+)
+from bftkit.replication.replica.settings import ReplicaSettings
+from bftkit.replication.replica.time.readings import ClockReadings
+
+
+@dataclass(eq=False)
+class Readiness:
+    """The open change, and what is missing until the epoch can end: engines, ready votes, the start time."""
+
+    _context: ReplicaContext
+    _host: EngineHost
+    _changes: ChangeStateMachine
+    _bodies: BodyIndex
+    _dissemination: Dissemination
+    _readings: ClockReadings
+
+    def __post_init__(self) -> None:
+        self.engines: dict[str, EngineSpec] = {self._context.settings.spec.name: self._context.settings.spec}
+        """Engines that the shell has loaded, by name."""
+        self.enter_epoch()
+
+    def enter_epoch(self) -> None:
+        """Forget the votes and the change of the last epoch."""
+        membership = self._context.settings.membership
+        self.problem: str = ""
+        """Why this replica could not run the requested epoch; empty if it could."""
+        self._buildable_change = b""
+        """Digest of the change whose engines were built successfully, so that they are not built for every vote."""
+        self._ready_votes: list[ReadyVote | None] = [None] * len(membership.replicas)
+        """Newest ready vote of each replica."""
+        self._end_command = b""
+        """Digest of the batch with which this replica has ordered the end of the epoch."""
+
+    def on_control_command(self, event: OrderControlCommand) -> None:
+        """Order an operators' command, unless the same one is pending already; learners cannot order anything."""
+        known = self._bodies.commands.items()
+        if self._context.settings.has_vote and not any(
+            command == event.command and self._bodies.is_undecided(digest) for digest, command in known
+        ):
+            self._dissemination.order(event.command)
+
+    def begin_change(self) -> None:
+        """Prepare for the change that the log has just opened, or report that it was cancelled or has expired."""
+        change = self._changes.open
+        self.problem = ""
+        if change is None:
+            self._context.emit(ChangeReport("the reconfiguration was cancelled, or has expired"))
+            return
+        config = change.change.config
+        # The end of the epoch is ordered for a later height, so no more votes are needed.
+        if change.ends_at:
+            epoch = self._context.settings.epoch
+            self._context.emit(ChangeReport(f"epoch {epoch} ends with height {change.ends_at}"))
+            return
+        self._context.emit(ChangeReport(f"preparing epoch {config.epoch} with {config.engine}"))
+        missing = [name for name in engines_of(config) if name not in self.engines]
+        self._context.emit(*map(LoadEngine, missing))
+        if not missing:
+            self._vote_ready(change)
+        arm_epoch_timer(self._context)
+
+    def on_timer(self) -> None:
+        """Send the votes for the open change again, and order the end of the epoch if no other member has."""
+        if self._changes.open is not None:
+            self._vote_ready(self._changes.open)
+            self._order_end_if_ready(at_once=True)
+
+    def on_engine_loaded(self, event: EngineLoaded) -> None:
+        """Vote that this replica is ready, or report why not, if the open change needs this engine."""
+        change = self._changes.open
+        if change is not None and event.name in engines_of(change.change.config):
+            if event.spec is None:
+                self._report_unready(event.problem)
+            else:
+                self._vote_ready(change)
+
+    def _vote_ready(self, change: OpenChange) -> None:
+        """Sign that this replica can run the next epoch, after building its engines; future members do so too."""
+        config, engines = change.change.config, self.engines
+        # A replica that will have no vote in the next epoch need not be able to run its engine.
+        is_next_member = config.membership().voter(self._context.settings.name) is not None
+        if (
+            change.ends_at
+            or self._host.guard.epoch_closed
+            or not is_next_member
+            or not all(name in engines for name in engines_of(config))
+        ):
+            return
+        digest = change.change.digest()
+        # The vote is repeated on a timer, so build the engines only for the first one.
+        if self._buildable_change != digest:
+            if problem := self._context.settings.upgrade_problem(change.change):
+                self._report_unready(problem)
+                return
+            try:
+                check_engines_build(self._context.settings, config, engines)
+            except ValueError as error:
+                self._report_unready(str(error))
+                return
+            self._buildable_change = digest
+        self.problem = ""
+        self._host.broadcast_signed(ReadyVote(change.prepared_at, digest))
+
+    def _report_unready(self, problem: str) -> None:
+        """Report once why this replica could not run the next epoch, for `cluster status` and the log."""
+        if self.problem != problem:
+            self.problem = problem
+            self._context.emit(UnreadyReport(problem))
+
+    def on_ready_vote(self, sender: ReplicaIndex, message: ReadyVote) -> None:
+        """Count a ready vote, and order the end of the epoch if it was the last one missing."""
+        self._ready_votes[sender] = message
+        self._order_end_if_ready(at_once=False)
+
+    def on_reading(self) -> None:
+        """Order the end of the epoch if a clock reading was all that it waited for."""
+        if self._changes.open is not None and self._changes.open.change.not_before_ms:
+            self._order_end_if_ready(at_once=False)
+
+    @property
+    def is_preparing(self) -> bool:
+        """Return whether a change is open and the end of the epoch is not ordered yet."""
+        return self._changes.open is not None and not self._changes.open.ends_at
+
+    def pending_step(self) -> tuple[str, tuple[ReplicaIndex, ...]]:
+        """Return what the open change waits for, in words, and from which members; ("", ()) if for nothing."""
+        change, members = self._changes.open, self._context.settings.membership
+        if change is None or change.ends_at:
+            return "", ()
+        ready, config = self.ready_signatures(), change.change.config
+        successors = enumerate(config.membership().members)
+        missing = [members.index(member.name) for index, member in successors if index not in ready]
+        if not missing and change.change.not_before_ms:
+            return f"the start time of epoch {config.epoch}", self._readings.behind(change.change.not_before_ms)
+        return f"members to be ready for epoch {config.epoch}", tuple(index for index in missing if index is not None)
+
+    def ready_signatures(self) -> dict[ReplicaIndex, bytes]:
+        """Return the ready votes for the open change, by the voter's index in the next epoch.
+
+        A vote counts only with the key that the replica will have there, which also verifies the certificate.
+        """
+        change = self._changes.open
+        if change is None:
+            return {}
+        digest, membership = change.change.digest(), change.change.config.membership()
+        present = self._context.settings.membership
+        signatures: dict[ReplicaIndex, bytes] = {}
+        for member, vote in enumerate(self._ready_votes):
+            if vote is None or (vote.prepared_at, vote.change) != (change.prepared_at, digest):
+                continue
+            index = membership.voter(present.name(member))
+            if index is not None and membership.public_key(index) == present.public_key(member):
+                signatures[index] = vote.signature
+        return signatures
+
+    def enough_ready(self, change: OpenChange) -> bool:
+        """Return whether enough replicas are ready for a change, so that it waits at most for its start time."""
+        return unready_problem(self._context.settings.genesis.config, change.change, self.ready_signatures()) is None
+
+    def _order_end_if_ready(self, *, at_once: bool) -> None:
+        """Order the end of the epoch once enough replicas are ready and the start time has come.
+
+        Only the first ready member does so when the votes arrive; the others follow on their timer (`at_once`).
+        Otherwise every member would add the same command to the log.
+        """
+        change, settings = self._changes.open, self._context.settings
+        if change is None or change.ends_at or self._bodies.is_undecided(self._end_command) or not settings.has_vote:
+            return
+        ready = self.ready_signatures()
+        if unready_problem(settings.genesis.config, change.change, ready) is not None:
+            return
+        if change.change.not_before_ms and not self._readings.reach(change.change.not_before_ms):
+            return
+        membership, present = change.change.config.membership(), settings.membership
+        # A ready learner may come first, but cannot order anything in this epoch.
+        first = next((index for index in sorted(ready) if present.voter(membership.name(index)) is not None), None)
+        if at_once or membership.index(settings.name) == first:
+            statement = ready_statement(change.prepared_at, change.change.digest())
+            certificate = QuorumCertificate.of(statement, ready, len(membership))
+            end = CommitChange(settings.epoch, change.change, certificate)
+            self._end_command = self._dissemination.order(end)
+
+
+def engines_of(config: EpochConfig) -> tuple[str, ...]:
+    """Return the names of the engines that an epoch may need: its own and the fallback."""
+    names = (config.engine,) if config.fallback is None else (config.engine, config.fallback.engine)
+    return tuple(dict.fromkeys(names))
+
+
+def check_engines_build(settings: ReplicaSettings, config: EpochConfig, engines: Mapping[str, EngineSpec]) -> None:
+    """Build the engines of the next epoch once, to check its configuration; raise ValueError if it does not fit.
+
+    The result is discarded: the epoch builds its engine from its real start, in 0.05 ms with 4 members and 0.2 ms with
+    100. Importing an engine takes longer, and is done only once.
+    """
+    for candidate in (config,) if config.fallback is None else (config, fallback_config(config)):
+        genesis = Genesis(candidate, settings.genesis.start, settings.genesis.digest())
+        spec = engines[candidate.engine]
+        settings.after(genesis, spec).build_engine(CheckpointCertificate(genesis.start, None), ())

@@ -1,0 +1,429 @@
+"""Messages between replicas beside those of the engine: batch bodies, checkpoints, catching up, and epochs."""
+
+from collections.abc import Iterator, Sequence
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from bftkit.core.batch import BatchBody, BatchRef, ReadingMs, SignedReading, reading_statement, ref_problem
+from bftkit.core.bounds import Digest, Integer, Number, OptionalDigest, Payload, Positive, RunSignature, Signature
+from bftkit.core.certificate import certificate_problem
+from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
+from bftkit.core.engine import EngineContext, EngineSpec
+from bftkit.core.ids import MAX_MEMBERS, ZERO_DIGEST, ReplicaIndex, canonical, digest_of
+from bftkit.core.log import CommitEntry
+from bftkit.core.membership import Membership
+from bftkit.core.merkle import ChunkPath, MerkleRoot
+from bftkit.core.statement import MemberSignature, SignedMessage, Statement, VerifySignature
+from bftkit.protocol.reconfig.change import request_statement
+from bftkit.protocol.reconfig.commands import ready_statement
+from bftkit.protocol.reconfig.epoch_chain import MAX_LINKS, EpochTransition, Links, transition_statement
+from bftkit.replication.replica.rollback.incarnation import ProgressMark, mark_problem
+
+MAX_LISTED = 512
+"""Maximum number of digests, references or entries in one message."""
+
+
+LINKS_BYTES = 56 * 1024
+"""Maximum length of the epoch transitions in one message. Its frame has 64 KiB, and may also hold a certificate."""
+
+
+MAX_RECENT_SNAPSHOTS = 8
+
+RecentSnapshots = Annotated[tuple[Digest, ...], Meta(max_length=MAX_RECENT_SNAPSHOTS)]
+"""The `snapshot_digest` of a member's last snapshots, including those that it has deleted since."""
+
+
+def snapshot_digest(certificate: CheckpointCertificate, head: MerkleRoot) -> bytes:
+    """Return the digest that identifies a snapshot's checkpoint, length and bytes."""
+    return digest_of("snapshot", (certificate.checkpoint, head))
+
+
+class ReplicaMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """Base class of unsigned messages."""
+
+
+class FetchBodies(ReplicaMessage, frozen=True, tag="fetch-bodies"):
+    """Request batch bodies by digest."""
+
+    digests: Annotated[tuple[Digest, ...], Meta(min_length=1, max_length=MAX_LISTED)]
+
+
+class OfferBodies(ReplicaMessage, frozen=True, tag="offer-bodies"):
+    """The sender has these bodies, and they wait to be ordered. The receiver may fetch them."""
+
+    refs: Annotated[tuple[BatchRef, ...], Meta(min_length=1, max_length=MAX_LISTED)]
+
+
+class Probe(ReplicaMessage, frozen=True, tag="probe"):
+    """Measures the round trip to a member, which sends it back. It waits behind batches, as a proposal does."""
+
+    sent_ms: Number
+    """The monotonic clock of the member that measures."""
+    is_echo: bool = False
+
+
+class FetchVotedPosition(ReplicaMessage, frozen=True, tag="fetch-voted"):
+    """Request a `VotedPosition`, for the reads of the sender's own program."""
+
+    token: Number
+
+
+class VotedPosition(ReplicaMessage, frozen=True, tag="voted"):
+    """The sender's `EngineSpec.voted_position` when the request with this token arrived."""
+
+    token: Number
+    position: Number
+
+
+class Ping(ReplicaMessage, frozen=True, tag="ping"):
+    """Shows that two members hear each other, and whom the sender backs; `member.leadership` handles it."""
+
+    is_fit: bool = False
+    """Whether the sender votes in the epoch of this message, and hears a quorum."""
+    backs: ReplicaIndex | None = None
+    leads: bool = False
+    """Whether a quorum backs the sender."""
+    asks: bool = False
+    """Whether the receiver should answer."""
+    answers: bool = False
+    time_ms: Integer = 0
+    """In an answer, the sender's wall clock in Unix milliseconds. It is not signed, and only metrics show it."""
+
+
+class CheckpointVote(
+    SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="checkpoint"
+):
+    """The state roots of the sender after it executed everything up to a position (PBFT §4.3: CHECKPOINT)."""
+
+    checkpoint: Checkpoint
+    signature: Signature = b""
+
+    def statement(self) -> Statement:
+        """Return the checkpoint's statement."""
+        return self.checkpoint.statement()
+
+
+class StableCheckpoint(ReplicaMessage, frozen=True, tag="stable"):
+    """A checkpoint certificate, for a replica that may have missed the votes."""
+
+    certificate: CheckpointCertificate
+
+
+class PeerStatus(ReplicaMessage, frozen=True, tag="progress"):
+    """How far the sender is. Replicas send it when they connect, and after the last commit until all are equal."""
+
+    position: Number
+    height: Number
+    stable: Number
+    wants_reply: bool = False
+    """Whether the receiver should answer with its own status: the sender has none yet, or one that differs."""
+    mark: ProgressMark | None = None
+    """How far the sender's log was when it last signed something; None if it has signed nothing in this run."""
+    receiver_mark: ProgressMark | None = None
+    """The newest mark of the receiver that the sender has stored, or `NO_MARK`; None in a broadcast."""
+    is_away: bool = False
+    """Whether the sender stops, or cannot lead for now: no member should wait for it as a leader."""
+    receiver_is_away: bool = False
+    """Whether the sender knows that of the receiver; False in a broadcast."""
+
+
+class FetchCommits(ReplicaMessage, frozen=True, tag="fetch-commits"):
+    """Request the positions that were decided after this one."""
+
+    after: Number
+    through: Number = 0
+    """If not 0, the answer must end with this position: the sender verifies backwards from a certified hash."""
+
+
+class FetchState(ReplicaMessage, frozen=True, tag="fetch-state"):
+    """Request the offer of a snapshot at this position or a later one: the sender has no state."""
+
+    position: Number
+    needs_new: bool = False
+    """Whether the sender has found no usable offer for seconds, so that all members should take another snapshot."""
+
+
+class Commits(ReplicaMessage, frozen=True, tag="commits"):
+    """Decided positions in order, each with its proof; the answer to `FetchCommits`."""
+
+    entries: Annotated[tuple[CommitEntry, ...], Meta(max_length=MAX_LISTED)]
+    position: Number
+    """The last position that is decided at the sender."""
+    epoch: Number = 0
+    """Epoch of the entries, whose members signed the proofs. It is that of the receiver."""
+    parent: Digest = ZERO_DIGEST
+    """The commit hash before the first entry."""
+
+
+class SnapshotAvailable(ReplicaMessage, frozen=True, tag="snapshot"):
+    """The sender's log no longer contains the requested positions.
+
+    It offers a snapshot at a certified position instead.
+    """
+
+    certificate: CheckpointCertificate
+    head: MerkleRoot
+    """Size and Merkle root of the encoded state."""
+    epoch: Number = 0
+    """Epoch whose members signed the certificate."""
+    links: Links = ()
+    """The epoch transitions from the receiver's epoch to that one."""
+    gone: MerkleRoot | None = None
+    """The snapshot that the receiver requested, if the sender does not have it any more."""
+    recent: RecentSnapshots = ()
+
+
+class ConfirmEpoch(ReplicaMessage, frozen=True, tag="confirm-epoch"):
+    """Request an `EpochConfirmation`. A member of a later epoch answers with the transitions instead."""
+
+    nonce: Digest
+    wants_relay: bool = False
+    """Whether the receiver should also collect the confirmations of the other members."""
+
+
+class EpochConfirmation(ReplicaMessage, frozen=True, tag="confirmation"):
+    """A member had not entered a later epoch when it received a nonce. Any party may relay this message."""
+
+    epoch: Number
+    nonce: Digest
+    signer: ReplicaIndex
+    snapshots: RecentSnapshots = ()
+    """An observer counts these snapshots as offers of the member."""
+    signature: RunSignature = b""
+    first_schema: OptionalDigest = b""
+    """See `InstalledApplication`. An observer with another one must not execute the log from its start."""
+
+    def covered(self, domain: bytes) -> bytes:
+        """Return the bytes that the member signs in the domain of the epoch."""
+        return b"bftkit/epoch\x00" + domain + canonical((self.epoch, self.nonce, self.snapshots, self.first_schema))
+
+    def is_signed(self, members: Membership, domain: bytes, verify: VerifySignature) -> bool:
+        """Return whether the signer is a member of an epoch, and has signed this message in that epoch's domain."""
+        return self.signer < len(members) and verify(
+            members.public_key(self.signer), self.covered(domain), self.signature
+        )
+
+
+class EpochTransitions(ReplicaMessage, frozen=True, tag="handoffs"):
+    """The transitions from the epoch of the receiver to later ones."""
+
+    links: Links
+    state_is_behind: bool = False
+    """Whether the sender has no log of the epochs before, and its oldest snapshot is of a later epoch than `links`
+    lead to."""
+
+
+class FetchSnapshot(ReplicaMessage, frozen=True, tag="fetch-snapshot"):
+    """Request a chunk of the snapshot at a position."""
+
+    position: Positive
+    head: MerkleRoot
+    """Identity of the snapshot. Chunks of another encoding of the same state would not fit."""
+    number: Number
+
+
+class SnapshotChunk(ReplicaMessage, frozen=True, tag="chunk"):
+    """One chunk of the snapshot at a position."""
+
+    position: Number
+    head: MerkleRoot
+    number: Number
+    data: Payload
+    path: ChunkPath
+    """Merkle path, which proves that the chunk belongs to the snapshot. For a typed state, the nodes before the chunk
+    and behind it: see `bftkit.protocol.state.stream`."""
+
+
+class NoProgress(ReplicaMessage, frozen=True, tag="stalled"):
+    """The sender has work to do, but this epoch has decided nothing."""
+
+    voting_paused: bool
+    """Whether the sender pauses voting, so that the members can sign the end of the epoch safely."""
+
+
+class ReadyVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="ready"):
+    """The sender could start the next epoch: it has the engine and the configuration that it needs."""
+
+    prepared_at: Number
+    """Height of the batch with the PREPARE command."""
+    change: Digest
+    """Digest of the requested configuration."""
+    signature: Signature = b""
+
+    def statement(self) -> Statement:
+        """Return the statement that all ready members sign."""
+        return ready_statement(self.prepared_at, self.change)
+
+
+class ChangeVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="requested"):
+    """The application has requested a change in the state that the sender has executed."""
+
+    change: Digest
+    """Its digest."""
+    signature: Signature = b""
+
+    def statement(self) -> Statement:
+        """Return the statement that takes the place of the operators'."""
+        return request_statement(self.change)
+
+
+class ClockReading(ReplicaMessage, frozen=True, tag="clock"):
+    """What the wall clock of the sender shows. The receiver may put it into the header of a batch."""
+
+    time_ms: ReadingMs
+    """Unix milliseconds."""
+    asks: bool
+    """Whether the receiver should answer with its own reading."""
+    signature: RunSignature
+    """The sender's signature of `reading_statement`."""
+    lacks_quorum: bool = False
+    """Whether too few members have answered the sender's last request."""
+    others: Annotated[tuple[SignedReading, ...], Meta(max_length=MAX_MEMBERS)] = ()
+    """In the answer to such a request, where members trust each other: recent readings of third members."""
+
+
+class TransitionVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="handoff"):
+    """The genesis of the next epoch, as the sender computed it after it executed the last batch of this one."""
+
+    genesis: Digest
+    """Digest of the genesis of the next epoch."""
+    signature: Signature = b""
+
+    def statement(self) -> Statement:
+        """Return the statement that ends an epoch."""
+        return transition_statement(self.genesis)
+
+
+def first_links(links: Sequence[EpochTransition]) -> tuple[EpochTransition, ...]:
+    """Return as many of the first epoch transitions as fit into one message, at least one."""
+    size = 0
+    for count, link in enumerate(links[:MAX_LINKS]):
+        size += len(canonical(link))
+        # The first transition is always sent, however large, or the receiver would never get past it.
+        if count and size > LINKS_BYTES:
+            return tuple(links[:count])
+    return tuple(links[:MAX_LINKS])
+
+
+AnyReplicaMessage = (
+    FetchBodies
+    | OfferBodies
+    | Probe
+    | FetchVotedPosition
+    | VotedPosition
+    | Ping
+    | CheckpointVote
+    | StableCheckpoint
+    | PeerStatus
+    | FetchCommits
+    | FetchState
+    | Commits
+    | SnapshotAvailable
+    | FetchSnapshot
+    | SnapshotChunk
+    | EpochTransitions
+    | ConfirmEpoch
+    | EpochConfirmation
+    | NoProgress
+    | ReadyVote
+    | ChangeVote
+    | ClockReading
+    | TransitionVote
+)
+"""Every message between replicas; the codec's union."""
+
+CROSS_EPOCH_MESSAGES = (
+    FetchBodies,
+    Ping,
+    PeerStatus,
+    FetchCommits,
+    FetchState,
+    Commits,
+    SnapshotAvailable,
+    FetchSnapshot,
+    SnapshotChunk,
+    EpochTransitions,
+)
+"""Messages that are valid between replicas in different epochs. Positions continue across epochs, and each proof
+inside names its epoch."""
+
+LEARNER_MESSAGES = (BatchBody, CheckpointVote, TransitionVote, EpochTransitions, PeerStatus)
+"""Broadcasts that learners receive too."""
+
+
+BULK_MESSAGES = (Commits, SnapshotChunk, Probe)
+"""Messages that wait behind all others."""
+
+
+def message_claims(spec: EngineSpec, sender: ReplicaIndex, message: Any) -> Iterator[MemberSignature]:
+    """Return the signed statements in a message, for verification."""
+    match message:
+        case CheckpointVote() | ReadyVote() | ChangeVote() | TransitionVote():
+            yield MemberSignature(sender, message.statement(), message.signature)
+        case ClockReading():
+            yield MemberSignature(sender, reading_statement(message.time_ms), message.signature)
+            for other in message.others:
+                yield MemberSignature(other.signer, reading_statement(other.time_ms), other.signature)
+        case StableCheckpoint() | SnapshotAvailable():
+            if message.certificate.certificate is not None:
+                yield from message.certificate.certificate.claims()
+        case Commits():
+            for entry in message.entries:
+                yield from spec.proof_claims(entry)
+        case _:
+            return
+
+
+def checkpoint_problem(membership: Membership, proof: CheckpointCertificate) -> str | None:
+    """Return why a checkpoint is not certified by a quorum of these members, or None.
+
+    The caller verifies signatures.
+    """
+    if proof.certificate is None or not proof.is_about_its_checkpoint():
+        return "a checkpoint without its certificate"
+    return certificate_problem(proof.certificate, membership, membership.quorum.quorum)
+
+
+def _commits_problem(context: EngineContext, spec: EngineSpec, message: Commits) -> str | None:
+    # The receiver appends the entries one after the other, and would ignore all behind a gap.
+    for earlier, later in zip(message.entries, message.entries[1:], strict=False):
+        if later.position != earlier.position + 1:
+            return "entries with a gap"
+    for entry in message.entries:
+        for ref in entry.refs:
+            problem = ref_problem(ref, len(context.membership), context.limits.max_batch_bytes)
+            if problem is not None:
+                return problem
+        problem = spec.commit_problem(context, entry)
+        if problem is not None:
+            return problem
+    return None
+
+
+def message_problem(context: EngineContext, spec: EngineSpec, message: Any) -> str | None:
+    """Return why a message is malformed, or None. The caller verifies signatures."""
+    match message:
+        case OfferBodies():
+            for ref in message.refs:
+                problem = ref_problem(ref, len(context.membership), context.limits.max_batch_bytes)
+                if problem is not None:
+                    return problem
+        case ClockReading() if len(message.others) >= len(context.membership):
+            return "too many clock readings"
+        case CheckpointVote():
+            interval = context.limits.checkpoint_interval
+            # `Checkpoints` opens a tally for each position that is voted for. Votes between two checkpoints would
+            # multiply them.
+            if message.checkpoint.position < 1 or message.checkpoint.position % interval:
+                return "a checkpoint off the interval"
+        case StableCheckpoint() | SnapshotAvailable():
+            return checkpoint_problem(context.membership, message.certificate)
+        case Commits():
+            return _commits_problem(context, spec, message)
+        case PeerStatus():
+            return next(
+                filter(None, (mark_problem(mark) for mark in (message.mark, message.receiver_mark) if mark)), None
+            )
+    return None

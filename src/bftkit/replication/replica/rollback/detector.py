@@ -1,0 +1,112 @@
+"""Start to vote once enough members have returned this replica's marks, or stop if its log lacks votes."""
+
+from dataclasses import dataclass
+
+import msgspec
+
+from bftkit.core.engine import EngineStatus
+from bftkit.core.ids import ReplicaIndex
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.engine_io import EngineHost
+from bftkit.replication.replica.epochs.epoch_timer import EPOCH_TIMER
+from bftkit.replication.replica.epochs.transition import NextEpoch
+from bftkit.replication.replica.messages import PeerStatus
+from bftkit.replication.replica.reports import (
+    ForgotReport,
+)
+from bftkit.replication.replica.rollback.incarnation import ProgressMark
+from bftkit.replication.replica.rollback.tracker import IncarnationTracker
+from bftkit.replication.replica.sync.checkpoints import Checkpoints
+from bftkit.replication.replica.sync.peers import Peers
+
+AWAITS_WITNESSES = "confirmations that this is its first log"
+"""What a replica that has started without a log waits for, in its status."""
+
+
+@dataclass(eq=False)
+class RollbackDetector:
+    """Compares the marks that members return with the log of this replica."""
+
+    _context: ReplicaContext
+    _host: EngineHost
+    _incarnations: IncarnationTracker
+    _checkpoints: Checkpoints
+    _peers: Peers
+    _next_epoch: NextEpoch
+
+    def on_peer_status(self, sender: ReplicaIndex, message: PeerStatus) -> None:
+        """Look at the marks in a peer's status, then at its position."""
+        settings, incarnations = self._context.settings, self._incarnations
+        if sender == settings.own:
+            return
+        name = settings.membership.name(sender)
+        # Look at the marks first: a replica that lost votes must not even answer.
+        if message.receiver_mark is not None:
+            if not incarnations.covers(message.receiver_mark):
+                # Log why this replica stops: any vote, also after a restart, could contradict a lost one.
+                incarnations.stop_voting(message.receiver_mark)
+                self._context.append_incarnations(barrier=True)
+                self._stop(f"{name} has shown", message.receiver_mark)
+                return
+            incarnations.confirm(name, message.receiver_mark)
+        if message.mark is not None:
+            self._store_mark(sender, name, message.mark)
+        # After any status: another epoch may need fewer members.
+        is_first_vote = incarnations.awaits_witnesses
+        if incarnations.end_wait(settings):
+            if is_first_vote:
+                self._context.append_incarnations()  # the next run need not wait for witnesses
+            self._start_voting()
+        self._peers.on_status(sender, message)
+
+    def _store_mark(self, sender: ReplicaIndex, name: str, mark: ProgressMark) -> None:
+        """Store the mark of a peer; answer at once if it is the first one, or contradicts the stored one."""
+        is_first = name not in self._incarnations.peer_marks
+        if not self._incarnations.store_mark(name, mark):
+            # The sender's disk was emptied or rolled back: return the stored mark, so that the sender stops.
+            self._peers.send_status(sender)
+        elif is_first:
+            # The sender counts this replica as a witness when it gets the mark back, so no crash may lose it.
+            self._context.append_incarnations(barrier=True)
+            self._peers.send_status(sender)
+
+    def resume(self) -> None:
+        """Stop again if a previous run found that the disk was rolled back; give a new log its first mark."""
+        if self._incarnations.lost_mark is not None:
+            self._stop("an earlier start has found", self._incarnations.lost_mark)
+        elif self._incarnations.awaits_witnesses:
+            # Peers must not store the identity of a log that a crash could lose.
+            self._context.append_incarnations(barrier=True)
+
+    def waiting_for_marks(self, status: EngineStatus) -> EngineStatus:
+        """Return an engine's status, with the members that have not returned this replica's mark yet."""
+        settings, lacks_mark_from = self._context.settings, self._incarnations.lacks_mark_from
+        missing = tuple(peer for peer in settings.other_members if lacks_mark_from(settings.membership.name(peer)))
+        what = "members to confirm that its disk was not rolled back"
+        if self._incarnations.awaits_witnesses:
+            what = AWAITS_WITNESSES
+        return msgspec.structs.replace(status, waiting_for=what, waiting_on=missing)
+
+    def _start_voting(self) -> None:
+        """Start the engine, and send the votes that were held back until enough members had returned their marks."""
+        if self._host.is_pending:
+            self._host.start()
+        if not self._host.guard.epoch_closed:
+            for vote in self._checkpoints.unstable_votes():
+                self._host.broadcast_signed(vote)
+        if self._context.is_armed(EPOCH_TIMER):
+            self._next_epoch.on_timer()  # send the votes that the reconfiguration waits for
+
+    def _stop(self, witness: str, mark: ProgressMark) -> None:
+        if mark.log != self._incarnations.log:
+            reason = (
+                f"{witness} that this replica has run before with another log, so its data folder was emptied or is "
+                "not mounted, or another process uses its identity"
+            )
+        else:
+            reason = (
+                f"{witness} that this replica signed messages in its run {mark.number}, when its log had {mark.index} "
+                "records; its log lacks them, so its disk was restored from a backup, or another process uses its "
+                "identity"
+            )
+        self._context.stop(ForgotReport(reason, mark))

@@ -1,0 +1,183 @@
+"""Detect a disk that was restored from a backup: the marks that replicas sign and store for each other.
+
+A rolled back disk is undamaged, and its log ends like any other. So every `PeerStatus` contains a signed mark of how
+far the log of its sender was. Members store the newest mark of each other, on their disks as well, and return it when
+they connect. If a replica receives a mark of its own that its log does not cover, it has lost votes. It then never
+votes again, not even after a restart, and must be replaced by a new member.
+
+A mark is signed with the key of the replica that it stops, so a Byzantine member cannot stop others.
+
+In each run, a replica casts no vote until enough members for a quorum, with itself, have returned its marks. Fewer
+could decide nothing with its vote anyway.
+
+An empty disk does not say whether the replica is new or has lost its log. So each log has a random identity, a member
+stores marks of only one log of each peer, and a replica casts its first vote only when more than half of the other
+members have durably stored a mark of its log: its *witnesses*. A second log would need one of them (decision 0057).
+"""
+
+from itertools import pairwise
+
+import msgspec
+
+from bftkit.core.membership import Membership
+from bftkit.replication.replica.messages import PeerStatus
+from bftkit.replication.replica.records import IncarnationsRecord
+from bftkit.replication.replica.rollback.incarnation import NO_MARK, Incarnation, ProgressMark
+from bftkit.replication.replica.settings import ReplicaSettings
+
+INCARNATIONS_KEPT = 32
+"""Previous runs that a replica stores. It accepts marks of older ones without a check."""
+
+
+class IncarnationTracker:
+    """The incarnations (runs) of one replica, and the newest marks of its peers."""
+
+    __slots__ = (
+        "_confirmed_by",
+        "_has_news",
+        "_is_recorded",
+        "awaits_marks",
+        "current",
+        "earlier",
+        "index",
+        "is_witnessed",
+        "last_barrier",
+        "log",
+        "lost_mark",
+        "peer_marks",
+    )
+
+    def __init__(self, record: IncarnationsRecord | None = None, index: int | None = None) -> None:
+        """Restore the newest record of the log, which has this index."""
+        record = record or IncarnationsRecord()
+        self.index = index
+        """Log index of the newest `IncarnationsRecord`."""
+        self.earlier: tuple[Incarnation, ...] = record.incarnations
+        """Previous runs, the newest one last."""
+        self.current: Incarnation | None = None
+        """This run; None if rollback detection is off."""
+        self.peer_marks: dict[str, ProgressMark] = dict(record.peer_marks)
+        """The newest mark of each other replica, by name."""
+        self.lost_mark: ProgressMark | None = record.lost_mark
+        """A mark of this replica that its log does not cover: proof that the disk was rolled back."""
+        self.log: bytes = record.log
+        """Identity of this replica's log; empty until a run has begun it."""
+        self.is_witnessed: bool = record.is_witnessed
+        """Whether enough members have stored a mark of this log. Until then the replica has never voted."""
+        self.last_barrier: int = 0
+        """Log index of the newest record in this run that had to be durable before a message left."""
+        self._confirmed_by: dict[str, None] = {}
+        """Names of the members that returned their mark of this replica in this run."""
+        self.awaits_marks: bool = False
+        """Whether this replica may not vote yet, because too few members have returned its mark."""
+        self._is_recorded = False
+        self._has_news = False
+
+    def begin(self, run: bytes, next_index: int, settings: ReplicaSettings) -> None:
+        """Begin a run with this random identity; without one, rollback detection is off."""
+        if run:
+            self.current = Incarnation(self.earlier[-1].number + 1 if self.earlier else 1, run, next_index)
+            self.log = self.log or run
+            # A group of one has no peers that could return a mark.
+            self.awaits_marks = self.missing(settings) > 0
+            self.is_witnessed = self.is_witnessed or not self.awaits_marks
+
+    @property
+    def awaits_witnesses(self) -> bool:
+        """Return whether this replica may not cast its first vote yet."""
+        return self.awaits_marks and not self.is_witnessed
+
+    def missing(self, settings: ReplicaSettings) -> int:
+        """Return how many more members must return this replica's mark before it votes in this run."""
+        quorum = settings.membership.quorum
+        # Once the log has its witnesses, this replica counts as one member of a quorum.
+        needed = quorum.quorum - 1 if self.is_witnessed else quorum.witnesses(is_member=settings.has_vote)
+        return needed - sum(settings.membership.name(peer) in self._confirmed_by for peer in settings.other_members)
+
+    def with_marks(self, status: PeerStatus, peer: str = "") -> PeerStatus:
+        """Return a status with this replica's mark and, if it is for a single peer, the stored mark of that peer."""
+        receiver_mark = self.peer_marks.get(peer, NO_MARK) if peer else None
+        return msgspec.structs.replace(status, mark=self.mark(), receiver_mark=receiver_mark)
+
+    def lacks_mark_from(self, name: str) -> bool:
+        """Return whether this replica still waits for a member to return its mark."""
+        return self.awaits_marks and name not in self._confirmed_by
+
+    def mark(self) -> ProgressMark | None:
+        """Return the mark of this run, without a signature; None if the replica has signed nothing in it."""
+        run = self.current
+        if run is None or not self.last_barrier:
+            return None
+        return ProgressMark(run.number, run.run, run.since, self.last_barrier, log=self.log)
+
+    def covers(self, mark: ProgressMark) -> bool:
+        """Return whether the log contains everything that it contained when this replica signed a mark."""
+        if self.current is None or mark == NO_MARK:
+            return True
+        if mark.log != self.log:
+            return False
+        # The numbers rise, so only this run can have signed such a mark. Otherwise it comes from a run that the disk
+        # does not contain, or from a second process with the same identity.
+        if mark.number >= self.current.number:
+            is_current = (mark.number, mark.run) == (self.current.number, self.current.run)
+            return is_current and mark.index <= self.last_barrier
+        # A run found all records of the run before it on the disk, so no mark of that earlier run can lie behind its
+        # start.
+        for run, following in pairwise((*self.earlier, self.current)):
+            if run.number == mark.number:
+                return run.run == mark.run and mark.index < following.since
+        return True  # older than `INCARNATIONS_KEPT` runs
+
+    def store_mark(self, name: str, mark: ProgressMark) -> bool:
+        """Store the newest mark of another replica; return False if it does not follow the stored one."""
+        known = self.peer_marks.get(name)
+        if known is not None and not known.precedes(mark):
+            return False
+        # Only the first mark of each run is logged soon. Later ones follow with the next stable checkpoint (decision
+        # 0034).
+        self._has_news |= known is None or known.number != mark.number
+        self.peer_marks[name] = mark
+        return True
+
+    def enter(self, before: Membership, after: Membership) -> None:
+        """Delete the marks of replicas that left or changed their key: these marks can no longer be verified."""
+        kept = {replica.name for replica in after.replicas if _key_of(before, replica.name) == replica.public_key}
+        self.peer_marks = {name: mark for name, mark in self.peer_marks.items() if name in kept}
+
+    def confirm(self, name: str, mark: ProgressMark) -> None:
+        """Record that a member has returned a mark that the log covers, or `NO_MARK`."""
+        # A member without a mark is no witness: it would accept a second log as well.
+        if self.is_witnessed or mark != NO_MARK:
+            self._confirmed_by[name] = None
+
+    def end_wait(self, settings: ReplicaSettings) -> bool:
+        """Let the replica vote if it waits and enough members have returned its mark; return whether it starts now."""
+        if not self.awaits_marks or self.missing(settings) > 0:
+            return False
+        self.awaits_marks, self.is_witnessed = False, True
+        return True
+
+    def stop_voting(self, mark: ProgressMark) -> None:
+        """Store the mark that proves that the disk was rolled back; the caller logs it."""
+        self.lost_mark = mark
+
+    @property
+    def has_news(self) -> bool:
+        """Return whether the log lacks this run, or the first mark of a peer's run."""
+        return self.current is not None and (self._has_news or not self._is_recorded)
+
+    def record(self, index: int) -> IncarnationsRecord:
+        """Return the runs of this replica and the marks of its peers, to be logged at an index."""
+        self._is_recorded, self._has_news, self.index = True, False, index
+        runs = self.earlier if self.current is None else (*self.earlier, self.current)
+        marks = tuple(self.peer_marks.items())
+        return IncarnationsRecord(runs[-INCARNATIONS_KEPT:], marks, self.lost_mark, self.log, self.is_witnessed)
+
+    def note_barrier(self, index: int) -> None:
+        """Note that the log record at an index must be durable before later messages leave."""
+        self.last_barrier = index
+
+
+def _key_of(membership: Membership, name: str) -> bytes | None:
+    index = membership.index(name)
+    return None if index is None else membership.public_key(index)

@@ -1,0 +1,251 @@
+"""Everything that a replica is built from: its identity, its epoch, and its tuning."""
+
+from collections.abc import Sequence
+from copy import copy
+from typing import Any, NamedTuple, Self
+
+import msgspec
+
+from bftkit.core.batch import MAX_READINGS
+from bftkit.core.bounds import bounds_problem
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.engine import ConsensusEngine, EngineContext, EngineSpec
+from bftkit.core.epoch import EpochConfig, Genesis, Limits
+from bftkit.core.ids import ReplicaIndex
+from bftkit.core.membership import Membership
+from bftkit.core.quorum import FaultModel
+from bftkit.core.skip import BATCH
+from bftkit.protocol.reconfig.change import Change, unpack_schema
+from bftkit.protocol.reconfig.lease import LEASE_MS
+from bftkit.replication.replica.epochs.learner import LearnerEngine
+from bftkit.replication.replica.messages import LEARNER_MESSAGES
+
+
+class ReplicaTuning(msgspec.Struct, frozen=True):
+    """Local limits and delays. Replicas need not agree on them."""
+
+    batches_in_flight: int = 2
+    """While fewer batches of this replica are undecided, it closes the next one at once, however small."""
+    collect_bytes: int = 2_097_152
+    """Maximum size of the commands that wait for a batch. Beyond it, clients are refused."""
+    execution_lag: int = 192
+    """While more decided positions than this wait for execution, clients are refused."""
+    fetch_retry_ms: int = 150
+    """Delay before a missing batch body is requested from another member."""
+    progress_ms: int = 250
+    """Delay after the last commit before peers receive a status, and between statuses while they differ."""
+    sync_grace_ms: int = 150
+    """Delay before entries are requested from a peer that is ahead: usually they arrive by themselves."""
+    sync_entries: int = 64
+    """Maximum number of decided positions in one `Commits` message."""
+    lease_ms: int = LEASE_MS
+    """Duration of an epoch lease. The simulator shortens it; a longer one would void the reported tolerance."""
+    snapshot_positions: int = 2048
+    """Number of positions after which the next checkpoint takes a snapshot."""
+    snapshot_bytes: int = 134_217_728
+    """Bytes of batch bodies after which the next checkpoint takes a snapshot; fewer if the state is small."""
+    snapshot_spread: float = 0.5
+    """By up to which part members lower their thresholds for a snapshot, each by another one. Below 1."""
+    max_log_bytes: int | None = None
+    """Limit of the log's size. None: 512 MiB to 2 GiB by free space, or four times the state if that is more."""
+    snapshot_chunk_bytes: int = 262_144
+    """Length of snapshot chunks, equal on all members. Decision 0032 says how slow a connection may be for it."""
+    snapshot_bytes_per_s: int = 33_554_432
+    """Maximum rate at which snapshots are sent, to all peers together. It leaves bandwidth for votes and batches."""
+
+
+class InstalledApplication(NamedTuple):
+    """The state machine that a node runs."""
+
+    name: str
+    """The name that it declares, or else that of its class."""
+    version: int
+    """The newest version that it can run; it can run all earlier ones as well."""
+    is_typed: bool = False
+    """Whether its state is rows in a database. A snapshot then copies nothing, and a checkpoint's roots cover its
+    bytes."""
+    skip: frozenset[tuple[int, int]] = frozenset()
+    """The log entries that it does not execute, see `bftkit.core.skip`."""
+    needs_equal_offers: bool = False
+    """Whether no checkpoint certifies the bytes of its snapshots, so that f + 1 members must offer the same one."""
+    schema: bytes = b""
+    """The encoded schema of a typed program."""
+    first_schema: bytes = b""
+    """Digest of the schema in the first state; empty if this node has not built that state itself."""
+
+
+def declare_name(name: str) -> str:
+    """Return the way out for an application that is refused because its class was renamed."""
+    return (
+        f'If its class was only renamed, declare name="{name}" after its base Replicated, or the class attribute '
+        f'application_name = "{name}" in a state machine of bytes'
+    )
+
+
+class ReplicaSettings:
+    """One replica in one epoch: its index, engine and configuration.
+
+    Raises ValueError if the engine could stop for good with these weights or this number of members, or if the epoch
+    needs another application than the installed one.
+    """
+
+    def __init__(  # everything that a replica is built from
+        self,
+        own: ReplicaIndex,
+        spec: EngineSpec,
+        genesis: Genesis,
+        options: Any,
+        tuning: ReplicaTuning | None = None,
+        application: InstalledApplication | None = None,
+    ) -> None:
+        self.own = own
+        self.spec = spec
+        self.genesis = genesis
+        self.earlier: dict[int, Genesis] = {}
+        """The genesis of earlier epochs, by number: a snapshot of one may be needed. `after` fills it."""
+        self.tuning: ReplicaTuning = tuning or ReplicaTuning()
+        self.application = application
+        """None until it is known: then it counts as able to run every epoch."""
+        self.membership: Membership = genesis.config.membership()
+        problem = (
+            bounds_problem(genesis) or self._application_problem() or spec.leaders_problem(self.membership, options)
+        )
+        if problem is not None:
+            raise ValueError(problem)
+        self.limits: Limits = genesis.config.limits
+        if self.limits.clock_ms and self.membership.quorum.clocks > MAX_READINGS:
+            raise ValueError(
+                f"a batch holds at most {MAX_READINGS} clock readings, too few for {len(self.membership)} members: "
+                "set clock_ms to 0"
+            )
+        self.domain: bytes = genesis.domain()
+        self.epoch: int = genesis.config.epoch
+        self.start: int = genesis.start.position
+        """Last position of the previous epoch."""
+        leaders = genesis.config.leaders()
+        self.context: EngineContext = EngineContext(
+            own, self.membership, options, self.limits, leaders=leaders, start=genesis.start, domain=self.domain
+        )
+        problem = spec.window_problem(self.context)
+        if problem is not None:
+            raise ValueError(problem)
+        self.window: int = spec.window(self.context)
+        """Number of positions above the newest stable checkpoint that the engine may vote for."""
+        self.others: tuple[int, ...] = tuple(index for index in range(len(self.membership.replicas)) if index != own)
+        """Indices of all other replicas."""
+        self.other_members: tuple[int, ...] = tuple(index for index in self.others if self.membership.has_vote(index))
+        """Indices of the other replicas that have a vote."""
+        self.has_vote: bool = self.membership.has_vote(own)
+        """Whether this replica is a member, not a learner."""
+        self.distrusts: bool = spec.fault_model is FaultModel.BYZANTINE and self.membership.quorum.faults > 0
+        """Whether the epoch tolerates a Byzantine member. Only then are batches signed, and members limited."""
+
+    @property
+    def name(self) -> str:
+        """Return the name of this replica, which is the same in every epoch."""
+        return self.membership.name(self.own)
+
+    @property
+    def is_typed(self) -> bool:
+        """Return whether the installed application is typed; see `InstalledApplication`."""
+        return self.application is not None and self.application.is_typed
+
+    @property
+    def needs_equal_offers(self) -> bool:
+        """Return whether a state transfer needs f + 1 equal offers; see `InstalledApplication`."""
+        return self.application is not None and self.application.needs_equal_offers
+
+    @property
+    def first_schema(self) -> bytes:
+        """Return the digest of the schema that this node began with; see `InstalledApplication`."""
+        return b"" if self.application is None else self.application.first_schema
+
+    def skips_batch(self, height: int) -> bool:
+        """Return whether the operators have voided the batch at a height, and with it any control command there."""
+        return self.application is not None and (height, BATCH) in self.application.skip
+
+    def _application_problem(self) -> str | None:
+        """Return why the installed application cannot run this epoch, or None."""
+        config, installed = self.genesis.config, self.application
+        if installed is None:
+            return None
+        if config.application not in ("", installed.name):
+            return (
+                f"this cluster runs {config.application}, not {installed.name}: start {self.name} with the cluster's "
+                f"application. {declare_name(config.application)}"
+            )
+        # The executor compares a typed program with the schema instead.
+        if installed.version < config.application_version and not installed.schema:
+            return f"{self.name} runs version {installed.version} of {installed.name}, not {config.application_version}"
+        return None
+
+    def upgrade_problem(self, change: Change) -> str | None:
+        """Return why the installed program is not the one that a change upgrades to, or None."""
+        installed, present = self.application, self.genesis.config.application_version
+        if installed is None or (wanted := change.config.application_version) == present:
+            return None
+        if change.schema and unpack_schema(change.schema) != (installed.schema or None):
+            return f"{self.name} does not run version {wanted} of {installed.name}: its program has another schema"
+        # A program with a new schema is the next version, even if it declares none.
+        version = max(installed.version, present + bool(change.schema))
+        return f"{self.name} runs version {version} of {installed.name}, not {wanted}" if version < wanted else None
+
+    def audience(self, message: Any) -> tuple[ReplicaIndex, ...]:
+        """Return the receivers of a broadcast. Learners receive only what they need to follow the log."""
+        return self.others if isinstance(message, LEARNER_MESSAGES) else self.other_members
+
+    def build_engine(self, stable: CheckpointCertificate, records: Sequence[Any]) -> ConsensusEngine[Any]:
+        """Create the engine from the newest stable checkpoint and the records that it persisted since."""
+        # A learner verifies the proofs of commits with `spec`, but runs no engine that could vote.
+        if not self.has_vote:
+            return LearnerEngine(stable.position)
+        return self.spec.build(self.context, self.genesis, stable, records)
+
+    def after(self, genesis: Genesis, spec: EngineSpec, between: Sequence[Genesis] = ()) -> "ReplicaSettings":
+        """Return the settings of this replica in a later epoch; `between` are the epochs that its log leads through.
+
+        Raise ValueError if it has no place there, if another version of the engine or an older one of the application
+        is installed, or if the engine rejects its options.
+        """
+        settings = ReplicaSettings.of(self.name, genesis, spec, self.tuning, self.application)
+        settings.earlier = self.earlier | {known.config.epoch: known for known in (self.genesis, *between)}
+        return settings
+
+    def running(self, application: InstalledApplication) -> "ReplicaSettings":
+        """Return the same settings with a node's application; raise ValueError if it cannot run the epoch."""
+        settings = copy(self)  # the engine's context stays: it may have another schedule of leaders than a new one
+        settings.application = application
+        problem = settings._application_problem()
+        if problem is not None:
+            raise ValueError(problem)
+        return settings
+
+    @classmethod
+    def of(
+        cls,
+        name: str,
+        genesis: Genesis,
+        spec: EngineSpec,
+        tuning: ReplicaTuning | None = None,
+        application: InstalledApplication | None = None,
+    ) -> Self:
+        """Return the settings of the replica with this name. Raise ValueError as `after` does."""
+        problem = engine_problem(genesis.config, spec)
+        if problem is not None:
+            raise ValueError(problem)
+        own = genesis.config.membership().index(name)
+        if own is None:
+            raise ValueError(f"{name} is no member of epoch {genesis.config.epoch}")
+        options = msgspec.msgpack.decode(genesis.config.options, type=spec.options_type)
+        return cls(own, spec, genesis, options, tuning, application)
+
+
+def engine_problem(config: EpochConfig, spec: EngineSpec) -> str | None:
+    """Return why an installed engine is not the one that a configuration names, or None."""
+    if (spec.name, spec.version) != (config.engine, config.engine_version):
+        return f"{spec.name} {spec.version} is installed here, not {config.engine} {config.engine_version}"
+    if spec.fault_model is not config.fault_model:
+        return f"{spec.name} survives {spec.fault_model.value} faults, not {config.fault_model.value} ones"
+    if len(config.members) < spec.min_members:
+        return f"{spec.name} needs at least {spec.min_members} members, not {len(config.members)}"
+    return None

@@ -1,0 +1,149 @@
+"""Decide which statements a replica may sign, for every engine.
+
+A correct member signs at most one content for a slot (kind, view, position). It does not vote in a view that it has
+abandoned, nor at or below a stable checkpoint. Each signed slot is in the same log record as the engine step that led
+to it. This record is a barrier before the signature leaves the replica, so a restart restores all slots,
+except those of checkpoints.
+
+An epoch ends with one statement, the handoff. Once a replica has executed the end of the epoch, it signs nothing else
+in this epoch. After a restart the handoff is among the signed slots, so the epoch stays closed.
+"""
+
+from collections.abc import Mapping
+
+from bftkit.core.checkpoint import CHECKPOINT_KIND
+from bftkit.core.engine import SigningRule
+from bftkit.core.statement import Statement
+from bftkit.protocol.reconfig.commands import UNGUARDED_KINDS
+from bftkit.protocol.reconfig.epoch_chain import HANDOFF_KIND
+from bftkit.replication.replica.records import SignedSlot, StepRecord
+
+_UNKNOWN_KIND = SigningRule()
+
+_REPLICA_KINDS = {CHECKPOINT_KIND: SigningRule(guarded=False)}
+"""Checkpoint votes are not bound to a view: they concern executed positions.
+
+After a restart another content may be signed. The log and the program determine the state, so it differs only if the
+program was corrected; and if the members had different states, no checkpoint could become stable otherwise."""
+
+
+class SigningGuard:
+    """The slots that one replica has signed in one epoch, and the limits for what it may still sign."""
+
+    __slots__ = ("_rules", "_slots", "epoch_closed", "low_watermark", "min_view")
+
+    def __init__(self, rules: Mapping[str, SigningRule]) -> None:
+        self.enter_epoch(rules)
+
+    def enter_epoch(self, rules: Mapping[str, SigningRule]) -> None:
+        """Start without slots in another epoch, whose engine has these rules."""
+        # The replica's own kinds come last, so that no engine can redefine them.
+        self._rules = {**rules, **_REPLICA_KINDS}
+        self._slots: dict[tuple[str, int, int], bytes] = {}
+        self.min_view: int = 0
+        """Guarded statements below this view are refused."""
+        self.low_watermark: int = 0
+        """Statements at or below this position are refused."""
+        self.epoch_closed: bool = False
+        """Whether the epoch has ended. Only the statement that ends it may still be signed."""
+
+    def close_epoch(self) -> None:
+        """Sign nothing more in this epoch, except its end."""
+        self.epoch_closed = True
+
+    def admit(self, statement: Statement) -> str | None:
+        """Record that a statement is about to be signed and return None, or return why it must not be signed.
+
+        The same statement may be signed again for as long as its slot is stored.
+        """
+        slot = statement.slot
+        ends_epoch = statement.kind == HANDOFF_KIND
+        if self.epoch_closed and not ends_epoch:
+            return f"{statement.kind} after the end of the epoch"
+        earlier = self._slots.get(slot)
+        # Before the limits below: to repeat a signed statement is never equivocation, and peers may have lost the first
+        # copy.
+        if earlier is not None:
+            return None if earlier == statement.content else f"another content was signed for {slot}"
+        if ends_epoch:
+            self.epoch_closed = True
+            self._slots[slot] = statement.content
+            return None
+        if statement.kind in UNGUARDED_KINDS:
+            return None
+        # The default rule is the strict one, so a kind that an engine forgot to declare cannot be signed in an
+        # abandoned view.
+        rule = self._rules.get(statement.kind, _UNKNOWN_KIND)
+        if 0 < statement.position <= self.low_watermark:
+            return f"{statement.kind} at {statement.position} is below the stable checkpoint {self.low_watermark}"
+        if statement.view < self.min_view and (rule.guarded or statement.position == 0):
+            # `stable` deletes slots without a position once their view is abandoned, so no such statement is safe
+            # there.
+            return f"{statement.kind} in view {statement.view} after view {self.min_view} was joined"
+        # Such a statement moves this replica to a later view, as PBFT's VIEW-CHANGE does (§4.4). It must not vote below
+        # that view again.
+        if rule.raises_floor is not None:
+            min_view = statement.view + rule.raises_floor
+            if min_view < self.min_view:
+                return f"{statement.kind} for view {statement.view} after view {self.min_view} was joined"
+            self.min_view = min_view
+        self._slots[slot] = statement.content
+        return None
+
+    def contradicts(self, statement: Statement) -> bool:
+        """Return whether another content was signed for the slot of a statement."""
+        return self._slots.get(statement.slot, statement.content) != statement.content
+
+    def has_signed(self, statement: Statement) -> bool:
+        """Return whether the slot of a statement is stored, with this content."""
+        return self._slots.get(statement.slot) == statement.content
+
+    def is_new(self, statement: Statement) -> bool:
+        """Return whether a statement must be recorded in the log before it is signed."""
+        return statement.slot not in self._slots and statement.kind not in UNGUARDED_KINDS
+
+    def stable(self, position: int) -> None:
+        """Refuse all statements at or below a stable checkpoint from now on, and delete their slots.
+
+        Of the slots without a position, those of the view just below the minimum stay: a replica may have to repeat the
+        message with which it abandoned that view.
+        """
+        self.low_watermark = max(self.low_watermark, position)
+        self._slots = {
+            slot: content
+            for slot, content in self._slots.items()
+            if slot[2] > self.low_watermark
+            or (slot[2] == 0 and slot[1] + 1 >= self.min_view)
+            or slot[0] == HANDOFF_KIND
+        }
+
+    def forget_abandoned_views(self) -> None:
+        """Delete the slots that the minimum view protects, except those of the view just below it."""
+        self._slots = {
+            slot: content
+            for slot, content in self._slots.items()
+            if slot[2] == 0 or slot[1] + 1 >= self.min_view or not self._rules.get(slot[0], _UNKNOWN_KIND).guarded
+        }
+
+    def snapshot(self) -> tuple[SignedSlot, ...]:
+        """Return all signed slots, for a step record that replaces the earlier ones."""
+        return tuple(SignedSlot(*slot, content) for slot, content in self._slots.items())
+
+    def slots_of(self, statements: list[Statement]) -> tuple[SignedSlot, ...]:
+        """Return statements in the form of the log."""
+        return tuple([SignedSlot(s.kind, s.view, s.position, s.content) for s in statements])
+
+    def restore(self, record: StepRecord, *, with_checkpoints: bool = False) -> None:
+        """Restore what the previous run recorded with one step. Only a signer restores checkpoint votes too."""
+        # Such a record contains all slots that still matter.
+        if record.replaces_earlier:
+            self._slots.clear()
+        self.min_view = max(self.min_view, record.min_view)
+        self.low_watermark = max(self.low_watermark, record.low_watermark)
+        for signed in record.signed:
+            if with_checkpoints or signed.kind != CHECKPOINT_KIND:
+                self._slots[(signed.kind, signed.view, signed.position)] = signed.content
+            self.epoch_closed |= signed.kind == HANDOFF_KIND
+
+    def __len__(self) -> int:
+        return len(self._slots)

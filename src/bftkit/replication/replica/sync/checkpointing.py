@@ -1,0 +1,253 @@
+"""Checkpoints in action (PBFT §4.3): vote, make them stable, save snapshots at them, and trim the log."""
+
+from dataclasses import dataclass
+
+from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
+from bftkit.core.ids import ReplicaIndex
+from bftkit.core.inputs import CaughtUp, CheckpointStable
+from bftkit.core.merkle import MerkleRoot
+from bftkit.protocol.reconfig.epoch_chain import links_to
+from bftkit.replication.replica.batching.dissemination import Dissemination
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.engine_io import EngineHost
+from bftkit.replication.replica.epochs.commit_gate import CommitGate
+from bftkit.replication.replica.inputs import SnapshotInstalled, SnapshotSaved
+from bftkit.replication.replica.messages import CheckpointVote, FetchState
+from bftkit.replication.replica.outputs import SaveSnapshot, Trim
+from bftkit.replication.replica.records import RecordKind
+from bftkit.replication.replica.reports import (
+    CaughtUpReport,
+    DivergedReport,
+    DivergedState,
+    StableReport,
+)
+from bftkit.replication.replica.sync.checkpoints import Checkpoints, PendingSnapshots, report_divergence
+from bftkit.replication.replica.sync.commit_log import CommitLog
+from bftkit.replication.replica.sync.peers import Peers
+from bftkit.replication.replica.sync.serving import SyncServer
+from bftkit.replication.replica.sync.timers import arm_progress
+
+
+@dataclass(eq=False)
+class Checkpointing:
+    """Signs and certifies checkpoints, has snapshots saved at them, and trims the log behind those."""
+
+    _context: ReplicaContext
+    _host: EngineHost
+    _commits: CommitLog
+    _checkpoints: Checkpoints
+    _pending_snapshots: PendingSnapshots
+    _peers: Peers
+    _serving: SyncServer
+    _dissemination: Dissemination
+    _gate: CommitGate
+
+    def __post_init__(self) -> None:
+        self._snapshot_due: CheckpointCertificate | None = None
+        """Checkpoint whose snapshot is to be saved at the end of this step."""
+        self._logged_ahead = 0
+        """Position of the last certificate that this run has logged before executing so far."""
+        self._needed_from = 0
+        """Log index of the first record that the older snapshot needs; 0 while unknown."""
+        self.wanted: int = 0
+        """Position of the checkpoint at which a peer needs a snapshot."""
+        self._requested: dict[str, tuple[int, int]] = {}
+        """For each peer that has had a snapshot taken: how often, and from when on it may do so again."""
+
+    # -- votes ----------------------------------------------------------------------------------------------------
+
+    def vote(self, checkpoint: Checkpoint) -> None:
+        """Sign the roots after an executed checkpoint position."""
+        position, stable, vote = checkpoint.position, self._checkpoints.stable, CheckpointVote(checkpoint)
+        if position < stable.position:
+            return
+        if position == stable.position:
+            # Executed again after a restart.
+            if vote.checkpoint != stable.checkpoint:
+                self._halt_at(vote.checkpoint, stable.checkpoint)
+            else:
+                is_overdue = self._pending_snapshots.has_before(position)
+                self.save_stable_state()  # the previous run ended before this snapshot was durable
+                if is_overdue:  # an application's own database may be past this state, which is then not kept
+                    self._commits.snapshot_every_checkpoint()
+            return
+        self._checkpoints.store_own_vote(vote)
+        # Once the epoch has ended, the roots only serve to compare this state with the certified one.
+        if not self._host.guard.epoch_closed:
+            self._host.broadcast_signed(vote)
+            arm_progress(self._context)
+
+    def on_vote(self, sender: ReplicaIndex, message: CheckpointVote) -> None:
+        """Count a vote; report a divergence if no state can get a quorum at its checkpoint any more."""
+        certificate, accusation = self._checkpoints.on_vote(sender, message)
+        if accusation is not None:
+            self._host.report_misbehaviour(accusation)
+        if certificate is not None:
+            self.on_certificate(certificate)
+        position = message.checkpoint.position
+        own = self._checkpoints.own_checkpoint(position)
+        if own is not None and not self._checkpoints.may_become_stable(position):
+            report_divergence(self._context, self._checkpoints, own.height)
+
+    # -- stable checkpoints ---------------------------------------------------------------------------------------
+
+    def on_certificate(self, certificate: CheckpointCertificate) -> None:
+        """Handle a certified checkpoint: make it the stable one, or catch up if it is ahead of this replica."""
+        position = certificate.position
+        if position <= self._checkpoints.stable.position or self._context.halted:
+            return
+        if position > self._commits.executed:
+            self._note_ahead(certificate)
+            if position > self._commits.position:
+                signers = certificate.certificate.signers if certificate.certificate else ()
+                self._peers.fetch_up_to(position, signers)
+            return
+        own = self._checkpoints.own_checkpoint(position)
+        if own is not None and own != certificate.checkpoint:
+            if self._gate.certified is not None:
+                return  # the log or the certificate may be false, and the handoff shows which
+            # Log the certificate, so that the replica compares its state again after a restart, before it votes.
+            self._context.append(RecordKind.STABLE, certificate, barrier=False)
+            self._halt_at(own, certificate.checkpoint)
+            return
+        self._mark_stable(certificate)
+        self._context.emit(StableReport(f"position {position}, height {certificate.checkpoint.height}", certificate))
+        self._host.queue(CheckpointStable(self._context.now, certificate))
+        self._save_state(certificate)
+
+    def _note_ahead(self, certificate: CheckpointCertificate) -> None:
+        """Store a certificate that is ahead, and log the oldest such one if a snapshot was due before it.
+
+        Peers only send their newest one. A lagging replica that restarts often would otherwise never reach any.
+        """
+        self._checkpoints.note_ahead(certificate)
+        oldest = self._checkpoints.ahead[0]
+        if oldest.position != self._logged_ahead and self._pending_snapshots.has_before(oldest.position):
+            self._logged_ahead = oldest.position
+            self._context.append(RecordKind.AHEAD, oldest, barrier=False)
+
+    def on_executed(self) -> None:
+        """Make a certified checkpoint stable that was ahead until now."""
+        for certificate in self._checkpoints.ahead:
+            if certificate.position <= self._commits.executed:
+                self.on_certificate(certificate)
+
+    def _mark_stable(self, certificate: CheckpointCertificate) -> None:
+        """Log a stable checkpoint. A learner has no votes to remember, so it needs no step record before it."""
+        self._checkpoints.mark_stable(certificate)
+        if self._gate.certified is None:
+            self._commits.certify(certificate.checkpoint)
+        self._context.renew_incarnations()
+        is_learner = not self._context.settings.has_vote
+        self._context.append(RecordKind.STABLE, certificate, barrier=False, replaces_earlier=is_learner)
+
+    def _halt_at(self, own: Checkpoint, certified: Checkpoint) -> None:
+        reason = f"the state at position {own.position} differs from the one that a quorum certified"
+        self._context.stop(DivergedReport(reason, DivergedState(own, certified)))
+
+    # -- snapshots ------------------------------------------------------------------------------------------------
+
+    def save_stable_state(self) -> None:
+        """Save a snapshot at the stable checkpoint or the start of the epoch, if its state is still in memory."""
+        self._save_state(self._checkpoints.stable)
+
+    def _save_state(self, certificate: CheckpointCertificate) -> None:
+        last = self._pending_snapshots.take_through(certificate.position)
+        if last == certificate.position:
+            self._commits.resume_snapshot_schedule()
+            self._snapshot_due = certificate
+        elif last is not None:
+            self._commits.snapshot_every_checkpoint()  # only older states were in memory: take another one soon
+
+    def on_fetch_state(self, sender: ReplicaIndex, message: FetchState) -> None:
+        """Offer a snapshot to a peer without a state; take another one if the peer cannot use the last one.
+
+        An idle group would never take one by itself. A typed state still has its version at the stable checkpoint; any
+        other state must reach the next checkpoint. The peer repeats its request, and gets the offer then.
+        """
+        commits, held, stable = self._commits, self._serving.snapshot, self._checkpoints.stable
+        is_typed, is_too_old = self._context.settings.is_typed, held is None or held[0].position < message.position
+        if is_typed and is_too_old and 0 < message.position <= stable.position:
+            if stable.position <= commits.executed and self._grants_snapshot(sender):
+                self._snapshot_due = stable
+            return
+        self._serving.offer_state(sender)
+        if message.needs_new and not is_typed and self.wanted <= stable.position and self._grants_snapshot(sender):
+            self.wanted = (commits.executing // commits.interval + 1) * commits.interval
+            commits.snapshot_every_checkpoint()
+
+    def _grants_snapshot(self, peer: ReplicaIndex) -> bool:
+        context, name = self._context, self._context.settings.membership.name(peer)
+        count, allowed_at = self._requested.get(name, (0, context.now))
+        # Ever longer pauses: a Byzantine peer could otherwise replace each snapshot that a correct one is fetching.
+        if context.now >= allowed_at:
+            self._requested[name] = count + 1, context.now + (context.settings.tuning.sync_grace_ms << count)
+        return context.now >= allowed_at
+
+    def approach_wanted(self) -> None:
+        """Order an empty batch if the log is idle before the checkpoint at which a peer needs a snapshot."""
+        if self._context.settings.has_vote and not self._dissemination.has_own_undecided:
+            self._dissemination.order_empty()
+
+    def end_step(self) -> None:
+        """Have the snapshot saved that this step has made due."""
+        if self._snapshot_due is not None:
+            # After the engine's records: a replica that restarts from this snapshot needs what the engine knew then.
+            self._context.emit(
+                SaveSnapshot(self._snapshot_due, links_to(self._context.transitions, self._snapshot_due))
+            )
+            self._snapshot_due = None
+
+    def on_snapshot_saved(self, event: SnapshotSaved) -> None:
+        """Serve a durable snapshot to peers, and trim the log behind it."""
+        self.note_snapshot(event.certificate, event.head)
+        self.trim(event.certificate.position)
+
+    def note_snapshot(self, certificate: CheckpointCertificate, head: MerkleRoot) -> None:
+        """Serve a snapshot to peers from now on: it is durable."""
+        self._serving.add_snapshot(certificate, head)
+        self._commits.note_snapshot(head.size)
+
+    def restart_from(self, certificate: CheckpointCertificate, head: MerkleRoot, needed_from: int) -> None:
+        """Take over the snapshot of an earlier run, which needs the log from an index on.
+
+        It is the older one at the next snapshot. Otherwise runs with only one snapshot each would never trim the log.
+        """
+        self.note_snapshot(certificate, head)
+        self._needed_from = needed_from
+
+    def continue_from(self, event: SnapshotInstalled) -> None:
+        """Continue from an installed snapshot: its position is the stable checkpoint, and the log begins there."""
+        commits, certificate, position = self._commits, event.certificate, event.certificate.position
+        if position > commits.position:
+            commits.reset(certificate.checkpoint)
+        else:
+            # The engine has committed as far in the meantime: keep the log, and execute from the snapshot on.
+            commits.skip_execution_to(position)
+            commits.certified_height = certificate.checkpoint.height
+        self._mark_stable(certificate)
+        # Pending snapshots above this position stay: one of them may become stable next.
+        self._pending_snapshots.take_through(position)
+        commits.resume_snapshot_schedule()
+        self.note_snapshot(certificate, event.head)
+        self._host.queue(
+            CaughtUp(self._context.now, commits.position, self._dissemination.on_snapshot_installed(), None)
+        )
+        self._host.queue(CheckpointStable(self._context.now, certificate))
+        self._context.emit(CaughtUpReport(f"installed the snapshot at position {position}", certificate))
+        self.trim(position)
+
+    def trim(self, position: int) -> None:
+        """Discard everything that a durable snapshot at a position makes unnecessary.
+
+        One window of positions stays, so that a member that lags a little needs no snapshot.
+        The log also keeps what the older snapshot needs, in case the newest one is damaged.
+        """
+        kept_from = position - self._context.settings.window
+        self._commits.trim(kept_from)
+        self._dissemination.trim(kept_from)
+        oldest, needed = self._commits.oldest_record, self._context.needed_from
+        needed = needed if oldest is None else min(oldest, needed)
+        below, self._needed_from = self._needed_from, self._dissemination.rewrite_old_bodies(needed)
+        if below:
+            self._context.emit(Trim(below))

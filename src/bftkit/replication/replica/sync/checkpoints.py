@@ -1,0 +1,194 @@
+"""Checkpoint votes, stable checkpoints, and the states that become durable snapshots at them (PBFT §4.3).
+
+After executing a checkpoint position, a replica signs its position, height and state roots. A quorum of equal votes
+makes the checkpoint stable: replicas may discard the log below it, and its certificate proves a transferred snapshot.
+"""
+
+from collections import deque
+from collections.abc import Iterator
+
+from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
+from bftkit.core.ids import ReplicaIndex
+from bftkit.core.outputs import ReportEquivocation
+from bftkit.core.votes import VoteTally
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.messages import CheckpointVote
+from bftkit.replication.replica.outputs import STATES_KEPT
+from bftkit.replication.replica.reports import (
+    StatesDifferReport,
+)
+from bftkit.replication.replica.settings import ReplicaSettings
+
+_MAX_CHECKPOINTS_AHEAD = 8
+"""Checkpoints above the stable one whose votes are counted; bounds what peers can make a replica store."""
+
+
+class Checkpoints:
+    """Checkpoint votes of one epoch by position, and the newest certificates."""
+
+    def __init__(self, settings: ReplicaSettings, stable: CheckpointCertificate) -> None:
+        self.enter_epoch(settings, stable)
+
+    def enter_epoch(self, settings: ReplicaSettings, stable: CheckpointCertificate) -> None:
+        """Start without votes in an epoch of which this is the newest stable checkpoint, or the start."""
+        self._members = len(settings.membership)
+        self._quorum = settings.membership.quorum.quorum
+        self._interval = settings.limits.checkpoint_interval
+        self.stable: CheckpointCertificate = stable
+        """Newest certificate for a position that this replica has executed."""
+        self.ahead: tuple[CheckpointCertificate, ...] = ()
+        """The oldest and the newest certificate for positions that it has not executed yet, in this order."""
+        self.divergence: str = ""
+        """Why the replica takes no commands: so many members have different states that no state can get a quorum.
+        Empty again once a later checkpoint is stable."""
+        self._tallies: dict[int, VoteTally] = {}
+        self._checkpoints: dict[int, dict[bytes, Checkpoint]] = {}
+        self._own: dict[int, CheckpointVote] = {}
+
+    def store_own_vote(self, vote: CheckpointVote) -> None:
+        """Store this replica's vote: it is sent again until its checkpoint is stable."""
+        self._own[vote.checkpoint.position] = vote
+
+    def own_checkpoint(self, position: int) -> Checkpoint | None:
+        """Return this replica's own roots at a position, or None if they are discarded or unknown."""
+        vote = self._own.get(position)
+        return vote.checkpoint if vote else None
+
+    @property
+    def own_count(self) -> int:
+        """Return the number of own votes stored."""
+        return len(self._own)
+
+    @property
+    def counted(self) -> int:
+        """Return the number of positions whose votes are being counted."""
+        return len(self._tallies)
+
+    def unstable_votes(self) -> tuple[CheckpointVote, ...]:
+        """Return this replica's votes above the stable checkpoint, to be sent again."""
+        return tuple(vote for position, vote in self._own.items() if position > self.stable.position)
+
+    def on_vote(
+        self, sender: ReplicaIndex, vote: CheckpointVote
+    ) -> tuple[CheckpointCertificate | None, ReportEquivocation | None]:
+        """Count a vote; return the certificate that it completes, or the evidence of an equivocation."""
+        position = vote.checkpoint.position
+        # Without the upper bound, a Byzantine member could open a tally for any number of positions.
+        if not self.stable.position < position <= self.stable.position + _MAX_CHECKPOINTS_AHEAD * self._interval:
+            return None, None
+        tally = self._tallies.get(position)
+        if tally is None:
+            tally = self._tallies[position] = VoteTally(self._members)
+            self._checkpoints[position] = {}
+        statement = vote.statement()
+        already = tally.has(sender)  # votes are repeated until the checkpoint is stable
+        evidence = tally.add(sender, statement, vote.signature)
+        if evidence is not None:
+            return None, ReportEquivocation(evidence)
+        if already:
+            return None, None
+        # A vote's content is only a digest, so keep the checkpoint itself for the certificate.
+        self._checkpoints[position].setdefault(statement.content, vote.checkpoint)
+        certificate = tally.certificate(statement.content, self._quorum)
+        if certificate is None:
+            return None, None
+        return CheckpointCertificate(self._checkpoints[position][statement.content], certificate), None
+
+    def may_become_stable(self, position: int) -> bool:
+        """Return whether a state has a quorum at a position, or could still get it.
+
+        At least q members are correct. If their states are equal, this is True, also if Byzantine members sign others.
+        """
+        tally = self._tallies.get(position)
+        return tally is None or tally.can_reach(self._quorum)
+
+    def diverge(self, height: int) -> None:
+        """Record that no state can get a quorum at a height."""
+        self.divergence = (
+            f"the members have different states at height {height}: a command is not deterministic, or members run "
+            "different programs; run `bftkit check-app MODULE:CLASS`"
+        )
+
+    def mark_stable(self, certificate: CheckpointCertificate) -> None:
+        """Make a checkpoint stable that this replica has executed, and discard what it makes obsolete."""
+        self.stable = certificate
+        for position in [known for known in self._tallies if known <= certificate.position]:
+            del self._tallies[position]
+            del self._checkpoints[position]
+        if all(map(self.may_become_stable, self._tallies)):
+            self.divergence = ""
+        # The vote at the stable position itself stays: it shows whether this replica's state is the certified one.
+        for position in [known for known in self._own if known < certificate.position]:
+            del self._own[position]
+        self.ahead = tuple(known for known in self.ahead if known.position > certificate.position)
+
+    def note_ahead(self, certificate: CheckpointCertificate) -> None:
+        """Store a certificate until this replica has executed its position, if it is the oldest or the newest.
+
+        A replica that always lags never reaches the newest one. Without the oldest, it would never save a snapshot.
+        """
+        known = {each.position: each for each in (certificate, *self.ahead)}
+        self.ahead = tuple(known[position] for position in sorted({min(known), max(known)}))
+
+    def waiting_on(self) -> tuple[int, tuple[ReplicaIndex, ...]] | None:
+        """Return the lowest own position without a quorum, and the members whose votes are missing there."""
+        for position in sorted(self._own):
+            if position > self.stable.position:
+                tally = self._tallies.get(position)
+                content = self._own[position].checkpoint.content
+                return position, tally.missing(content) if tally else tuple(range(self._members))
+        return None
+
+    def disagreeing(self, position: int) -> tuple[ReplicaIndex, ...]:
+        """Return the members whose votes at a position differ from this replica's."""
+        own, tally = self._own.get(position), self._tallies.get(position)
+        if own is None or tally is None:
+            return ()
+        return tuple(member for member in tally.missing(own.checkpoint.content) if tally.has(member))
+
+
+def report_divergence(context: ReplicaContext, checkpoints: Checkpoints, height: int) -> None:
+    """Report that no state can get a quorum at a height; the replica takes no commands from now on."""
+    if not checkpoints.divergence:
+        checkpoints.diverge(height)
+        context.emit(StatesDifferReport(checkpoints.divergence, height))
+
+
+class PendingSnapshots:
+    """Positions at which the application was told to keep its state, in ascending order.
+
+    It keeps the state in memory until the checkpoint there is stable; only then it is worth saving.
+    """
+
+    def __init__(self) -> None:
+        self._positions: deque[int] = deque()
+
+    def add(self, position: int) -> None:
+        """Add a position at which the application will keep its state."""
+        self._positions.append(position)
+
+    def executed(self, position: int) -> None:
+        """Record the last executed position: up to there the application keeps its `STATES_KEPT` newest states.
+
+        While an older one waits to be saved, it keeps one less. A newer snapshot then stands in for the missing one.
+        """
+        while len(self._positions) > STATES_KEPT and self._positions[STATES_KEPT] <= position:
+            self._positions.popleft()
+
+    def has_before(self, position: int) -> bool:
+        """Return whether a state before this position still waits for its certificate."""
+        return bool(self._positions) and self._positions[0] < position
+
+    def take_through(self, position: int) -> int | None:
+        """Remove the positions up to a stable checkpoint; return the newest of them."""
+        newest = None
+        while self._positions and self._positions[0] <= position:
+            newest = self._positions.popleft()
+        return newest
+
+    def clear(self) -> None:
+        """Remove all positions: their states are of a log that this replica does not continue."""
+        self._positions.clear()
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._positions)

@@ -1,0 +1,172 @@
+"""The limit on the size of the log, and what a replica does to keep it (decision 0061).
+
+The log reaches back one window behind the older of two snapshots, and snapshots exist at checkpoints only. So two
+things keep it small: snapshots come early enough, and members put so few bytes into each position that all positions
+which the log must hold fit.
+"""
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from bftkit.core.batch import BatchRef
+from bftkit.core.log import LEAST_LOG_BYTES
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.inputs import DiskMeasured
+from bftkit.replication.replica.reports import (
+    DiskScarceReport,
+)
+from bftkit.replication.replica.sync.commit_log import CommitLog, SnapshotSchedule, logged_bytes
+
+DEFAULT_LOG_BYTES = 512 << 20
+"""Limit of the log beside a small state, if the operator has set none."""
+
+ROOMY_LOG_BYTES = 2 << 30
+"""The same on a disk with space to spare: with the lower one, long commands at full load cost more CPU."""
+
+SEGMENTS = 32
+"""Segments in a log at its limit. Only whole segments are deleted, so one of them is waste."""
+
+STATES_ON_DISK = 3
+"""Two snapshots are kept, and a third one is being written."""
+
+_RESERVE = 2
+"""Space for the log, in multiples of its limit: after a restart, a replica keeps all batches for two more windows."""
+
+_EARLIEST_SNAPSHOT_BYTES = 16 << 20
+"""Bytes of batches before which no snapshot is worth its syncs, however small the state."""
+
+
+def wanted_log_bytes(max_log_bytes: int | None, state_bytes: int) -> int:
+    """Return the limit of the log that a disk should have space for, given the setting, if there is one."""
+    return max_log_bytes or max(DEFAULT_LOG_BYTES, 4 * state_bytes)
+
+
+def needed_bytes(log_bytes: int, state_bytes: int) -> int:
+    """Return the space that log and snapshots need, for a limit of the log and the size of one snapshot."""
+    return STATES_ON_DISK * state_bytes + _RESERVE * log_bytes
+
+
+class _Plan(NamedTuple):
+    """What follows from the settings, the disk and the last snapshot. These rarely change; each position needs it."""
+
+    basis: tuple[object, ...]
+    burst: int
+    """Bytes by which positions may exceed their allowance together."""
+    allowance: int
+    members: int
+    schedule: SnapshotSchedule
+
+
+@dataclass(eq=False)
+class LogBudget:
+    """Computes the limit of one replica's log, when snapshots are due, and how much its next batches may hold."""
+
+    _context: ReplicaContext
+    _commits: CommitLog
+
+    def __post_init__(self) -> None:
+        self.disk: DiskMeasured | None = None
+        """The newest measurement; None if the runtime makes none."""
+        self._is_reported = False
+        self._spent = 0
+        """Bytes by which the last positions have exceeded their allowance: a token bucket, refilled by positions."""
+        self._saved = 0
+        """Bytes of this member's part of the allowances that it has not used, up to one batch."""
+        self._kept: _Plan | None = None
+
+    @property
+    def limit(self) -> int:
+        """Return the most bytes that the log should have now."""
+        wanted, affordable = self._wanted(), self._affordable()
+        if affordable is None:
+            return wanted
+        own = int(affordable * self._share())
+        if affordable < wanted:
+            return min(wanted, max(LEAST_LOG_BYTES, own))
+        return wanted if self._context.settings.tuning.max_log_bytes else max(wanted, min(ROOMY_LOG_BYTES, own // 2))
+
+    def _wanted(self) -> int:
+        return wanted_log_bytes(self._context.settings.tuning.max_log_bytes, self._commits.state_bytes)
+
+    def _affordable(self) -> int | None:
+        """Return the highest limit for which the disk has space; None before the first measurement."""
+        if self.disk is None:
+            return None
+        space = self.disk.free_bytes + self.disk.log_bytes + self.disk.snapshot_bytes
+        return (space - needed_bytes(0, self._commits.state_bytes)) // _RESERVE
+
+    def _share(self) -> float:
+        """Return a factor up to 1 that differs among members, so that they reach equal thresholds one by one."""
+        settings = self._context.settings
+        return 1 - settings.tuning.snapshot_spread * settings.own / len(settings.membership.replicas)
+
+    def _is_exceeded(self, limit: int) -> bool:
+        return self.disk is not None and self.disk.log_bytes > limit
+
+    def on_measured(self, event: DiskMeasured) -> None:
+        """Store a measurement, and report a disk that has become too small for the wanted limit."""
+        self.disk = event
+        wanted, affordable = self._wanted(), self._affordable() or 0
+        if affordable < wanted and not self._is_reported:
+            self._is_reported = True
+            missing_bytes = _RESERVE * (wanted - affordable)
+            self._context.emit(DiskScarceReport("the log must stay smaller", event.free_bytes, missing_bytes))
+        elif affordable > 1.1 * wanted:  # a disk near the threshold is reported once
+            self._is_reported = False
+
+    def _plan(self) -> _Plan:
+        settings, commits = self._context.settings, self._commits
+        basis = settings, self.disk, commits.state_bytes, commits.is_snapshot_fetched
+        if self._kept is None or self._kept.basis != basis:
+            limit = self.limit
+            self._kept = _Plan(
+                basis, limit // 16, self._allowance(limit), len(settings.membership), self._schedule(limit)
+            )
+        return self._kept
+
+    def schedule(self) -> SnapshotSchedule:
+        """Return when the next snapshot is due."""
+        return self._plan().schedule
+
+    def _schedule(self, limit: int) -> SnapshotSchedule:
+        tuning = self._context.settings.tuning
+        # A snapshot of a typed state costs nothing, and a short log makes a restart quick. But a replica that fetches
+        # one needs time in proportion to the state, and then all of the log since.
+        waits = not self._context.settings.is_typed or self._commits.is_snapshot_fetched
+        size = min(tuning.snapshot_bytes, max(_EARLIEST_SNAPSHOT_BYTES, 8 * self._commits.state_bytes * waits))
+        # The log holds two periods between snapshots: they get half of it.
+        latest = 0 if self._is_exceeded(limit) else limit // 4
+        is_aligned = self._context.settings.needs_equal_offers
+        share = 1.0 if is_aligned else self._share()
+        return SnapshotSchedule(tuning.snapshot_positions, size, latest, share, waits, is_aligned)
+
+    def _allowance(self, limit: int) -> int:
+        """Return the mean size of a position with which the log keeps its limit, with a snapshot at each checkpoint."""
+        settings = self._context.settings
+        # One window, two periods between snapshots, and half a period in which the next snapshot becomes durable.
+        positions = settings.window + 5 * settings.limits.checkpoint_interval // 2
+        # The last eighth is for the burst in `room_in_flight`, and for the oldest segment.
+        allowance = limit * 7 // 8 // positions
+        return allowance // 2 if self._is_exceeded(limit) else allowance
+
+    def on_decided(self, refs: tuple[BatchRef, ...]) -> None:
+        """Count a decided position against the allowance of the group, and against this member's part of it."""
+        settings, plan = self._context.settings, self._plan()
+        batch, size, own = settings.limits.max_batch_bytes, 0, 0
+        for ref in refs:
+            size += ref.size
+            own += ref.size if ref.origin == settings.own else 0
+        spent = self._spent + logged_bytes(1, size) - plan.allowance
+        # Beyond the burst lies what members have sent from their own savings. Further debt is not counted.
+        self._spent = min(max(0, spent), plan.burst + plan.members * batch)
+        part = max(1, plan.allowance // plan.members)
+        self._saved = min(max(0, self._saved - own) + part, max(part, batch))
+
+    def room_in_flight(self) -> int:
+        """Return how many bytes the undecided batches of this member may have together.
+
+        A position orders undecided batches only, so this limits its size. A Byzantine member can spend the whole burst
+        of the group, but not what this member has saved; and that grows until any request fits.
+        """
+        plan = self._plan()
+        return max((plan.burst - self._spent) // plan.members, self._saved)

@@ -1,0 +1,163 @@
+"""Serve lagging peers: commits with their proofs, or the newest snapshot where those commits are trimmed."""
+
+from dataclasses import dataclass
+
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, canonical
+from bftkit.core.log import CommitEntry
+from bftkit.core.merkle import MerkleRoot
+from bftkit.core.outputs import Send
+from bftkit.core.quorum import FaultModel
+from bftkit.protocol.reconfig.epoch_chain import links_to
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.messages import (
+    MAX_RECENT_SNAPSHOTS,
+    Commits,
+    EpochTransitions,
+    FetchCommits,
+    FetchSnapshot,
+    SnapshotAvailable,
+    first_links,
+    snapshot_digest,
+)
+from bftkit.replication.replica.outputs import SendSnapshotChunk
+from bftkit.replication.replica.sync.commit_log import CommitLog
+from bftkit.replication.replica.sync.peers import Peers
+from bftkit.replication.replica.sync.snapshot_serving import ChunkRequests
+from bftkit.replication.replica.sync.timers import CHUNKS_TIMER, arm
+
+MAX_COMMITS_BYTES = 1 << 20
+"""Greatest encoded size of the commits in a reply; the requester asks again for the rest."""
+
+_SENT_AT_END = 16
+"""Number of last commits of an epoch that are sent without a request."""
+
+
+@dataclass(eq=False)
+class SyncServer:
+    """The durable snapshots of this replica, and the replies to peers that fetch one or the commits behind it."""
+
+    _context: ReplicaContext
+    _commits: CommitLog
+    _peers: Peers
+
+    def __post_init__(self) -> None:
+        self.snapshot: tuple[CheckpointCertificate, MerkleRoot] | None = None
+        """The newest durable snapshot, for replicas that lag."""
+        self.older_snapshot: tuple[CheckpointCertificate, MerkleRoot] | None = None
+        """The previous one, for replicas that are still fetching it."""
+        self.recent: tuple[bytes, ...] = ()
+        """See `RecentSnapshots`."""
+        self._requests = ChunkRequests()
+        """Chunks that peers have requested."""
+
+    def enter_epoch(self) -> None:
+        """Forget the requests of the last epoch: in this one, the indices mean other replicas."""
+        self._requests = ChunkRequests()
+
+    # -- Commits --------------------------------------------------------------------------------------------------
+
+    def on_fetch_commits(self, sender: ReplicaIndex, message: FetchCommits) -> None:
+        """Reply with commits of the requester's epoch, whose proofs it can verify, or offer a snapshot."""
+        epoch, links = self._peers.epochs[sender], self._context.transitions
+        if epoch > self._context.settings.epoch:
+            return  # this epoch may be over: commits behind its end, which this replica cannot see yet, do not count
+        entries = self._commits.after(message.after, self._context.settings.tuning.sync_entries)
+        # A requester that is still before the start of its own epoch has skipped there without the state. Commits would
+        # not help it, because it has nothing to execute them on.
+        if entries is None or (0 < epoch <= len(links) and message.after < links[epoch - 1].start.position):
+            self.offer_state(sender)
+            return
+        if message.through:
+            limit = self._context.settings.tuning.sync_entries
+            entries = page_through(self._commits, message.after, message.through, limit)
+        # Commits behind the end of the requester's epoch belong to an epoch whose members it does not know yet.
+        if epoch < len(links):
+            end = links[epoch].start.position
+            entries = tuple(entry for entry in entries if entry.position <= end)
+        self._context.emit(Send(sender, self._message(entries, epoch)))
+
+    def _message(self, entries: tuple[CommitEntry, ...], epoch: int) -> Commits:
+        parent = self._commits.hashes[entries[0].position - 1] if entries else ZERO_DIGEST
+        return Commits(fit_one_message(entries), self._commits.position, epoch, parent)
+
+    def send_last_commits(self) -> None:
+        """Send the last commits of the ended epoch to replicas that may miss them: its engine sends nothing any more.
+
+        With a crash-fault engine, followers learn of a commit only from the leader's next message. With a
+        Byzantine-fault engine, members commit by themselves once they have the votes, so only learners need this.
+        """
+        settings, position = self._context.settings, self._commits.position
+        known_from = max(settings.start, self._commits.base)
+        entries = self._commits.after(max(known_from, position - _SENT_AT_END), _SENT_AT_END)
+        if entries and settings.has_vote:
+            message = self._message(entries, settings.epoch)
+            trusts = settings.spec.fault_model is FaultModel.CRASH
+            receivers = (peer for peer in settings.others if trusts or peer not in settings.other_members)
+            self._context.emit(*(Send(peer, message) for peer in receivers))
+
+    # -- Snapshots ------------------------------------------------------------------------------------------------
+
+    def add_snapshot(self, certificate: CheckpointCertificate, head: MerkleRoot) -> None:
+        """Serve a snapshot to peers from now on: it is durable."""
+        self.older_snapshot, self.snapshot = self.snapshot, (certificate, head)
+        self.recent = (*self.recent, snapshot_digest(certificate, head))[-MAX_RECENT_SNAPSHOTS:]
+
+    def snapshot_at(self, position: int) -> tuple[CheckpointCertificate, MerkleRoot] | None:
+        """Return the durable snapshot at a position, or None if there is none."""
+        for snapshot in (self.snapshot, self.older_snapshot):
+            if snapshot is not None and snapshot[0].position == position:
+                return snapshot
+        return None
+
+    def offer_state(self, peer: ReplicaIndex, gone: MerkleRoot | None = None) -> None:
+        """Offer a peer the newest durable snapshot, with the epoch transitions that the peer needs to verify it.
+
+        `gone` is the snapshot that the peer requested and that is not here.
+        """
+        # Peers accept offers of members only, because f + 1 of them must include an honest one.
+        if self.snapshot is None or not self._context.settings.has_vote:
+            return
+        certificate, head = self.snapshot
+        epoch = len(links_to(self._context.transitions, certificate))
+        links = self._context.transitions[self._peers.epochs[peer] : epoch]
+        fitting = first_links(links)
+        if len(fitting) == len(links):
+            self._context.emit(Send(peer, SnapshotAvailable(certificate, head, epoch, links, gone, self.recent)))
+        else:
+            # There are too many transitions for one message. The peer follows these, and then requests the rest.
+            self._context.emit(Send(peer, EpochTransitions(fitting, state_is_behind=True)))
+
+    def on_fetch_snapshot(self, sender: ReplicaIndex, message: FetchSnapshot) -> None:
+        """Queue a request for a chunk; if its snapshot was replaced, offer the new one."""
+        held = self.snapshot_at(message.position)
+        if held is None or held[1] != message.head:
+            self.offer_state(sender, message.head)
+        elif message.number < message.head.chunks:
+            self._commits.note_fetched()
+            self._requests.add(sender, message)
+            self.send_chunks()
+
+    def send_chunks(self) -> None:
+        """Send as many of the requested chunks as the rate limit allows, and set a timer for the rest."""
+        bytes_per_s = self._context.settings.tuning.snapshot_bytes_per_s
+        for peer, message in self._requests.take(self._context.now, bytes_per_s):
+            self._context.emit(SendSnapshotChunk(peer, message.position, message.number))
+        if self._requests:
+            arm(self._context, CHUNKS_TIMER, self._requests.pause_ms(bytes_per_s))
+
+
+def page_through(commits: CommitLog, after: int, through: int, limit: int) -> tuple[CommitEntry, ...]:
+    """Return the last positions after `after` that end with `through` and fit into one reply; none without them."""
+    if not commits.base <= after < through <= commits.position:
+        return ()
+    count = min(limit, through - after)
+    return fit_one_message((commits.after(through - count, count) or ())[::-1])[::-1]
+
+
+def fit_one_message(entries: tuple[CommitEntry, ...]) -> tuple[CommitEntry, ...]:
+    """Return the first entries, so few that one reply may hold them, and at least one."""
+    # The first entry is always sent, however large, or the requester would never get past it.
+    while len(entries) > 1 and len(canonical(entries)) > MAX_COMMITS_BYTES:
+        entries = entries[: len(entries) // 2]
+    return entries

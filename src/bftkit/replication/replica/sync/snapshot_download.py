@@ -1,0 +1,180 @@
+"""Download one snapshot, chunk by chunk, from all members that have it.
+
+Each chunk carries a Merkle path, so it does not matter who sends it. A member that does not have the snapshot, or is
+too slow, gets no further requests while others are left.
+
+The record of who was late outlasts the download: members replace their snapshots, and a Byzantine member could withhold
+a chunk of each new one. Requests go to the half of the members that was late least recently, as long as one of these
+can serve them. So a member that withholds a chunk falls behind all correct ones, and none is excluded for good.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from statistics import median_low
+
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.ids import ReplicaIndex
+from bftkit.core.merkle import MerkleRoot
+from bftkit.core.outputs import Send
+from bftkit.protocol.state.stream import verify_chunk
+from bftkit.replication.replica.messages import FetchSnapshot, SnapshotChunk
+
+MAX_REQUESTS_PER_PEER = 2
+"""Outstanding chunk requests to one member."""
+
+CHUNKS_AHEAD = 16
+"""Chunks after the last stored one that may be requested or held in memory."""
+
+MAX_RETRY_TICKS = 64
+"""Longest wait for a chunk before it is requested from another member."""
+
+
+class Download:
+    """Chunks received and requested. The caller sends the requests, stores the chunks, and calls `tick` regularly.
+
+    All durations are counted in ticks.
+    """
+
+    __slots__ = (
+        "_early",
+        "_first_requested_at",
+        "_requested",
+        "_ticks",
+        "_too_slow",
+        "certificate",
+        "excluded",
+        "head",
+        "idle_ticks",
+        "late",
+        "received_at_last_tick",
+        "retry_ticks",
+        "source",
+        "sources",
+        "stored",
+    )
+
+    def __init__(
+        self,
+        certificate: CheckpointCertificate,
+        head: MerkleRoot,
+        source: ReplicaIndex,
+        kept: int = 0,
+        late: Counter[ReplicaIndex] | None = None,
+    ) -> None:
+        self.certificate: CheckpointCertificate = certificate
+        self.head: MerkleRoot = head
+        self.source: ReplicaIndex = source
+        """The member whose offer started the download."""
+        self.stored: int = kept
+        """Number of chunks on the disk, from the first on."""
+        self._early: dict[int, SnapshotChunk] = {}
+        """Chunks received before their predecessors, by number."""
+        self._requested: dict[int, tuple[ReplicaIndex, int]] = {}
+        """For each outstanding chunk, the member it was requested from and the tick of the request."""
+        self._first_requested_at: dict[int, int] = {}
+        """For each outstanding chunk, the tick of its first request."""
+        self._ticks = 0
+        self.retry_ticks: int = 1
+        """Ticks to wait for a chunk before another member is asked; adapts to the time that the last one took."""
+        self.sources: set[ReplicaIndex] = {source}
+        """Members known to have the snapshot: they offered it, or have sent a chunk."""
+        self.late: Counter[ReplicaIndex] = Counter() if late is None else late
+        """The order in which members last kept a chunk waiting for too long, 0 for never; downloads share it."""
+        self.excluded: set[ReplicaIndex] = set()
+        """Members that get no requests: they lack the snapshot, are disconnected, or were too slow."""
+        self._too_slow: set[ReplicaIndex] = set()
+        """The excluded members that were too slow."""
+        self.received_at_last_tick: int = -1
+        """Chunks received before the last tick."""
+        self.idle_ticks: int = 0
+        """Ticks in a row without a new chunk."""
+
+    @property
+    def received(self) -> int:
+        """Return the number of chunks received."""
+        return self.stored + len(self._early)
+
+    @property
+    def waiting(self) -> int:
+        """Return the number of chunks held in memory because an earlier one is missing."""
+        return len(self._early)
+
+    def request_chunks(self, members: Sequence[ReplicaIndex]) -> Iterator[Send]:
+        """Yield requests for the next chunks, spread over these connected members."""
+        able = [member for member in members if member not in self.excluded]
+        if able and self.late:
+            usual = median_low(self.late[member] for member in members)
+            able = [member for member in able if self.late[member] <= usual] or able
+        busy = Counter(member for member, _ in self._requested.values())
+        for number in range(self.stored, min(self.stored + CHUNKS_AHEAD, self.head.chunks)):
+            if number in self._early or number in self._requested:
+                continue
+            # The least busy member; among equals the one that offered the snapshot, which should have it.
+            member = min(able, key=lambda one: (busy[one], one != self.source), default=None)
+            if member is None or busy[member] >= MAX_REQUESTS_PER_PEER:
+                return
+            busy[member] += 1
+            self._requested[number] = member, self._ticks
+            self._first_requested_at.setdefault(number, self._ticks)
+            yield Send(member, FetchSnapshot(self.certificate.position, self.head, number))
+
+    def add_source(self, member: ReplicaIndex) -> None:
+        """Record that a member has the snapshot."""
+        self.sources.add(member)
+        # A member that was disconnected may help again. One that was late may offer the snapshot and withhold it.
+        if member not in self._too_slow:
+            self.excluded.discard(member)
+
+    def readmit_all(self) -> None:
+        """Request chunks from all members again: all were excluded, so the limit was too strict."""
+        self.excluded.clear()
+        self._too_slow.clear()
+
+    def add_chunk(self, sender: ReplicaIndex, chunk: SnapshotChunk) -> bool:
+        """Accept a chunk, requested or not; return False if it does not belong to the snapshot."""
+        if not verify_chunk(self.certificate.checkpoint, self.head, chunk.number, chunk.data, chunk.path):
+            return False
+        self.sources.add(sender)
+        self._requested.pop(chunk.number, None)
+        # Measure from the first request: the chunk may come from a slow member that was excluded too early.
+        wanted = self._first_requested_at.pop(chunk.number, None)
+        if wanted is not None:
+            self.retry_ticks = min(self._ticks - wanted + 1, MAX_RETRY_TICKS)
+        # A valid chunk far ahead is dropped: unrequested ones could otherwise fill the memory.
+        if self.stored <= chunk.number < self.stored + CHUNKS_AHEAD:
+            self._early[chunk.number] = chunk
+        return True
+
+    def next_chunks(self) -> Iterator[SnapshotChunk]:
+        """Yield the chunks that can be stored now, in order."""
+        while (chunk := self._early.pop(self.stored, None)) is not None:
+            self.stored += 1
+            yield chunk
+
+    def remove_source(self, member: ReplicaIndex) -> bool:
+        """Request a member's outstanding chunks from others; return whether any member still has the snapshot."""
+        self._exclude(member)
+        self.sources.discard(member)
+        if member == self.source:
+            self.source = min(self.sources, default=member)
+        return bool(self.sources)
+
+    def _exclude(self, member: ReplicaIndex) -> None:
+        self.excluded.add(member)
+        self._requested = {number: asked for number, asked in self._requested.items() if asked[0] != member}
+
+    def tick(self) -> None:
+        """Measure the progress since the last tick, and exclude members that have kept a chunk waiting for too long."""
+        if self.received > self.received_at_last_tick:
+            self.received_at_last_tick, self.idle_ticks = self.received, 0
+        else:
+            self.idle_ticks += 1
+        self._ticks += 1
+        late = [member for member, asked in self._requested.values() if self._ticks - asked > self.retry_ticks]
+        latest = max(self.late.values(), default=0) + 1
+        for member in late:
+            self._exclude(member)
+            self._too_slow.add(member)
+            self.late[member] = latest
+        if late:
+            self.retry_ticks = min(2 * self.retry_ticks, MAX_RETRY_TICKS)

@@ -1,0 +1,445 @@
+"""State transfer: choose a snapshot among the peers' offers, and download it.
+
+A replica needs a snapshot when its peers have trimmed the commits that it misses. It downloads only a snapshot whose
+length and hash are proven, and verifies each chunk on arrival, from any sender. There are two proofs (decision 0100):
+
+* The checkpoint covers the bytes of the snapshot, and a member that is still correct has signed the checkpoint.
+* f + 1 members offer the same snapshot. An application with its own `state_root` or database has no other proof.
+
+A replica whose own snapshot is damaged may need one from before its epoch. Its log must pass through that checkpoint.
+
+A source can do no more than be slow. A member whose download failed moves to the end of the queue, and is not excluded.
+So at most f Byzantine members have one turn each before a correct member has its turn.
+"""
+
+from collections import Counter
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from bftkit.core.checkpoint import Checkpoint
+from bftkit.core.ids import ReplicaIndex
+from bftkit.core.merkle import MerkleRoot
+from bftkit.core.outputs import Send
+from bftkit.protocol.reconfig.change import retained_members
+from bftkit.protocol.reconfig.epoch_chain import links_to
+from bftkit.protocol.reconfig.trust import includes_correct_member, retained_voters
+from bftkit.protocol.state.stream import certifies_bytes, is_stream_of
+from bftkit.replication.replica.batching.body_index import BodyIndex
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.epochs.commit_gate import CommitGate
+from bftkit.replication.replica.epochs.confirmations import Confirmations
+from bftkit.replication.replica.inputs import ChunksLost, SnapshotInstalled
+from bftkit.replication.replica.messages import FetchState, SnapshotAvailable, SnapshotChunk, snapshot_digest
+from bftkit.replication.replica.outputs import InstallSnapshot, StoreChunk
+from bftkit.replication.replica.reports import (
+    BehindReport,
+    RejectedReport,
+)
+from bftkit.replication.replica.sync.commit_log import CommitLog
+from bftkit.replication.replica.sync.peers import Peers
+from bftkit.replication.replica.sync.snapshot_download import Download
+from bftkit.replication.replica.sync.timers import SYNC_TIMER, arm, arm_sync
+
+NEW_SNAPSHOT_TICKS = 16
+"""Ticks without a proven offer after which the members are asked to take another snapshot."""
+
+MAX_IDLE_TICKS = 4
+"""Ticks in a row without a new chunk before another source gets a turn; they are `2 * sync_grace_ms` apart."""
+
+WRONG_CHUNK = "a chunk that does not belong to the requested snapshot"
+"""Reason in the report of a rejected chunk."""
+
+
+class PartialDownload(NamedTuple):
+    """The part of an abandoned download that is on the disk."""
+
+    height: int
+    root: bytes
+    chunks: int
+    """Number of chunks, from the first on."""
+
+
+MAX_DOUBLINGS = 9
+"""Doublings of the pause after chunks could not be stored: it grows to about a minute."""
+
+
+@dataclass(eq=False)
+class StateTransfer:
+    """Snapshot offers of the peers, and the current download."""
+
+    _context: ReplicaContext
+    _peers: Peers
+    _commits: CommitLog
+    _bodies: BodyIndex
+    _gate: CommitGate
+    _confirmations: Confirmations
+
+    def __post_init__(self) -> None:
+        self.partial: PartialDownload | None = None
+        """An abandoned download that can be continued, perhaps from before a restart."""
+        self.earlier_installs: tuple[MerkleRoot, ...] = ()
+        """Snapshots whose installation began in an earlier epoch; they are not fetched again."""
+        self._begin_epoch()
+
+    def _begin_epoch(self) -> None:
+        members = len(self._context.settings.membership.replicas)
+        self.offers: list[SnapshotAvailable | None] = [None] * members
+        """Newest offer of each member; None if it would not help, or the member is disconnected."""
+        self.download: Download | None = None
+        """The snapshot that is being fetched."""
+        self.installing: Download | None = None
+        """The complete snapshot that the application is installing."""
+        self.last_failure: list[int] = [0] * members
+        """For each member, the number of its last failed download; 0 if it has succeeded since."""
+        self.late: Counter[ReplicaIndex] = Counter()
+        """The order in which members last kept a chunk waiting for too long, 0 for never; downloads write it."""
+        self.failures: int = 0
+        """Number of failed downloads."""
+        self.untrusted_until: list[int] = [0] * members
+        """Position up to which a member's offers are ignored: its snapshot did not match the certificate."""
+        self._unproven_ticks = 0
+        self.lost_chunks: int = 0
+        """Attempts in a row whose chunks could not be kept on the disk."""
+        self.retry_at: int = 0
+        """No download starts before this time: if the disk is full, the next attempt would fail like the last."""
+
+    def enter_epoch(self) -> None:
+        """Forget offers and failures. The same snapshot may be needed in this epoch, so its chunks stay."""
+        self.partial = self.progress
+        if self.installing is not None:
+            self.earlier_installs += (self.installing.head,)
+        self._begin_epoch()
+
+    @property
+    def progress(self) -> PartialDownload | None:
+        """Return what is on the disk of an incomplete snapshot."""
+        download = self.download
+        if download is None:
+            return self.partial
+        return PartialDownload(download.certificate.checkpoint.height, download.head.root, download.stored)
+
+    def finish_install(self, head: MerkleRoot) -> Download | None:
+        """Record that an installation has ended; return its download, or None if an earlier epoch started it."""
+        self.earlier_installs = tuple(other for other in self.earlier_installs if other != head)
+        download = self.installing
+        if download is None or download.head != head:
+            return None
+        self.installing = None
+        return download
+
+    # -- Choose a source ----------------------------------------------------------------------------
+
+    def on_snapshot_available(self, sender: ReplicaIndex, message: SnapshotAvailable) -> None:
+        """Record an offer; start a download if none is running and the member has not failed."""
+        position, checkpoint = message.certificate.position, message.certificate.checkpoint
+        if (
+            sender == self._context.settings.own
+            or position <= self.untrusted_until[sender]
+            or not self.is_useful(position)
+        ):
+            return
+        head = message.head
+        if head.size < 1 or head.chunk_bytes != self._context.settings.tuning.snapshot_chunk_bytes:
+            self._context.emit(RejectedReport("a snapshot of impossible size", sender))
+            return
+        if self._context.settings.is_typed != is_stream_of(checkpoint, head):
+            self._context.emit(RejectedReport("a snapshot of another kind of application", sender))
+            return
+        if checkpoint.snapshot_root not in (b"", head.root):
+            self._context.emit(RejectedReport("a snapshot other than the certified one", sender))
+            return
+        if message.epoch < self._context.settings.epoch and not self._commits.passes_through(checkpoint):
+            return  # it may be of a log that was discarded at the end of a crash-tolerant epoch
+        self.offers[sender] = message
+        # The offer is stored all the same, in case the installation fails.
+        if self.installing is not None:
+            return
+        download = self.download
+        if download is None:
+            has_failed = self.last_failure[sender] or self.late[sender]
+            if not has_failed and sender in self._candidates() and self._context.now >= self.retry_at:
+                self._start_download(sender)
+        elif _snapshot_id(message) == _snapshot_id(download):
+            download.add_source(sender)
+            self._request_chunks(download)
+        elif message.gone == download.head:
+            self._on_snapshot_gone(download, sender)
+        arm_sync(self._context)
+
+    def _on_snapshot_gone(self, download: Download, member: ReplicaIndex) -> None:
+        """Continue a download without a member that lacks the snapshot; without a useful source, fetch a newer one."""
+        has_source = download.remove_source(member)
+        newer = [other for other in self._candidates() if self._may_replace(download, other)]
+        if has_source:
+            if download.sources <= download.excluded and self._is_superseded(download, newer):
+                # Only late sources are left, and they get no request before the next tick, which would decide the same.
+                self.abandon_download()
+                self._start_download(newer[0])
+            else:
+                self._request_chunks(download)
+        elif newer:
+            # Not a failure: members replace their snapshots. But a member that changes its offer again and again must
+            # not get more time by it, so the idle ticks of the old download count on.
+            self._start_download(newer[0], download.idle_ticks if newer[0] == member else None)
+
+    def is_useful(self, position: int) -> bool:
+        """Return whether a snapshot would advance this replica further than its own log can."""
+        commits = self._commits
+        is_further = position > commits.executed and (position > commits.position or self._is_blocked())
+        return is_further and position >= commits.oldest_useful_state
+
+    def _is_blocked(self) -> bool:
+        """Return whether the next position cannot be executed: a batch body or the state before it is missing."""
+        return self._commits.lacks_state or any(not self._bodies.holds(ref) for ref in self._commits.next_refs or ())
+
+    def _is_confirmed(self, member: ReplicaIndex) -> bool:
+        """Return whether f + 1 members offer the same snapshot as this member, or have had it."""
+        offer = self.offers[member]
+        if offer is None:
+            return False
+        digest = snapshot_digest(offer.certificate, offer.head)
+        return self._includes_honest(
+            [
+                peer
+                for peer, other in enumerate(self.offers)
+                if other is not None and (_snapshot_id(other) == _snapshot_id(offer) or digest in other.recent)
+            ]
+        )
+
+    def _includes_honest(self, peers: Collection[ReplicaIndex]) -> bool:
+        """Return whether one of these peers is a correct member of the newest known epoch, which may be a later one.
+
+        Peers may hide still later epochs. So less than a quorum of either epoch counts only under a lease.
+        """
+        settings, newest = self._context.settings, self._gate.newest
+        members = retained_members(settings.genesis.config, newest)
+        if sum(settings.membership.name(peer) in members for peer in peers) < newest.quorum.weak:
+            return False
+        voters = sum(map(settings.membership.has_vote, peers)) + settings.has_vote
+        successors = {*peers, settings.own}.intersection(retained_voters(settings.genesis.config, newest))
+        is_quorum = voters >= settings.membership.quorum.quorum or len(successors) >= newest.quorum.quorum
+        return is_quorum or self._confirmations.has_lease()
+
+    def _is_certified(self, offer: SnapshotAvailable) -> bool:
+        """Return whether an offer's certificate proves its bytes. Former members could have signed anything."""
+        settings, votes = self._context.settings, offer.certificate.certificate
+        then = settings.genesis if offer.epoch == settings.epoch else settings.earlier.get(offer.epoch)
+        if not certifies_bytes(offer.certificate.checkpoint, offer.head):
+            return False
+        # Without votes it is the start of an epoch, which a transition certifies.
+        return votes is None or (
+            then is not None and includes_correct_member(votes.signers, then.config, self._gate.newest)
+        )
+
+    def _candidates(self) -> list[ReplicaIndex]:
+        """Return the members to fetch from, best first.
+
+        Confirmed offers come first, then the oldest failures, then members that were late least recently, then the
+        smallest offers.
+        """
+        ranked = [
+            (not self._is_confirmed(member), self.last_failure[member], self.late[member], offer.head.size, member)
+            for member, offer in enumerate(self.offers)
+            if offer is not None
+            and offer.head not in self.earlier_installs
+            and (self._is_confirmed(member) or self._is_certified(offer))
+        ]
+        return [member for *_, member in sorted(ranked)]
+
+    # -- Download a snapshot ------------------------------------------------------------------------
+
+    def _start_download(self, source: ReplicaIndex, idle: int | None = None) -> None:
+        """Download what a member offers; `idle` carries over the idle ticks of the download that it replaces."""
+        offer, begun = self.offers[source], self.partial
+        if offer is None:
+            raise ValueError(f"member {source} has offered no state")
+        certificate, head = offer.certificate, offer.head
+        file = certificate.checkpoint.height, head.root
+        # Fetch at least one chunk, even if all are on the disk: the installation starts when the last chunk arrives.
+        kept = min(begun.chunks, head.chunks - 1) if begun is not None and begun[:2] == file else 0
+        # Peers replace their snapshots. Without `late`, a member could withhold the first chunk of each new one.
+        download = self.download = Download(certificate, head, source, kept, self.late)
+        if idle is not None:
+            download.idle_ticks, download.received_at_last_tick = idle, kept
+        self._context.emit(
+            BehindReport(f"fetching the snapshot at position {certificate.position} ({head.size} bytes)")
+        )
+        self._request_chunks(download)
+
+    def _request_chunks(self, download: Download) -> None:
+        self._context.emit(*download.request_chunks(self._possible_sources(download)))
+
+    def _possible_sources(self, download: Download) -> list[ReplicaIndex]:
+        """Return the peers that may have chunks of a snapshot."""
+        connected, members = self._peers.connected, self._context.settings.other_members
+        return sorted(download.sources.union(member for member in members if connected[member]))
+
+    def check_download(self) -> bool:
+        """End a download that is useless or stuck, and start the next; return whether a snapshot is still needed."""
+        for member, offer in enumerate(self.offers):
+            if offer is not None and not self.is_useful(offer.certificate.position):
+                self.offers[member] = None
+        download = self.download
+        if download is not None and download.certificate.position <= self._commits.executed:
+            download = self.download = None
+        if download is not None and not self._should_continue(download):
+            self.abandon_download()
+        candidates = self._candidates()
+        if self.download is None and candidates and self._context.now >= self.retry_at:
+            self._start_download(candidates[0])
+        if self.download is not None or candidates:
+            self._unproven_ticks = 0
+            return True
+        if any(self.offers) or self._commits.lacks_state:
+            self._request_offers()
+        return any(self.offers)
+
+    def _request_offers(self) -> None:
+        """Ask all members at once, so that their offers, or the snapshots that they take, have the same position."""
+        self._unproven_ticks += 1
+        needs_new = self._unproven_ticks % NEW_SNAPSHOT_TICKS == 0
+        if needs_new or any(self.offers):
+            offered = (offer.certificate.position + 1 for offer in self.offers if offer is not None and needs_new)
+            request = FetchState(max(offered, default=0), needs_new)
+            self._context.emit(*(Send(member, request) for member in self._context.settings.other_members))
+
+    def _should_continue(self, download: Download) -> bool:
+        """Return whether to keep a download: it makes progress, or no other source may take its turn yet."""
+        download.tick()
+        if download.excluded.issuperset(self._possible_sources(download)):
+            download.readmit_all()
+        self._request_chunks(download)
+        others = [member for member in self._candidates() if self._may_replace(download, member)]
+        if self._includes_honest(download.sources):
+            # One of the sources is honest, so the snapshot is real: replace it only if no chunk arrives any more.
+            return not others or download.idle_ticks < MAX_IDLE_TICKS
+        if self._is_superseded(download, others):
+            return False
+        if not others or not download.idle_ticks:
+            return True
+        # Idle: members that failed less recently than this source get their turn at once, the others after a while.
+        failed = self.last_failure
+        return (
+            min(failed[member] for member in others) > failed[download.source] and download.idle_ticks < MAX_IDLE_TICKS
+        )
+
+    def _is_superseded(self, download: Download, others: list[ReplicaIndex]) -> bool:
+        """Return whether all sources of a download may be Byzantine, while one of the others has a confirmed offer."""
+        return not self._includes_honest(download.sources) and any(self._is_confirmed(member) for member in others)
+
+    def _may_replace(self, download: Download, member: ReplicaIndex) -> bool:
+        """Return whether a member's offer may replace a download; an older snapshot may only if the download is stuck.
+
+        Perhaps only a Byzantine member has the newer one. But a slow line looks the same: the
+        limit grows with each failure, or two downloads would replace each other for ever.
+        """
+        offer = self.offers[member]
+        if offer is None or _snapshot_id(offer) == _snapshot_id(download):
+            return False
+        ahead = offer.certificate.position - download.certificate.position
+        if member == download.source:
+            return ahead > 0
+        return ahead >= 0 or download.idle_ticks >= MAX_IDLE_TICKS * min(1 + self.failures, 64)
+
+    def abandon_download(self) -> None:
+        """Stop the download; all other members with an offer get a turn before its source."""
+        if self.download is not None:
+            self._record_failure(self.download.source)
+        self.partial, self.download = self.progress, None
+
+    def _record_failure(self, source: ReplicaIndex) -> None:
+        self.failures += 1
+        self.last_failure[source] = self.failures
+
+    def on_source_gone(self, peer: ReplicaIndex) -> None:
+        """Discard the offer of a disconnected member, and request its outstanding chunks from others."""
+        self.offers[peer] = None
+        download = self.download
+        if download is None:
+            return
+        if download.remove_source(peer):
+            self._request_chunks(download)
+        else:
+            self.abandon_download()
+            arm(self._context, SYNC_TIMER, self._context.settings.tuning.sync_grace_ms)
+
+    def on_snapshot_chunk(self, sender: ReplicaIndex, message: SnapshotChunk) -> None:
+        """Store a valid chunk and request more, or exclude its sender; install the snapshot when it is complete."""
+        download = self.download
+        if download is None or message.head != download.head or message.position != download.certificate.position:
+            return
+        if not download.add_chunk(sender, message):
+            self._context.emit(RejectedReport(WRONG_CHUNK, sender))
+            # No other member is known to have this snapshot, so its only source may have falsified its length.
+            if download.sources == {sender}:
+                self.abandon_download()
+            else:
+                self._record_failure(sender)
+                download.remove_source(sender)
+                self._request_chunks(download)
+            return
+        certificate, head = download.certificate, download.head
+        for chunk in download.next_chunks():
+            self._context.emit(StoreChunk(certificate.checkpoint.height, head, chunk.number, chunk.data))
+        if download.stored < head.chunks:
+            self._request_chunks(download)
+            return
+        self.download, self.installing, self.partial = None, download, None
+        # A restart finds later transitions in the log, together with the commits that lead to them.
+        links = links_to(self._context.transitions, certificate)
+        self._context.emit(
+            InstallSnapshot(certificate, head, links, self._commits.lacks_state, self._commits.certified_height)
+        )
+
+    def on_chunks_lost(self, event: ChunksLost) -> None:
+        """Restart a download whose stored chunks were lost, after a pause that doubles with each attempt."""
+        ended = self.finish_install(event.head)
+        if self.download is not None and self.download.head == event.head:
+            ended, self.download = self.download, None
+        if ended is not None:  # count each attempt once, even if several of its chunks were lost
+            # The first attempt is repeated without a pause, because a single chunk may have been damaged. A full disk
+            # needs time.
+            if self.lost_chunks:
+                rest_ms = self._context.settings.tuning.sync_grace_ms << min(self.lost_chunks, MAX_DOUBLINGS)
+                self.retry_at = self._context.now + rest_ms
+            self.lost_chunks += 1
+        if self.partial is not None and self.partial.root == event.head.root:
+            self.partial = None
+        arm_sync(self._context)
+
+    # -- Install a snapshot -------------------------------------------------------------------------
+
+    def on_snapshot_installed(self, event: SnapshotInstalled) -> ReplicaIndex | None:
+        """Return the source of an installed snapshot, if it is known; look for another snapshot if it did not match."""
+        download = self.finish_install(event.head)
+        if event.problem:
+            self._on_install_failed(event, download)
+            return None
+        self.lost_chunks = 0
+        if download is None:
+            return None
+        self.last_failure[download.source] = 0
+        return download.source
+
+    def _on_install_failed(self, event: SnapshotInstalled, download: Download | None) -> None:
+        """Look for another snapshot; ignore offers up to this position from the members that offered this one."""
+        position = event.certificate.position
+        if download is not None and position > self._commits.executed:
+            for member, offer in enumerate(self.offers):
+                if member == download.source or (offer is not None and _snapshot_id(offer) == _snapshot_id(download)):
+                    self.untrusted_until[member] = position
+                    self.offers[member] = None
+            self._record_failure(download.source)
+        # The log may overtake a snapshot that waits to be installed: no member is to blame for that.
+        if not event.is_outdated:
+            self._context.emit(RejectedReport(f"a snapshot: {event.problem}"))
+        arm(self._context, SYNC_TIMER, self._context.settings.tuning.sync_grace_ms)
+
+
+def _snapshot_id(source: SnapshotAvailable | Download) -> tuple[Checkpoint, MerkleRoot]:
+    """Return what identifies a snapshot: its checkpoint and Merkle root.
+
+    The checkpoint is needed: a Byzantine member could offer an honest snapshot under another certificate.
+    """
+    return source.certificate.checkpoint, source.head

@@ -1,0 +1,72 @@
+"""Read indices in a Byzantine fault-tolerant epoch, from the positions for which members have voted (decision 0017).
+
+Every quorum has a correct member that has voted for each decided position. So a state is recent enough for a read if
+it has reached the voted position of each member of some quorum, as it was after the read began. A Byzantine member that
+names too high a position only takes itself out of that quorum.
+"""
+
+from dataclasses import dataclass
+
+from bftkit.core.ids import ReplicaIndex
+from bftkit.core.inputs import ReadIndexRequest
+from bftkit.core.outputs import Broadcast, ReadIndexReady, Send
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.engine_io import EngineHost
+from bftkit.replication.replica.messages import FetchVotedPosition, VotedPosition
+from bftkit.replication.replica.sync.commit_log import CommitLog
+
+
+@dataclass(eq=False)
+class VotedPositions:
+    """Answers `ReadIndexRequest` in place of a Byzantine engine, and the requests of other members that do so."""
+
+    _context: ReplicaContext
+    _host: EngineHost
+    _commits: CommitLog
+
+    def __post_init__(self) -> None:
+        self.enter_epoch()
+
+    def enter_epoch(self) -> None:
+        """Forget all requests: the member repeats them in the new epoch."""
+        self.open: range = range(0)
+        """The tokens that have no answer yet. Those of one run rise."""
+        self._positions: dict[ReplicaIndex, VotedPosition] = {}
+        """The newest one of each member."""
+
+    def own(self) -> int | None:
+        """Return the position that this member must have executed before it answers a read; None if it cannot know."""
+        settings, host = self._context.settings, self._host
+        # After a rollback of its disk it may have forgotten votes. After the end of the epoch, others vote in the next.
+        if settings.spec.voted_position is None or not settings.has_vote or host.is_pending or host.guard.epoch_closed:
+            return None
+        return settings.spec.voted_position(host.engine)
+
+    def on_request(self, request: ReadIndexRequest) -> None:
+        """Ask the engine for a read index, or all members for their positions."""
+        if self._context.settings.spec.voted_position is None:
+            self._host.queue(request)
+            return
+        self.open = range(self.open.start if self.open else request.token, request.token + 1)
+        self._context.emit(Broadcast(FetchVotedPosition(request.token)))
+        if (position := self.own()) is not None:
+            self.on_position(self._context.settings.own, VotedPosition(request.token, position))
+
+    def on_fetch(self, sender: ReplicaIndex, message: FetchVotedPosition) -> None:
+        """Send a member this one's position."""
+        if (position := self.own()) is not None:
+            self._context.emit(Send(sender, VotedPosition(message.token, position)))
+
+    def on_position(self, sender: ReplicaIndex, message: VotedPosition) -> None:
+        """Store a member's position, unless it answers an earlier read or one of an earlier run."""
+        if message.token in self.open:
+            self._positions[sender] = message
+
+    def end_step(self) -> None:
+        """Answer the newest request for which the log has reached the positions of a quorum."""
+        decided, quorum = self._commits.position, self._context.settings.membership.quorum.quorum
+        tokens = sorted(each.token for each in self._positions.values() if each.position <= decided)
+        # The answer to a later request is good for an earlier one too.
+        if len(tokens) >= quorum and (token := tokens[-quorum]) in self.open:
+            self.open = range(token + 1, self.open.stop)
+            self._context.emit(ReadIndexReady(token, decided))

@@ -1,0 +1,125 @@
+"""Order an empty batch when a timer of the application is due, so that it runs in an idle group too.
+
+The first member does so; the others follow one `clock_ms` apart while the timer is still due. The own clock only says
+when to request readings. The batch is made once f + 1 of them have reached the time, so it is never made in vain.
+"""
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from bftkit.core.batch import BatchRef
+from bftkit.core.outputs import SetTimer
+from bftkit.replication.replica.batching.dissemination import Dissemination
+from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.inputs import TimeWanted
+from bftkit.replication.replica.sync.commit_log import CommitLog
+from bftkit.replication.replica.sync.peers import Peers
+from bftkit.replication.replica.time.readings import ClockReadings
+
+ALARM_TIMER = "replica/alarm"
+"""Runs while a timer of the application is set."""
+
+CLOCK_POLL_MS = 500
+"""How often the wall clock is read while a time is awaited: the clock may be set meanwhile."""
+
+
+class _Ringing(NamedTuple):
+    """A time that has come, and since when on the monotonic clock."""
+
+    time_ms: int
+    since: int
+
+
+@dataclass(eq=False)
+class Alarm:
+    """The next time for which the group needs a batch."""
+
+    _context: ReplicaContext
+    _commits: CommitLog
+    _peers: Peers
+    _readings: ClockReadings
+    _dissemination: Dissemination
+
+    def __post_init__(self) -> None:
+        self._due_ms: int | None = None
+        self._wanted_ms = 0
+        self._ringing: _Ringing | None = None
+        self._ordered: BatchRef | None = None
+        """The own empty batch, until it is decided."""
+        self._position = 0
+        """A position that may run the timer, so that no batch is made before it is executed."""
+
+    @property
+    def awaited_ms(self) -> int | None:
+        """Return the time for which this member would order a batch, in Unix milliseconds; None if there is none."""
+        settings = self._context.settings
+        if not (settings.limits.clock_ms and settings.has_vote):
+            return None
+        if self._wanted_ms <= self._readings.agreed_ms:
+            return self._due_ms
+        return self._wanted_ms if self._due_ms is None else min(self._due_ms, self._wanted_ms)
+
+    def has_passed(self, time_ms: int) -> bool:
+        """Return whether the executed state has reached a time, and has run all timers up to it."""
+        return self._readings.agreed_ms >= time_ms and (self._due_ms is None or self._due_ms > time_ms)
+
+    def recovered(self, time_ms: int, due_ms: int | None) -> None:
+        """Take the time and the earliest timer of the state from which the replica starts."""
+        self._readings.on_executed(time_ms)
+        self._due_ms = due_ms
+
+    def enter_epoch(self) -> None:
+        """Begin to watch, at the start of a run or of an epoch. An undecided batch has ended with its epoch."""
+        self._ringing, self._ordered, self._position = None, None, 0
+        if self.awaited_ms is not None:
+            self._look_again(0)
+
+    def on_state(self, time_ms: int, due_ms: int | None) -> None:
+        """Take the time and the earliest timer of a state that was executed or installed."""
+        has_changed = due_ms != self._due_ms
+        self._readings.on_executed(time_ms)
+        self._due_ms = due_ms
+        if has_changed or self._ringing is not None:
+            self.look()
+
+    def on_time_wanted(self, event: TimeWanted) -> None:
+        """Have the agreed time reach a time, as if a timer were set for it."""
+        self._wanted_ms = event.time_ms
+        self.look()
+
+    def on_reading(self) -> None:
+        """Order the batch if it has waited for this reading."""
+        if self._ringing is not None:
+            self.look()
+
+    def look(self) -> None:
+        """Order an empty batch if one is needed now, and set the timer for the next look."""
+        awaited_ms, readings, now = self.awaited_ms, self._readings, self._context.now
+        if awaited_ms is None:
+            self._ringing = None
+            return
+        left_ms = awaited_ms - max(readings.read_clock(), readings.time_ms, readings.agreed_ms)
+        if left_ms > 0:
+            self._ringing = None
+            self._look_again(min(left_ms, CLOCK_POLL_MS))
+            return
+        ringing = self._ringing
+        # Only progress begins the wait anew. A Byzantine origin can change the timers without advancing the time.
+        if ringing is None or (ringing.time_ms != awaited_ms and ringing.time_ms <= readings.agreed_ms):
+            ringing = self._ringing = _Ringing(awaited_ms, now)
+            self._position = self._commits.position
+        turn_at = ringing.since + readings.period * sum(self._peers.connected[: self._context.settings.own])
+        if now < turn_at:
+            self._look_again(turn_at - now)
+            return
+        if self._ordered is not None and self._ordered in self._commits.used:
+            self._ordered, self._position = None, self._commits.position
+        if self._ordered is None and self._commits.executed >= self._position:
+            # A block runs a bounded number of timers, so some may be due at the agreed time already.
+            has_come = awaited_ms <= readings.agreed_ms or readings.reach(awaited_ms)
+            if has_come and readings.refresh(ringing.since):
+                self._ordered = self._dissemination.order_empty()
+        self._look_again(readings.pause(awaited_ms) if self._ordered is None else readings.period)
+
+    def _look_again(self, delay_ms: int) -> None:
+        self._context.emit(SetTimer(ALARM_TIMER, delay_ms))

@@ -1,0 +1,211 @@
+"""The signer of one member in one group: a request leads to a record to persist, and then to an answer.
+
+It trusts the node in nothing (decision 0088). The domain, the key and the signing rules follow from the signer's own
+genesis, which only a verified transition replaces. The limits of its guard follow from what it has signed.
+"""
+
+from collections.abc import Callable, Container, Iterable, Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from bftkit.core.checkpoint import CHECKPOINT_KIND
+from bftkit.core.engine import MAX_WINDOW_CHECKPOINTS, EngineSpec, SigningRule
+from bftkit.core.epoch import Genesis
+from bftkit.core.statement import Statement, VerifySignature, statement_bytes
+from bftkit.errors import EngineError
+from bftkit.protocol.reconfig.commands import UNGUARDED_KINDS
+from bftkit.protocol.reconfig.epoch_chain import HANDOFF_KIND, fallen_back_genesis, verify_epoch_chain
+from bftkit.replication.replica.records import SignedSlot, StepRecord
+from bftkit.replication.replica.settings import engine_problem
+from bftkit.replication.replica.signing_guard import SigningGuard
+from bftkit.replication.signer.messages import SignAnswer, SignRefusal, SignRequest
+
+SLOTS_PER_POSITION = 16
+"""The guard holds at most so many slots for each position that it keeps; PBFT needs two."""
+
+
+class SignerRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """One record in the log of a signer."""
+
+    step: StepRecord
+    """The state of the guard, as in the log of a replica."""
+    genesis: Genesis | None = None
+    """The signer's epoch; only in a record that replaces the earlier ones."""
+    may_have_decided: bool = False
+    """Whether a statement of this epoch, whose slot may be deleted, rules out that the epoch is empty."""
+
+    @property
+    def replaces_earlier(self) -> bool:
+        """Return whether all earlier records may be deleted once this one is durable."""
+        return self.step.replaces_earlier
+
+
+def first_record(genesis: Genesis, steps: Iterable[StepRecord] = ()) -> SignerRecord:
+    """Return the record with which a new signer starts in an epoch; its node has logged `steps` there."""
+    guard = SigningGuard({})
+    guard.stable(genesis.start.position)
+    for step in steps:
+        guard.restore(step, with_checkpoints=True)
+    step = StepRecord((), True, guard.min_view, guard.low_watermark, guard.snapshot())
+    return SignerRecord(step, genesis, guard.low_watermark > genesis.start.position)
+
+
+class SignerVerdict(NamedTuple):
+    """What the signer has decided about a request."""
+
+    record: SignerRecord | None
+    """Must be durable before `answer` is called, and before the next request is handled."""
+    public_key: bytes
+    unsigned: SignAnswer
+    """The answer, with the bytes to sign in place of each signature."""
+
+    def answer(self, sign: Callable[[bytes, bytes], bytes]) -> SignAnswer:
+        """Return the answer. `sign` takes a public key and bytes; if it raises, the request may be handled again."""
+        results = [one if isinstance(one, SignRefusal) else sign(self.public_key, one) for one in self.unsigned.results]
+        return msgspec.structs.replace(self.unsigned, results=tuple(results))
+
+
+class SignerMachine:
+    """Decides what is signed for one member of one group. It must not be used after a record could not be stored."""
+
+    def __init__(
+        self,
+        name: str,
+        records: Iterable[SignerRecord],
+        keys: Container[bytes],
+        find_engine: Callable[[str], EngineSpec],
+        verify: VerifySignature,
+    ) -> None:
+        """Continue from the stored records; raise ValueError if none of them replaces the earlier ones.
+
+        `keys` has the public keys that the driver can sign with, and may grow. `find_engine` may raise EngineError.
+        """
+        self._name = name
+        self._keys = keys
+        self._find_engine = find_engine
+        self._verify = verify
+        stored: list[SignerRecord] = []
+        for record in records:
+            if record.replaces_earlier:
+                stored.clear()
+            stored.append(record)
+        self._load(stored)
+
+    def _load(self, records: list[SignerRecord]) -> None:
+        if not records or records[0].genesis is None:
+            raise ValueError("the first record of the signing guard is missing")
+        self.genesis: Genesis = records[0].genesis
+        """The only epoch in which the signer signs."""
+        config, members = self.genesis.config, self.genesis.config.membership()
+        own = members.index(self._name)
+        self.public_key: bytes | None = None if own is None else members.public_key(own)
+        """The member's key in that epoch; None if it has no place there."""
+        self._digest, self._domain = self.genesis.digest(), self.genesis.domain()
+        self._fallback = None if config.fallback is None else fallen_back_genesis(self.genesis).digest()
+        # A correct member votes within one window above its stable checkpoint, so it needs no older slots than these.
+        self._kept_positions = 2 * MAX_WINDOW_CHECKPOINTS * config.limits.checkpoint_interval
+        self._rules: Mapping[str, SigningRule] = {}
+        try:
+            spec = self._find_engine(config.engine)
+            self._rules, self._engine_problem = spec.signing, engine_problem(config, spec)
+        except EngineError as error:
+            self._engine_problem = str(error)
+        self._guard = SigningGuard(self._rules)
+        for record in records:
+            self._guard.restore(record.step, with_checkpoints=True)
+        self._may_have_decided = records[-1].may_have_decided or any(map(self._decides, self._guard.snapshot()))
+        self._appended = len(self._guard)
+        """Slots that were added or loaded since old ones were last deleted."""
+
+    def handle(self, request: SignRequest) -> SignerVerdict:
+        """Decide about any request that was decoded."""
+        before = self.genesis
+        problem = self._follow(request) or self._problem(request)
+        statements, guard = () if problem else request.statements, self._guard
+        # Never for a repeated request, whose answer was lost: it gets the same signatures again.
+        compacts = self._appended >= self._kept_positions and any(map(guard.is_new, statements))
+        if compacts:
+            self._forget_old_slots()
+        results: list[bytes | SignRefusal] = []
+        new: list[Statement] = []
+        for statement in statements:
+            is_new = guard.is_new(statement)
+            reason = None if guard.has_signed(statement) else self._objection(statement) or guard.admit(statement)
+            results.append(statement_bytes(self._domain, statement) if reason is None else SignRefusal(reason))
+            if is_new and reason is None:
+                new.append(statement)
+                self._may_have_decided |= self._decides(statement)
+        record = None
+        if compacts or self.genesis is not before:
+            record, self._appended = self.snapshot(), 0
+        elif new:
+            step = StepRecord((), False, guard.min_view, guard.low_watermark, guard.slots_of(new))
+            record, self._appended = SignerRecord(step, None, self._may_have_decided), self._appended + len(new)
+        answer = SignAnswer(request.group, request.number, self.genesis.config.epoch, tuple(results), problem)
+        return SignerVerdict(record, self.public_key or b"", answer)
+
+    def snapshot(self) -> SignerRecord:
+        """Return a record that replaces all earlier ones."""
+        guard = self._guard
+        step = StepRecord((), True, guard.min_view, guard.low_watermark, guard.snapshot())
+        return SignerRecord(step, self.genesis, self._may_have_decided)
+
+    def forget_checkpoints(self) -> SignerRecord:
+        """Allow other contents for the signed checkpoints, after the program was corrected; return the record to store.
+
+        Only the signer's operator may cause this, never the node.
+        """
+        self._guard.restore(self.snapshot().step)
+        return self.snapshot()
+
+    def _follow(self, request: SignRequest) -> str:
+        """Enter the epoch that the request's transitions lead to; return why they are not valid."""
+        links = [link for link in request.links if link.config.epoch > self.genesis.config.epoch]
+        if links:
+            try:
+                genesis = verify_epoch_chain(self.genesis, links, self._verify)
+            except ValueError as error:
+                return str(error)
+            self._load([first_record(genesis)])
+        return ""
+
+    def _problem(self, request: SignRequest) -> str:
+        """Return why nothing can be signed for a request; an empty string if its statements decide."""
+        epoch = self.genesis.config.epoch
+        if request.epoch != epoch:
+            return f"it is in epoch {epoch}, and the node in epoch {request.epoch}"
+        if request.genesis != self._digest:
+            return f"it has another genesis of epoch {epoch} than the node"
+        if self.public_key is None:
+            return f"{self._name} is no member of epoch {epoch}"
+        if self.public_key not in self._keys:
+            return f"it lacks the key of {self._name} in epoch {epoch}, {self.public_key.hex()}"
+        if self._engine_problem is not None:
+            self._load([self.snapshot()])  # the engine may have been installed since
+        return self._engine_problem or ""
+
+    def _objection(self, statement: Statement) -> str | None:
+        """Return why a statement must not reach the guard, which relies on a correct replica for these rules."""
+        kind, view, position = statement.slot
+        # An operator's signature and a clock reading are statements too.
+        if kind not in self._rules and kind not in (CHECKPOINT_KIND, HANDOFF_KIND, *UNGUARDED_KINDS):
+            return f"members of this epoch sign no {kind[:32]!r}"
+        if (kind == HANDOFF_KIND and (view or position)) or (kind == CHECKPOINT_KIND and view):
+            return f"a malformed {kind}"
+        if kind == HANDOFF_KIND:
+            is_false = statement.content == self._fallback and self._may_have_decided
+            return "the epoch is not empty: a vote that decides was signed in it" if is_false else None
+        # A full guard still lets the epoch end.
+        if self._guard.is_new(statement) and len(self._guard) >= SLOTS_PER_POSITION * self._kept_positions:
+            return "too many statements are open"
+        return None
+
+    def _decides(self, signed: Statement | SignedSlot) -> bool:
+        return signed.kind == CHECKPOINT_KIND or (signed.kind in self._rules and self._rules[signed.kind].decides)
+
+    def _forget_old_slots(self) -> None:
+        """Delete slots of old positions and abandoned views; the guard refuses every content for them afterwards."""
+        highest = max((slot.position for slot in self._guard.snapshot()), default=0)
+        self._guard.stable(highest - self._kept_positions)
+        self._guard.forget_abandoned_views()

@@ -1,5 +1,0 @@
-"""The decisions of a signer outside the node, without input or output: which statements it signs, and what it stores.
-
-`bftkit.signer.machine.SignerMachine` is driven by `bftkit signer run` and by the simulator. The member's side is
-`bftkit.member.signing`.
-"""

@@ -1,0 +1,250 @@
+"""What an application requests of its group, and what it learns: by the log alone, one block after the other."""
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from bftkit import EngineChoice, Member, change_members, load_engine, members
+from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.first_state import begin
+from bftkit.app.execution.governing import NOT_GOVERNED
+from bftkit.app.execution.requests import CommandFailure
+from bftkit.app.typed.machine import state_machine_of
+from bftkit.core.batch import make_batch
+from bftkit.core.certificate import QuorumCertificate
+from bftkit.core.epoch import Genesis, Governed
+from bftkit.core.statement import Statement, statement_bytes
+from bftkit.core.votes import Evidence
+from bftkit.protocol.reconfig.change import Change, ChangeRequest, present_engine
+from bftkit.protocol.reconfig.commands import (
+    AnyControl,
+    CancelChange,
+    CommitChange,
+    ProposeChange,
+    ReportEvidence,
+    encode_control,
+    ready_statement,
+)
+from bftkit.protocol.reconfig.governance import MAX_REQUESTS
+from bftkit.protocol.wire.auth import verify
+from tests.app.typed.agenda import Chain
+from tests.app.typed.council import Council
+from tests.replication.replica.epochs.changes import change_of, next_config
+from tests.replication.replica.parts import KEYS, LIMITS, Journal, batch_of, genesis_of, open_session
+
+N5 = Member("n5", KEYS[5].public_key)
+RAFT = EngineChoice.of(load_engine("raft"))
+UNSIGNED = QuorumCertificate.of(Statement("", 0, 0, bytes(32)), {}, 1)
+"""The executor verifies no signature of a control command: the replicas that ordered it have done so."""
+
+
+def governing(size: int = 5, min_faults: int = 0) -> Genesis:
+    genesis = genesis_of(size, replace(LIMITS, max_command_bytes=1_024, max_batch_bytes=8_192))
+    return replace(genesis, config=replace(genesis.config, governed=Governed(min_faults)))
+
+
+def evidence_of(genesis: Genesis, signer: int, kind: str = "vote", position: int = 7) -> ReportEvidence:
+    first, second = (Statement(kind, 1, position, content * 32) for content in (b"a", b"b"))
+    one, other = (KEYS[signer].sign(statement_bytes(genesis.domain(), each)) for each in (first, second))
+    return ReportEvidence(genesis.config.epoch, KEYS[signer].public_key, Evidence(signer, first, one, second, other))
+
+
+class Group(Chain):
+    def __init__(self, genesis: Genesis | None = None, application: Any = None) -> None:
+        self.genesis, self.failed, self._sequence = genesis or governing(), [], 0
+        machine = state_machine_of(application or Council())
+        if self.genesis.config.is_governed:
+            begin(machine, self.genesis)
+        self.executor = Executor(machine, self.genesis, verify, report=self.failed.append)
+        self.block(open_session())
+
+    def block(self, *requests: Any, at: int = 0, origin: int = 1) -> list[Any]:
+        body = batch_of(*requests)  # signed for another genesis
+        answers = self.executor.execute(body.ref, body.blob, self.executor.height + 1, is_verified=True)
+        return [answer.reply for answer in answers]
+
+    @property
+    def change(self) -> Any:
+        assert self.executor.agenda is not None
+        return self.executor.agenda.change
+
+    @property
+    def outcomes(self) -> Any:
+        return self.call(Council.history)[0]
+
+    def order(self, command: AnyControl) -> None:
+        body = make_batch(command.epoch, 0, [encode_control(command)], 1, control=True, number=1)
+        self.executor.execute(body.ref, body.blob, self.executor.height + 1)
+
+    def propose(self, change: Change) -> None:
+        self.order(ProposeChange(change.config.epoch - 1, ChangeRequest(change, UNSIGNED)))
+
+    def carry_out(self, change: Change | None = None) -> None:
+        change = change or self.change
+        self.propose(change)
+        ready = replace(UNSIGNED, statement=ready_statement(self.executor.height, change.digest()))
+        self.order(CommitChange(change.config.epoch - 1, change, ready))
+
+
+def test_requests_are_carried_out_in_their_order_and_new_members_learn_first():
+    group = Group()
+    group.call(Council.change, [N5], ["n0"])
+    group.call(Council.swap, RAFT, True)
+    assert (group.change.config.learners, group.change.allow_missing) == ((N5,), True)
+    group.carry_out()
+    assert (group.outcomes, group.call(Council.names)) == ([], ["n0", "n1", "n2", "n3", "n4"])
+    group.carry_out()
+    assert (group.outcomes, group.call(Council.names)) == (["done with 5"], ["n1", "n2", "n3", "n4", "n5"])
+    assert group.change.config.engine == "raft"
+    group.carry_out()
+    assert (group.outcomes, group.change) == (["done with 5"] * 2, None)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (([], []), "nothing would change"),
+        (([], ["n9"]), "n9 is no member"),
+        (([], ["n4", "n4"]), "removed twice"),
+        (([], ["n3", "n4"]), "survive no byzantine fault"),
+        (([Member("n0", N5.public_key)], []), "n0 is taken"),
+        (([Member("n5", KEYS[0].public_key)], []), "key"),
+        (([Member("n5", bytes(32))], []), "key"),
+        (([Member("../n5", N5.public_key)], []), "name"),
+        (([], ["n" * 257]), "the maximum is 256"),
+        (([N5], ["n0", "n1", "n2", "n3", "n4"]), "one member must stay"),
+        (([N5], [], 0), "lasts"),
+    ],
+)
+def test_a_change_that_the_group_must_not_make_is_rejected(arguments, reason):
+    group = Group()
+    assert reason in group.call(Council.change, *arguments).reason
+    assert group.change is None
+
+
+def test_a_downgrade_must_be_allowed_and_the_faults_of_the_genesis_stay_tolerated():
+    group = Group(governing(7, min_faults=2))
+    assert "allow_downgrade" in str(group.call(Council.swap, RAFT))
+    assert "as the genesis demands" in str(group.call(Council.change, [], ["n6"]))
+
+
+def test_a_request_is_checked_against_those_that_wait_and_only_so_many_wait():
+    group = Group()
+    group.call(Council.change, [], ["n4"])
+    assert "survive no byzantine fault" in str(group.call(Council.change, [], ["n3"]))
+    results = [group.call(Council.swap, replace(RAFT, version=str(number)), True) for number in range(MAX_REQUESTS)]
+    assert results[:-1] == [None] * (MAX_REQUESTS - 1)
+    assert "wait already" in str(results[-1])
+
+
+def test_the_order_of_the_members_in_a_genesis_file_changes_no_request():
+    genesis = governing()
+    backwards = replace(genesis, config=replace(genesis.config, members=genesis.config.members[::-1]))
+    assert backwards.digest() == genesis.digest()
+    one, other = Group(genesis), Group(backwards)
+    for group in (one, other):
+        group.call(Council.change, [], ["n4"])
+    assert (one.change, one.executor.roots()) == (other.change, other.executor.roots())
+
+
+def test_a_command_that_raises_requests_nothing():
+    group = Group()
+    assert group.call(Council.change, [], ["n4"], 9, True).reason == "refused"
+    assert group.change is None
+
+
+def test_only_commands_of_an_application_that_may_govern_request_changes():
+    assert Group().call(Council.meddle).kind == "RuntimeError"
+    group = Group(genesis_of(5))
+    assert group.call(Council.change, [], ["n4"]) == group.call(Council.names) == CommandFailure("", NOT_GOVERNED)
+    assert Group(genesis_of(5), Journal()).executor.agenda is None
+
+
+def test_a_request_lapses_with_its_change_and_the_next_one_is_checked_again():
+    group = Group()
+    group.call(Council.change, [N5], [], 3)
+    group.call(Council.change, [], ["n3", "n4"])
+    expires = group.change.expires
+    while group.executor.height < expires:
+        assert group.outcomes == []
+        group.block()
+    assert [outcome[:13] for outcome in group.outcomes] == ["it has lapsed", "3 members sur"]
+
+
+def test_operators_can_cancel_a_request():
+    group = Group()
+    group.call(Council.change, [], ["n4"])
+    group.order(CancelChange(0, group.change.digest(), UNSIGNED))
+    assert (group.outcomes, group.change) == (["the operators have cancelled it"], None)
+
+
+def test_a_request_for_exactly_the_cancelled_change_does_not_hold_up_others():
+    group = Group()
+    group.call(Council.change, [], ["n4"])
+    cancelled = group.change
+    group.order(CancelChange(0, cancelled.digest(), UNSIGNED))
+    group.call(Council.change, [], ["n4"], cancelled.expires - group.executor.height - 1)
+    assert group.change == cancelled
+    group.block()
+    assert (group.outcomes, group.change) == (["the operators have cancelled it"] * 2, None)
+
+
+def test_a_request_outlasts_a_change_of_the_operators_and_an_abandoned_epoch():
+    group = Group()
+    theirs = change_of(group.genesis, next_config(group.genesis, fallback=present_engine(group.genesis.config, 1_000)))
+    group.call(Council.change, [], ["n4"])
+    first = group.change
+    group.propose(theirs)
+    prepared_at = group.executor.height
+    group.propose(first)
+    assert group.change not in (None, first), "the log has closed the first digest for good"
+    group.order(CommitChange(0, theirs, replace(UNSIGNED, statement=ready_statement(prepared_at, theirs.digest()))))
+    assert (group.change.config.epoch, group.change.config.engine) == (2, "other")
+    group.executor.enter_epoch(2)
+    group.block()
+    assert group.change is not None
+    assert (group.change.config.epoch, group.change.config.engine, group.outcomes) == (3, "scripted", [])
+    group.carry_out()
+    assert group.outcomes == ["done with 4"]
+
+
+def test_evidence_runs_once_for_a_member_and_epoch_also_after_a_snapshot():
+    group, restored = Group(governing(6)), Group(governing(6))
+    group.order(evidence_of(group.genesis, 1))
+    restored.executor.restore(group.executor.snapshot())
+    assert (restored.executor.agenda, restored.executor.roots()) == (group.executor.agenda, group.executor.roots())
+    restored.order(evidence_of(group.genesis, 1, position=8))
+    assert restored.call(Council.history) == ([], [("n1", 0)])
+    restored.carry_out()
+    restored.order(evidence_of(group.genesis, 2))  # of the epoch that has ended
+    restored.order(replace(evidence_of(group.genesis, 1), epoch=1))  # the index is that of n2 now
+    assert restored.call(Council.history) == (["done with 5"], [("n1", 0), ("n2", 1)])
+
+
+def test_a_hook_that_raises_is_logged_and_not_called_again():
+    group = Group(genesis_of(5))
+    group.order(evidence_of(group.genesis, 1))
+    group.order(evidence_of(group.genesis, 1))
+    assert [(failed.index, str(failed.error)) for failed in group.failed] == [(-2, NOT_GOVERNED)]
+    assert (group.call(Council.count), group.call(Council.history)) == (None, ([], [("n1", 0)]))
+
+
+class Strict(Journal):
+    def on_evidence(self, evidence: Any) -> None:
+        change_members(remove=[evidence.member])
+        if evidence.member == "n0":
+            raise ValueError
+
+    def on_change(self, outcome: Any) -> None:
+        self.commands.append(b"%s left %d" % (outcome.request.remove[0].encode(), len(members())))
+
+
+def test_a_state_machine_of_bytes_governs_too():
+    machine = Strict()
+    group = Group(application=machine)
+    group.order(evidence_of(group.genesis, 0))
+    assert group.change is None
+    group.order(evidence_of(group.genesis, 4))
+    group.carry_out()
+    assert machine.commands == [b"n4 left 4"]

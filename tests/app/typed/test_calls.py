@@ -1,0 +1,60 @@
+"""Typed calls through a cluster: results, refusals, failures, and the types that checkers see."""
+
+from typing import assert_type
+
+import pytest
+
+from bftkit import Cluster, CommandFailed, NotReady, OutcomeUnknown, Rejected
+from bftkit.batteries.dictionary import Dict
+from tests.app.typed.bank import Bank, Odd
+
+pytestmark = pytest.mark.anyio
+
+
+async def test_calls_return_typed_results_and_raise_what_the_method_raises():
+    async with Cluster.in_memory(4, Bank) as cluster:
+        node = cluster.nodes[0]
+        assert_type(await node.call(Bank.deposit, "eve", 5), int)
+        assert await node.call(Bank.deposit, "eve", amount=2) == 7
+        assert await cluster.nodes[1].call(Bank.balance, "eve") == 7
+        with pytest.raises(Rejected, match="an amount is positive"):
+            await node.call(Bank.deposit, "eve", -5)
+        for garbage in (b"five", b"\x90"):
+            with pytest.raises(Rejected, match="Bank has no such command"):
+                await node.submit(garbage)
+        with pytest.raises(TypeError, match="Expected `int`"):
+            await node.call(Bank.deposit, "eve", "5")  # type: ignore[arg-type]  # the mistake that is tested
+        assert await node.within(60).call(Bank.balance, "eve") == 7
+
+
+async def test_methods_with_shard_by_keep_their_types_and_need_no_sharding():
+    async with Cluster.in_memory(1, Dict, engine="raft") as cluster:
+        assert assert_type(await cluster.call(Dict.swap, "sky", None, "blue"), str | None) is None
+        assert assert_type(await cluster.group(0).call(Dict.get, "sky"), str | None) == "blue"
+        assert assert_type(await cluster.query_all(Dict.size), list[int]) == [1]
+
+
+async def test_exceptions_reach_the_caller_and_the_group_goes_on():
+    async with Cluster.in_memory(4, Odd) as cluster:
+        node = cluster.nodes[0]
+        for kind, name in (("eve", "KeyError"), ("bob", "OSError"), ("ann", "AssertionError"), ("x", "ValueError")):
+            with pytest.raises(CommandFailed) as failure:
+                await node.call(Odd.fail, kind)
+            assert failure.value.kind == name
+        with pytest.raises(CommandFailed) as failure:
+            await node.call(Odd.recurse, "eve")
+        assert failure.value.kind == "RecursionError"
+        key = await node.call(Odd.key)
+        assert len(key) == 32
+        assert await node.call(Odd.key) == key
+        assert await cluster.nodes[1].call(Odd.key) != key
+
+
+async def test_a_call_waits_as_long_as_within_says():
+    async with Cluster.in_memory(4, Bank) as cluster:
+        node = cluster.nodes[0]
+        await node.call(Bank.deposit, "eve", 5)
+        for name in ("n1", "n2", "n3"):
+            await cluster.stop(name)
+        with pytest.raises((OutcomeUnknown, NotReady)):
+            await node.within(0.05).call(Bank.deposit, "eve", 5)

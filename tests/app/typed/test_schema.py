@@ -1,0 +1,381 @@
+"""Which edits of a typed class extend its schema, and how the new program behaves before and after the upgrade."""
+
+import sys
+from datetime import timedelta
+from functools import partial
+from itertools import count
+from types import ModuleType
+from typing import Annotated
+
+import pytest
+
+from bftkit import (
+    CommandFailed,
+    ConfigurationError,
+    Rejected,
+    Replicated,
+    Table,
+    command,
+    now,
+    retired,
+    schedule,
+)
+from bftkit.app.typed.encoding import dump
+from bftkit.app.typed.machine import interface_of
+from bftkit.app.typed.schema import decode_schema, differences
+from bftkit.errors import ApplicationError
+from bftkit.node.state.program_file import code_digest
+from bftkit.testing import Sandbox
+
+SOURCE = """
+from dataclasses import dataclass, field
+from decimal import Decimal
+from enum import Enum
+from typing import Annotated, Literal
+from msgspec import Struct
+from bftkit import Replicated, Table, emit, command, query, renamed_from, retired
+from bftkit.batteries.locks import Locks
+
+class Kind(Enum):
+    PRIVATE = "private"
+    FIRM = "firm"
+
+class Address(Struct, forbid_unknown_fields=True):
+    city: str
+
+@dataclass
+class Account:
+    balance: int
+    address: Address | None
+    kind: Kind = Kind.PRIVATE
+
+class Changed(Struct):
+    row: Account
+    fee: int = 50
+
+class Bank(Replicated, name="bank", events=[Changed]):
+    accounts: Table[str, Account]
+    unused: Table[int, int]
+    total: int = 0
+    rate: float = 0.5
+    state: Literal["open", "closed"] = "open"
+
+    @command
+    def deposit(self, name: str, amount: int) -> None:
+        self.accounts.setdefault(name, Account(balance=0, address=Address("Bern"))).balance += amount
+        self.total += amount
+        emit(Changed(self.accounts[name]))
+        self.rate = amount
+
+    @command
+    def replace(self, name: str, account: Account) -> Account:
+        before, self.accounts[name] = self.accounts[name], account
+        return before
+
+    @command(since=2)
+    def later(self, day: int) -> None: ...
+
+    @query
+    def sum(self) -> int:
+        return self.total
+"""
+LAST_ATTRIBUTE = "    kind: Kind = Kind.PRIVATE\n"
+NUMBERS = count()
+
+
+def edited(monkeypatch, first_line, *edits):
+    """Return the class of `SOURCE` in a new module, with each edit's old text replaced by the new one behind it."""
+    source, module = first_line + SOURCE, ModuleType(f"edited_bank_{next(NUMBERS)}")
+    for old, new in zip(edits[::2], edits[1::2], strict=True):
+        assert old in source
+        source = source.replace(old, new)
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    exec(source, vars(module))
+    return vars(module).get("Bank") or module.Institute
+
+
+@pytest.fixture(params=["", "from __future__ import annotations"], ids=["evaluated", "postponed"])
+def load(request, monkeypatch):
+    return partial(edited, monkeypatch, request.param)
+
+
+def compared(old, new):
+    return list(differences(interface_of(old).program.schema, interface_of(new).program.schema))
+
+
+def running(owner, founder=None):
+    """Return a sandbox that runs a program on the first state of another one."""
+    first, sandbox = Sandbox((founder or owner)()), Sandbox(owner())
+    sandbox._machine.restore(first._machine.snapshot())
+    return sandbox
+
+
+def upgrade(sandbox):
+    sandbox._machine.schema.upgrade(sandbox._machine.schema.proposal())
+
+
+def with_attribute(line):
+    return LAST_ATTRIBUTE, f"{LAST_ATTRIBUTE}    {line}\n"
+
+
+COMPATIBLE = {
+    "nothing": (),
+    "Python names": ("Bank", "Institute", "Account", "Client", "Kind", "Sort", "Address", "Place"),
+    "a Struct for a dataclass": ("@dataclass\nclass Account:", "class Account(Struct):"),
+    "new fields": (
+        *("    total:", "    added: list[int] = [1]\n    more: Table[int, str]\n    total:"),
+        *("self.rate = amount", "self.rate = amount; self.added.append(2); self.more[1] = name"),
+    ),
+    "new part": ("    total:", "    locks: Locks\n    total:"),
+    "use of a new part": (
+        *("    total:", "    locks: Locks\n    total:"),
+        *("self.rate = amount", "self.rate = amount; self.locks.acquire(name * 999, name * 999_999, 5)"),
+    ),
+    "new event": ("[Changed]", "[Changed, Address]", "self.rate = amount", "self.rate = amount; emit(Address(name))"),
+    "new attribute of an event": ("= 50", "= 50\n    note: str = ''", "[name]))", "[name], note=name))"),
+    "retired field": ("Table[int, int]", "Annotated[Table[int, int], retired()]"),
+    "new attribute": (
+        *with_attribute("limit: Decimal = Decimal('0.00')"),
+        *('Address("Bern"))', 'Address("Bern"), limit=Decimal(5))'),
+    ),
+    "new list": with_attribute("notes: list[str] = field(default_factory=list)"),
+    "new inner attribute": ("city: str", "city: str\n    height: float = 0.0"),
+    "order of attributes": ("balance: int\n    address: Address | None", "address: Address | None\n    balance: int"),
+    "new member of an enum": ('FIRM = "firm"', 'FIRM = "firm"\n    CLUB = "club"'),
+    "renamed member": ('FIRM = "firm"', 'COMPANY = "firm"\n    FIRM = COMPANY'),
+    "new literal": ('"closed"]', '"closed", "bankrupt"]'),
+    "wider union": ("balance: int", "balance: int | None"),
+    "new command": ("    @query", "    @command\n    def other(self) -> None: ...\n    @query"),
+    "new argument": ("amount: int", "amount: int, note: str = ''"),
+    "retired command": ("@command(since=2)", "@command(since=2, retired=True)"),
+    "renamed field": ("total", "sums", "sums: int", "sums: Annotated[int, renamed_from('total')]"),
+    "renamed table": (
+        *("accounts", "clients"),
+        *("Table[str, Account]", "Annotated[Table[str, Account], renamed_from('accounts')]"),
+    ),
+    "renamed attribute": ("balance", "funds", "funds: int", "funds: Annotated[int, renamed_from('balance')]"),
+    "renamed argument": ("amount", "cents", "cents: int", "cents: Annotated[int, renamed_from('amount')]"),
+    "renamed command": ("@command\n    def deposit", "@command(renamed_from='deposit')\n    def pay"),
+}
+CALLS = [
+    ["deposit", "eve", 5],
+    ["deposit", "eve", 2**70],
+    ["deposit", "eve", 5, "a note"],
+    ["deposit", "eve", 5, ""],
+    ["other"],
+    ["acquire", "lock", "eve", 1.0],
+    ["later", 1],
+    ["replace", "eve", {"balance": 1, "address": None, "kind": "firm"}],
+    ["replace", "eve", {"balance": 1, "address": None, "kind": "club"}],
+    ["replace", "eve", {"balance": None, "address": None}],
+    ["replace", "eve", {"funds": 1, "address": None}],
+    ["replace", "eve", {"balance": 1, "address": {"city": "Rome", "height": 1.0}}],
+    ["replace", "eve", {"balance": 1, "address": None, "limit": "1"}],
+    ["deposit", "bob", 5],
+]
+
+
+def outcome(sandbox):
+    results = sandbox._run_block(0, list(map(dump, CALLS)))
+    return results, sandbox._hash, sandbox._machine.state_root(), sandbox._machine.snapshot()
+
+
+@pytest.mark.parametrize("edit", COMPATIBLE)
+def test_until_the_upgrade_a_new_program_accepts_refuses_and_encodes_as_the_old_one(load, edit):
+    old, new = load(), load(*COMPATIBLE[edit])
+    assert compared(old, new) == []
+    assert outcome(running(old)) == outcome(running(new, old))
+
+
+INCOMPATIBLE = {
+    "renamed field": (("total", "sum_of_all"), "field total is missing"),
+    "removed empty field": (("    unused: Table[int, int]\n", ""), "field unused is missing"),
+    "type of a field": (("total: int = 0", "total: float = 0"), "field total was int, and is float"),
+    "default of a field": (("total: int = 0", "total: int = 1"), "total had the default 0, and has the default 1"),
+    "a field becomes a table": (("total: int = 0", "total: Table[str, int]"), "field total was no table"),
+    "type of keys": (("Table[str, Account]", "Table[bytes, Account]"), "bytes keys"),
+    "integers where they became floats": (("rate: float", "rate: int | float"), "field rate"),
+    "renamed attribute": (("balance", "funds"), "accounts.balance is missing"),
+    "removed attribute": ((LAST_ATTRIBUTE, ""), "accounts.kind is missing"),
+    "attribute without default": (("city: str", "city: str\n    street: str"), "accounts.address.street is new"),
+    "attribute with a factory": (with_attribute("made: int = field(default_factory=int)"), "accounts.made is new"),
+    "default of an attribute": (("= Kind.PRIVATE", "= Kind.FIRM"), "accounts.kind had the default"),
+    "an attribute gets a default": (("city: str", "city: str = 'Bern'"), "city had no constant default"),
+    "narrower union": (("Address | None", "Address"), "accounts.address was"),
+    "value of an enum": (('"firm"', '"company"'), "FIRM had the value 'firm', and has 'company'"),
+    "name in an enum": (("FIRM", "CLUB"), "FIRM is missing"),
+    "removed literal": ((', "closed"]', "]"), "'closed' is missing"),
+    "tag": (("Struct, forbid", "Struct, tag='a', forbid"), "type='a'"),
+    "as a list": (("Struct, forbid", "Struct, array_like=True, forbid"), "array"),
+    "renamed event": (("Changed", "Edited"), "event Changed is missing"),
+    "default in an event": (("= 50", "= 0"), "event Changed.fee had the default 50"),
+    "renamed command": (("def deposit", "def pay"), "command deposit is missing"),
+    "type of an argument": (("amount: int", "amount: float"), "deposit.amount was int, and is float"),
+    "order of arguments": (("name: str, amount: int", "amount: int, name: str"), "deposit.name was at position 1"),
+    "required argument": (("amount: int", "amount: int, note: str"), "deposit.note is new"),
+    "type of a result": (("sum(self) -> int", "sum(self) -> str"), "result of sum was int"),
+    "since of an old command": (("@command\n", "@command(since=2)\n"), "had since=1"),
+    "a query becomes a command": (("@query", "@command"), "sum was a query"),
+}
+
+
+@pytest.mark.parametrize("edit", INCOMPATIBLE)
+def test_an_incompatible_edit_is_named(load, edit):
+    edits, expected = INCOMPATIBLE[edit]
+    assert expected in "\n".join(compared(load(), load(*edits)))
+
+
+def test_a_new_attribute_is_stored_only_after_the_upgrade():
+    with pytest.MonkeyPatch.context() as patches:
+        old, new = edited(patches, ""), edited(patches, "", *COMPATIBLE["new attribute"])
+        sandbox = running(new, old)
+        sandbox.call(new.deposit, "before", 1)
+        upgrade(sandbox)
+        sandbox.call(new.deposit, "after", 1)
+        assert {name: row.limit for name, row in sandbox._machine.application.accounts.items()} == {
+            "before": 0,
+            "after": 5,
+        }
+        assert sandbox._machine.schema.proposal() == b""
+        with pytest.raises(ConfigurationError, match=r"accounts\.limit is missing"):
+            running(old)._machine.schema.upgrade(sandbox._machine.schema.encoded())
+
+
+class Reminders(Replicated):
+    notes: Table[int, str]
+
+    @command
+    def plan(self) -> None:
+        self.notes[0] = "call"
+        schedule(now() + timedelta(days=1), Reminders.remind)
+
+    @command
+    def remind(self) -> None:
+        self.notes.clear()
+
+
+class Retiring(Reminders):
+    notes: Annotated[Table[int, str], retired()]
+
+    @command
+    def plan(self) -> None:
+        self.notes[0] = "call"
+
+    @command(retired=True)
+    def remind(self) -> None:
+        self.notes.clear()
+
+
+def test_what_is_retired_stays_in_the_schema_while_it_is_in_use():
+    old, sandbox = Sandbox(Reminders()), Sandbox(application := Retiring())
+    old.call(Reminders.plan)
+    sandbox._machine.restore(old._machine.snapshot())
+    upgrade(sandbox)
+    schema = decode_schema(sandbox._machine.schema.encoded())
+    assert [*schema.fields, *schema.methods] == ["notes", "plan", "remind"]
+    with pytest.raises(Rejected, match="no such command"):
+        sandbox.call(Retiring.remind)
+    sandbox.advance(timedelta(days=1))
+    assert not application.notes
+    upgrade(sandbox)
+    schema = decode_schema(sandbox._machine.schema.encoded())
+    assert [*schema.fields, *schema.methods] == ["plan"]
+    with pytest.raises(CommandFailed):
+        sandbox.call(Retiring.plan)
+
+
+def test_the_digest_of_the_code_shows_an_edited_body(load):
+    old, same, other = (code_digest([load(*edits)]) for edits in ((), (), ("total += amount", "total += 1")))
+    assert old == same != other
+
+
+@pytest.mark.parametrize("edit", ["order of attributes", "new attribute", "new argument"])
+def test_a_timer_is_stored_as_the_old_program_stores_it(load, edit):
+    timer = 'schedule(now(), Bank.replace, name, Account(balance=1, address=Address("Bern")))'
+    base = "command, query,", "command, now, query, schedule,", "self.rate = amount", timer
+    old, new = load(*base), load(*base, *COMPATIBLE[edit])
+    assert outcome(running(old)) == outcome(running(new, old))
+
+
+def test_a_wider_union_accepts_an_object_without_its_tag_as_the_old_program_does(load):
+    base = "Struct, forbid", "Struct, tag=True, forbid", "@dataclass", "class Ship(Struct, tag=True): ...\n@dataclass"
+    old, new = load(*base), load(*base, "Address | None", "Address | Ship | None")
+    calls = [dump(CALLS[0]), dump(["replace", "eve", {"balance": 1, "address": {"city": "Rome"}}])]
+    assert running(old)._run_block(0, calls) == running(new, old)._run_block(0, calls)
+
+
+def test_a_subscriber_reads_the_events_of_a_compatible_class_only(load):
+    sandbox = running(old := load())
+    sandbox._run_block(0, [dump(CALLS[0])] * 2)
+    newer, other = (load(*edits).__bftkit_events__[0] for edits in (COMPATIBLE["renamed attribute"], ("= 50", "= 0")))
+    assert [(each.row.funds, each.fee) for each in sandbox.emitted(newer)] == [(5, 50), (10, 50)]
+    with pytest.raises(ApplicationError, match=r"Changed\.fee had the default 50"):
+        sandbox.emitted(other)
+    sandbox = running(new := load(*COMPATIBLE["new attribute of an event"]))
+    sandbox.call(new.deposit, "eve", 5)
+    assert [each.fee for each in sandbox.emitted(old.__bftkit_events__[0])] == [50]
+
+
+def test_a_block_describes_an_event_whose_first_emitter_has_failed(load):
+    sandbox = running(
+        bank := load("self.rate = amount", "if amount > 9: raise Rejected(name)", "emit,", "emit, Rejected,")
+    )
+    sandbox._run_block(0, list(map(dump, [CALLS[1], CALLS[0], CALLS[0]])))
+    assert [bool(each.shape) for each in sandbox._runner.emitted.events] == [True, False]
+    assert len(sandbox.emitted(bank.__bftkit_events__[0])) == 2
+
+
+@pytest.mark.parametrize(
+    ("edit", "expected"),
+    [
+        ((", events=[Changed]", ""), "Changed is not declared"),
+        (("int) -> None:\n", "int):\n        return [Address(name)]\n"), "does not name the class Address"),
+    ],
+)
+def test_an_object_outside_the_schema_does_not_leave_a_command(load, edit, expected):
+    with pytest.raises(CommandFailed) as raised:
+        running(bank := load(*edit)).call(bank.deposit, "eve", 5)
+    assert expected in str(raised.value.__cause__)
+
+
+@pytest.mark.parametrize(
+    ("edit", "expected"),
+    [
+        (("city: str", "city: Annotated[str, retired()]"), "city cannot be retired"),
+        (("[Changed]", "[Kind]"), "invalid `events` of Bank"),
+        (("[Changed]", "[Changed, type('Changed', (Address,), {})]"), "two event classes are named Changed"),
+    ],
+)
+def test_a_declaration_without_a_meaning_is_refused(load, edit, expected):
+    with pytest.raises(ConfigurationError, match=expected):
+        interface_of(load(*edit))
+
+
+def test_an_upgrade_reports_the_genesis_that_it_does_not_run(load):
+    part = "from bftkit import genesis\nclass Fees(Replicated):\n    @genesis\n    def fill(self) -> None: ...\n"
+    new = load("class Bank", part + "class Bank", "    total:", "    fees: Fees\n    total:")
+    assert running(new, load())._machine.pending_changes() == ["does not run the @genesis of fees"]
+
+
+def test_an_upgrade_reports_the_initial_value_that_it_does_not_store(load):
+    new = load("    total:", "    limit: int = 0\n    def __init__(self): self.limit = 5\n    total:")
+    assert "`__init__` gives to limit" in running(new, load())._machine.pending_changes()[-1]
+
+
+def test_a_dictionary_as_a_result_is_paired_with_its_class_by_name(load):
+    base = "int) -> None:\n", "int) -> Changed:\n        return {'row': Account(1, None)}\n"
+    old, new = load(*base), load(*base, *COMPATIBLE["new attribute of an event"])
+    assert running(old)._run_block(0, [dump(CALLS[0])]) == running(new, old)._run_block(0, [dump(CALLS[0])])
+
+
+def test_a_type_of_keys_with_a_lower_limit_is_incompatible(load):
+    assert compared(*(load("day: int", f"day: dict[{keys}, int]") for keys in ("int", "int | tuple[int, int]")))
+
+
+def test_an_upgrade_does_not_decode_the_arguments_of_timers(load):
+    base = "import Struct", "import Struct, Raw", "emit,", "emit, now, schedule,", "day: int", "day: Raw"
+    timer = "self.rate = amount", "schedule(now().replace(year=2100), Bank.later, Raw(bytes([0xD4, 5, 0])))"
+    sandbox = running(new := load(*base, *timer, *COMPATIBLE["retired command"]), load(*base))
+    sandbox.call(new.deposit, "eve", 5)
+    upgrade(sandbox)
+    assert decode_schema(sandbox._machine.schema.encoded()).methods["later"].is_retired

@@ -1,0 +1,334 @@
+"""Wherever a program meets the data of another one, the values are equal or the refusal names the difference."""
+
+from collections import namedtuple
+from contextlib import aclosing, contextmanager
+from dataclasses import field, fields, make_dataclass
+from datetime import timedelta
+from enum import Enum
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated, Any
+
+import anyio
+import pytest
+from hypothesis import HealthCheck, example, given, settings
+from hypothesis import strategies as st
+from msgspec import defstruct, json, to_builtins
+
+from bftkit import (
+    BftkitError,
+    Client,
+    ConfigurationError,
+    Node,
+    ObserverNode,
+    Rejected,
+    Replicated,
+    RowProof,
+    Table,
+    command,
+    emit,
+    now,
+    query,
+    renamed_from,
+    schedule,
+)
+from bftkit.admin import ChangeConditions, NotProved, Operator
+from bftkit.admin.backup.compare_program import compare_program
+from bftkit.admin.backup.from_members import save_backup
+from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.member_changes import learn
+from bftkit.admin.observers import new_observer
+from bftkit.app.typed.machine import TypedMachine, interface_of
+from bftkit.batteries.locks import Locks
+from bftkit.client.config import cluster_of
+from bftkit.client.reconfigure import with_application_version
+from bftkit.testing import Sandbox
+from bftkit.web.documents import BlockDocuments
+from tests.admin.backup.clusters import PATIENT, new_net, restored_net, running
+from tests.web.market import until
+
+WAIT_S = 120
+State = Enum("State", ["OPEN", "PAID"])
+Shifted = Enum("Shifted", ["OPEN", "CANCELLED", "PAID"])
+Longer = Enum("Longer", ["OPEN", "PAID", "CANCELLED"])
+Point = namedtuple("Point", "x y")
+Swapped = namedtuple("Swapped", "y x")
+Card, Cash = (defstruct("Payment", [("cents", int)], tag=tag, frozen=True) for tag in ("card", "cash"))
+VALUES: dict[Any, list[Any]] = {
+    int: [0, 50, 2**200],
+    float: [0.0, 50.0],
+    int | None: [None, 0, 50],
+    str: ["", "50"],
+    tuple[int, ...]: [(), (1, 2)],
+    Point: [Point(1, 2)],
+    Swapped: [Swapped(1, 2)],
+    Card: [Card(5)],
+    Cash: [Cash(5)],
+    Card | Cash: [Card(5), Cash(5)],
+    **{kind: list(kind) for kind in (State, Shifted, Longer)},
+}
+REQUIRED = ...
+ATTRIBUTES = st.sampled_from([(kind, default) for kind, values in VALUES.items() for default in (REQUIRED, *values)])
+NAMES = st.sampled_from(["money", "credit", "status", "note"])
+
+
+@st.composite
+def pairs(draw):
+    """Return the attributes of an old and a new class, and the values of an old object. Capitals declare a rename."""
+    old = draw(st.dictionaries(NAMES, ATTRIBUTES, min_size=1))
+    new = old | draw(st.dictionaries(NAMES, st.none() | ATTRIBUTES, max_size=2))
+    new = {
+        draw(st.sampled_from([name, name.upper()])): new[name] for name in draw(st.permutations(list(new))) if new[name]
+    }
+    return old, new, {name: draw(st.sampled_from(VALUES[kind])) for name, (kind, _) in old.items()}
+
+
+def program(attributes) -> tuple[Any, Any]:
+    row: Any = make_dataclass(
+        "Row",
+        [
+            (
+                name,
+                Annotated[kind, renamed_from(name.lower())] if name.isupper() else kind,
+                field() if default is REQUIRED else default,
+            )
+            for name, (kind, default) in attributes.items()
+        ],
+        kw_only=True,
+    )
+
+    class Store(Replicated, events=[row]):
+        rows: Table[int, row]
+
+        @command
+        def put(self, value: row) -> None:
+            self.rows[0] = value
+            emit(value)
+            schedule(now() + timedelta(days=1), Store.put, value)
+
+        @query
+        def get(self) -> row:
+            return self.rows[0]
+
+    return Store, row
+
+
+def meaning(value):
+    return value.name if isinstance(value, Enum) else repr((value, to_builtins(value)))
+
+
+@contextmanager
+def meeting(old, new, values, *, may_lack=False):
+    """Yield the check of a row that the new program has read. With `may_lack`, it may be the older of the two."""
+    present = {name.lower(): each for name, each in new.items()}
+
+    def check(row):
+        read = {each.name.lower(): meaning(getattr(row, each.name)) for each in fields(row)}
+        assert (
+            read.items() >= {name: meaning(values[name]) for name in values if name in present or not may_lack}.items()
+        )
+
+    try:
+        yield check
+    except (BftkitError, NotProved) as error:
+        changed = [name for name in old | present if old.get(name) != present.get(name)]
+        only_adds_defaults = all(name not in old and present[name][1] is not REQUIRED for name in changed)
+        if only_adds_defaults or not any(f".{name}" in str(error) for name in changed):
+            raise
+
+
+@given(pairs())
+@settings(max_examples=60, deadline=None)
+def test_a_state_keeps_its_meaning(pair):
+    (old, row), (new, new_row) = program(pair[0]), program(pair[1])
+    writer, reader = Sandbox(old()), Sandbox(new())
+    writer.call(old.put, row(**pair[2]))
+    reader._machine.restore(writer._machine.snapshot())
+    with meeting(*pair) as check:
+        check(reader.call(new.get))
+        for each in (writer, reader):
+            each.advance(timedelta(days=1))  # the timer writes the row and the event again
+        assert reader._machine.snapshot() == writer._machine.snapshot()
+        assert reader._events[-1] == writer._events[-1]
+    with meeting(*pair, may_lack=True) as check:
+        check(writer.emitted(new_row)[0])
+
+
+async def read_from(node, owner):
+    """Return the row of a node or an observer once it has the state, or raise what has stopped it."""
+    async with node:
+        runtime = node.runtime if isinstance(node, Node) else node._running()
+        with anyio.fail_after(WAIT_S):
+            while not runtime.failure:
+                if (row := owner.rows.get(0)) is not None:
+                    return row
+                await anyio.sleep(0.01)
+    raise runtime.failure
+
+
+async def compare_gateway_and_new_arguments(client, pair, old, new, new_row):
+    async with aclosing(client.blocks()) as blocks:
+        while not (block := await anext(blocks)).events:
+            pass
+    schema = await client._schema.schema(WAIT_S)
+    right, shown = (
+        json.decode(json.encode(BlockDocuments(interface_of(each)).block(block, schema))) for each in (old, new)
+    )
+    sent = right["commands"][0]["arguments"]["value"]
+    assert shown["events"][0]["data"] == sent
+    for name, value in shown["commands"][0].get("arguments", {}).get("value", {}).items():
+        assert sent.get(name, value) == value
+    values = {name: VALUES[kind][-1] if default is REQUIRED else default for name, (kind, default) in pair[1].items()}
+    with meeting(*pair):
+        await client.within(WAIT_S).call(new.put, new_row(**values))
+        stored = await client.within(WAIT_S).call(old.get)
+        assert all(meaning(getattr(stored, name.lower(), value)) == meaning(value) for name, value in values.items())
+
+
+async def by_all_paths(directory: Path, pair):
+    (old, row), (new, new_row) = program(pair[0]), program(pair[1])
+    net, backup = new_net(directory / "net", application=""), directory / "backup"
+    net.machines["n0"] = old
+    async with running(net), Client.open(net.folder) as client, Operator.open(net.folder) as operator:
+        await client.within(WAIT_S).call(old.put, row(**pair[2]))
+        with meeting(*pair, may_lack=True) as check:
+            check(await client.within(WAIT_S).call(new.get))
+        with meeting(*pair, may_lack=True) as check:
+            check(await net.nodes["n0"].within(WAIT_S).call(new.get))
+        with meeting(*pair, may_lack=True) as check:
+            async with aclosing(client.emitted(new_row)) as events:
+                check(await anext(events))
+        await compare_gateway_and_new_arguments(client, pair, old, new, new_row)
+        await client.within(WAIT_S).call(old.put, row(**pair[2]))
+        proof = await client.prove(old.rows, 0, timeout=WAIT_S)
+        with meeting(*pair, may_lack=True) as check:
+            check(RowProof.decode(proof.encode(), new.rows).verify(net.folder))
+        await save_backup(net.folder, backup, PATIENT)
+        new_observer(directory / "o1", net.folder, [cluster_of(net.folder).members[0].client_address])
+        await read_from(ObserverNode.open(directory / "o1", first := old()), first)
+        with meeting(*pair) as check:
+            check(await read_from(ObserverNode.open(directory / "o1", second := new()), second))
+        files = ClusterFolder(net.folder)
+        await learn(operator, files, files.new_member(operator.genesis.config, "n1", "", "", others={}), "", WAIT_S)
+        with meeting(*pair) as check:  # joins by a state transfer
+            check(await read_from(Node.open(net.folder / "n1", joiner := new()), joiner))
+    for each in (net, restored_net(backup, directory / "restored", application="")):
+        with meeting(*pair) as check:
+            assert not (found := compare_program(TypedMachine(new()), None, backup).differences) or pair[0] != pair[1]
+            check(await read_from(Node.open(each.folder / "n0", started := new()), started))
+            assert not found
+
+
+@pytest.mark.full
+@pytest.mark.network
+@given(pairs())
+@example(({"status": (State, REQUIRED)}, {"status": (Shifted, REQUIRED)}, {"status": State.PAID}))
+@example(({"credit": (int, 50)}, {"credit": (int, 0)}, {"credit": 50}))
+@example(({"money": (int, 0)}, {"note": (str, ""), "MONEY": (int, 0)}, {"money": 2**200}))
+@settings(max_examples=4, deadline=None, suppress_health_check=list(HealthCheck))
+def test_by_start_restore_join_observer_client_and_proof(pair):
+    with TemporaryDirectory() as directory:
+        anyio.run(by_all_paths, Path(directory), pair)
+
+
+class Rooms(Replicated, name="rooms"):
+    rows: Table[int, str]
+
+    @command
+    def book(self, room: int) -> None:
+        self.rows[room] = ""
+
+
+class LockedRooms(Rooms):
+    locks: Locks
+
+    @command
+    def book(self, room: int, note: str = "") -> None:
+        self.rows[room] = note
+
+
+async def upgrade_with_latecomers(directory: Path):
+    net = new_net(directory / "net", "pbft", 4, application="")
+    net.machines, net.names = dict.fromkeys(net.names, Rooms), net.names[:3]
+    new_observer(directory / "o1", net.folder, [cluster_of(net.folder).members[0].client_address])
+    async with running(net), Client.open(net.folder) as client, Operator.open(net.folder) as operator:
+        calls = client.within(WAIT_S)
+        for name in net.names:
+            await calls.call(LockedRooms.book, 1)
+            await net.stop(name)
+            net.machines[name] = LockedRooms
+            if name == "n1":
+                for file in (net.folder / name).glob("data/state/*.sqlite*"):
+                    file.unlink()  # it builds the first state again, with the new program
+            await net.start(name)
+        with pytest.raises(Rejected, match=r"cluster upgrade.*book\.note is missing"):
+            await calls.call(LockedRooms.book, 0, "early")
+        async with ObserverNode.open(directory / "o1", LockedRooms()) as observer:
+            with anyio.fail_after(WAIT_S):
+                while "another schema" not in observer._running().why_not_ready():
+                    await anyio.sleep(0.01)
+        await operator.change(
+            lambda config: with_application_version(config, 2), ChangeConditions(allow_missing=True), timeout=WAIT_S
+        )
+        await calls.call(LockedRooms.book, 0, "late")
+        await calls.call(Rooms.book, 2)
+        assert await calls.call(Locks.acquire, "door", "ann", 60)
+        for kind, place in 2 * [(ObserverNode, directory / "o1"), (Node, net.folder / "n3")]:
+            assert await read_from(kind.open(place, rooms := LockedRooms()), rooms) == "late"
+        with pytest.raises(BftkitError, match=r"locks\.leases is missing"):
+            await read_from(Node.open(net.folder / "n3", old := Rooms()), old)
+
+
+@pytest.mark.full
+@pytest.mark.network
+def test_a_rolling_upgrade_with_a_lost_database_a_late_founder_and_a_new_observer(tmp_path):
+    anyio.run(upgrade_with_latecomers, tmp_path)
+
+
+@pytest.mark.anyio
+@pytest.mark.full
+@pytest.mark.network
+async def test_an_upgrade_needs_its_schema_on_every_member():
+    with TemporaryDirectory() as directory:
+        net = new_net(Path(directory, "net"), "raft", 2, application="")
+        net.machines = dict.fromkeys(net.names, Rooms)
+        async with running(net):
+            await net.nodes["n0"].within(WAIT_S).call(Rooms.book, 1)
+        net.machines["n0"] = LockedRooms
+        async with running(net), Operator.open(net.folder) as operator:
+            for node in net.nodes.values():
+                await node.ready()
+            change = await operator.plan(lambda config: with_application_version(config, 2), ChangeConditions())
+            problems = [node.runtime.replica.settings.upgrade_problem(change) for node in net.nodes.values()]
+    assert problems == [None, "n1 does not run version 2 of rooms: its program has another schema"]
+
+
+class CountedRooms(Replicated, name="rooms"):
+    rows: Table[int, int]
+
+    @command
+    def book(self, room: int) -> None:
+        self.rows[room] = 1
+
+
+async def observe_with_other_schemas(directory: Path, caplog):
+    net = new_net(directory / "net", application="")
+    net.machines["n0"] = Rooms
+    for name in ("newer", "wrong"):
+        new_observer(directory / name, net.folder, [cluster_of(net.folder).members[0].client_address])
+    async with running(net):
+        call = net.nodes["n0"].within(WAIT_S).call
+        await call(Rooms.book, 0)
+        async with ObserverNode.open(directory / "newer", newer := LockedRooms()):
+            await until(lambda: "another schema than the group, so it waits" in caplog.text)
+            await save_backup(net.folder, directory / "backup", PATIENT)
+            await call(Rooms.book, 1)
+            await until(lambda: 1 in newer.rows)
+        with pytest.raises(ConfigurationError, match=r"rows.*(str.*int|int.*str)"):
+            await read_from(ObserverNode.open(directory / "wrong", wrong := CountedRooms()), wrong)
+
+
+@pytest.mark.full
+@pytest.mark.network
+def test_a_new_observer_with_another_schema_logs_why_it_waits_and_compares_the_first_snapshot(tmp_path, caplog):
+    anyio.run(observe_with_other_schemas, tmp_path, caplog)

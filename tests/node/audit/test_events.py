@@ -1,0 +1,79 @@
+"""Evidence in audit logs is verified, because an attacker with access to the disk may have written it."""
+
+from __future__ import annotations
+
+import pytest
+
+from bftkit.core.batch import make_batch
+from bftkit.node.audit.entry import Actor, AuditAction
+from bftkit.node.audit.events import batch_invalid, evidence_problem, log_followed, start_anchor
+from bftkit.node.audit.verify import History
+from bftkit.protocol.reconfig.commands import ChangeStateMachine, CommitChange, Followed, ProposeChange, ready_statement
+from tests.node.audit.audit_logs import entry
+from tests.replication.replica.epochs.changes import change_of, governed, request_of, signed
+from tests.replication.replica.parts import KEYS, genesis_of
+
+GENESIS = genesis_of()
+MEMBER = GENESIS.config.members[0]
+ACCUSED = Actor("member", MEMBER.name, MEMBER.public_key.hex())
+DETAILS = {"kind": "vote", "view": 1, "position": 1, "contents": ["aa", "bb"], "signatures": ["00" * 64] * 2}
+
+
+@pytest.mark.parametrize(
+    ("actor", "details", "problem"),
+    [
+        (ACCUSED, {}, "has not signed both statements"),
+        (Actor("member", "n9"), {}, "n9 is no member of epoch 0"),
+        (ACCUSED, {"view": 1 << 80}, "cannot be read"),
+        (ACCUSED, {"contents": ["aa", 7]}, "cannot be read"),
+        (ACCUSED, {"contents": ["aa", "aa"]}, "do not contradict each other"),
+    ],
+)
+def test_forged_evidence_is_rejected(actor, details, problem):
+    assert problem in (evidence_problem(GENESIS, actor, DETAILS | details) or "")
+
+
+def invalid_batch(signer: int = 0, epoch: int = 0):
+    body = make_batch(epoch, 0, [b"\xc0"], 1, number=3, signer=(GENESIS.domain(), KEYS[signer].sign))
+    return batch_invalid(GENESIS.config, 7, body)
+
+
+def problem_with(actors, details) -> str | None:
+    history = History()
+    history.add_chain(GENESIS, ())
+    written = entry(1, action=AuditAction.BATCH_INVALID, actors=actors, details=details, anchor=start_anchor(GENESIS))
+    return history.problem(written, "a log")
+
+
+def test_the_entry_of_an_invalid_batch_has_the_signature_of_its_origin():
+    event = invalid_batch()
+    assert (event.action, event.actors, event.details["height"]) == (AuditAction.BATCH_INVALID, (ACCUSED,), 7)
+    assert problem_with(event.actors, event.details) is None
+
+
+@pytest.mark.parametrize(
+    ("actors", "details", "problem"),
+    [
+        ((), {}, "names no member"),
+        ((Actor("member", "n1", KEYS[1].public_key.hex()),), {}, "n1 has not signed"),
+        ((ACCUSED,), invalid_batch(signer=1).details, "n0 has not signed"),
+        ((ACCUSED,), {"blob": "00" * 32}, "n0 has not signed"),
+        ((ACCUSED,), invalid_batch(epoch=1).details, "cannot be read"),
+        ((ACCUSED,), {"header": "c1"}, "cannot be read"),
+        ((ACCUSED,), {"blob": 7}, "cannot be read"),
+    ],
+)
+def test_a_forged_entry_of_an_invalid_batch_is_rejected(actors, details, problem):
+    assert problem in (problem_with(actors, {**invalid_batch().details, **details}) or "")
+
+
+def test_an_invented_commit_at_the_height_of_an_expiry_is_not_recorded():
+    genesis, machine = governed(), ChangeStateMachine()
+    real, invented = change_of(genesis), change_of(genesis, allow_missing=True)
+    machine.take(1, ProposeChange(0, request_of(genesis, real)))
+    before = machine.state
+    commit = CommitChange(0, invented, signed(genesis, invented.config, ready_statement(1, invented.digest())))
+    machine.take(real.expires, commit)
+    event = log_followed(genesis.config, Followed(real.expires, commit, before, machine.state))
+    assert event is not None
+    assert event.action is AuditAction.CHANGE_EXPIRED

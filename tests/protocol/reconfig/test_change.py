@@ -1,0 +1,129 @@
+"""What operators may ask for, and with whose signatures."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from msgspec.structs import replace
+
+from bftkit.core.certificate import QuorumCertificate
+from bftkit.core.epoch import Limits, Operators, Revocation
+from bftkit.core.membership import Member
+from bftkit.core.quorum import FaultModel
+from bftkit.protocol.reconfig.change import authority_problem, cancel_statement, change_problem, present_engine
+from bftkit.protocol.wire.auth import SigningKey
+from tests.replication.replica.epochs.changes import OPERATOR, change_of, governed, next_config, request_of
+from tests.replication.replica.parts import KEYS
+
+GENESIS = governed()
+MEMBERS = GENESIS.config.members
+KEY = OPERATOR.public_key
+
+
+def test_engine_members_and_weights_can_be_changed():
+    heavier = tuple(replace(member, weight=2) for member in MEMBERS)
+    more = (*MEMBERS, Member("n4", KEYS[4].public_key))
+    for fields in ({}, {"members": heavier}, {"members": more}, {"operators": Operators((KEY, KEYS[4].public_key), 2)}):
+        assert change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, **fields))) is None
+
+
+REFUSED = {
+    "the same epoch": ({"epoch": 0}, "the next one is 1"),
+    "an epoch left out": ({"epoch": 2}, "the next one is 1"),
+    "another cluster": ({"cluster": "another"}, "another cluster"),
+    "another group": ({"group": 1}, "another cluster or group"),
+    "other limits": ({"limits": Limits(checkpoint_interval=7)}, "checkpoint_interval cannot change"),
+    "another application": ({"application": "Bank"}, "the application of a running group cannot be changed"),
+    "nothing": ({"engine": "scripted"}, "nothing would change"),
+    "no members": ({"members": ()}, "at least one member"),
+    "a member twice": ({"members": (*MEMBERS, MEMBERS[0])}, "one name"),
+    "a key that is none": ({"members": (*MEMBERS[:3], Member("n3", b"short"))}, "the minimum is 32"),
+    "a name that no node can have": ({"learners": (Member("n4\x1b[2K", KEYS[4].public_key),)}, "a name has 1 to 63"),
+    "an operator twice": ({"operators": Operators((KEY, KEY))}, "listed twice"),
+    "an operator without a key": ({"operators": Operators((b"short",))}, "the minimum is 32"),
+    "an operator whose signatures bind nothing": ({"operators": Operators((bytes(32),))}, "small order"),
+    "more operators than there are": ({"operators": Operators((KEY,), 2)}, "2 operators must agree"),
+    "no operator is enough": ({"operators": Operators((KEY,), 0)}, "0 operators must agree"),
+    "too few members": ({"members": MEMBERS[:3]}, "that takes 4"),
+    "an engine that tolerates crashes only": ({"fault_model": FaultModel.CRASH}, "allow_downgrade"),
+}
+
+
+@pytest.mark.parametrize(("fields", "reason"), REFUSED.values(), ids=REFUSED.keys())
+def test_an_invalid_change_is_refused_with_the_reason(fields, reason):
+    problem = change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, **fields)))
+    assert problem is not None
+    assert reason in problem
+
+
+def test_the_version_of_the_application_can_only_rise():
+    upgraded = replace(GENESIS, config=replace(GENESIS.config, application_version=2))
+    for version, reason in ((1, "the group runs version 2 of its application"), (2, None), (3, None)):
+        problem = change_problem(upgraded, change_of(upgraded, next_config(upgraded, application_version=version)))
+        assert problem is None if reason is None else reason in (problem or "")
+
+
+FALLBACKS = {
+    "the present engine": ({}, None),
+    "one that tolerates crashes only": (
+        {"fault_model": FaultModel.CRASH},
+        "the engine to fall back to: .* allow_downgrade",
+    ),
+    "no patience": ({"after_ms": 10}, "after 1000 ms at the earliest"),
+}
+
+
+@pytest.mark.parametrize(("fields", "reason"), FALLBACKS.values(), ids=FALLBACKS.keys())
+def test_the_engine_to_fall_back_to_must_be_one_that_the_group_could_have_now(fields, reason):
+    fallback = replace(present_engine(GENESIS.config, 5_000), **fields)
+    problem = change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, fallback=fallback)))
+    assert re.search(reason, problem or "") if reason else problem is None
+
+
+@pytest.mark.parametrize("time_ms", [-1, 1 << 48, 1 << 63])
+def test_a_time_without_a_date_is_refused(time_ms):
+    """Every member tells what it waits for, as a date."""
+    assert "not_before_ms must be" in (change_problem(GENESIS, change_of(GENESIS, not_before_ms=time_ms)) or "")
+
+
+def test_a_group_becomes_crash_tolerant_only_if_the_request_allows_it():
+    config = next_config(GENESIS, fault_model=FaultModel.CRASH)
+    assert change_problem(GENESIS, change_of(GENESIS, config, allow_downgrade=True)) is None
+
+
+def test_a_change_that_leaves_no_fault_tolerance_is_refused():
+    genesis = governed(3, FaultModel.CRASH)
+    config = next_config(genesis, fault_model=FaultModel.BYZANTINE)
+    problem = change_problem(genesis, change_of(genesis, config, allow_downgrade=True))
+    assert problem == "3 members survive no byzantine fault: that takes 4"
+
+
+def test_the_digest_of_a_change_covers_all_fields():
+    changes = [change_of(GENESIS), change_of(GENESIS, expires=7), change_of(GENESIS, at=7)]
+    changes += [change_of(GENESIS, allow_missing=True), change_of(GENESIS, allow_downgrade=True)]
+    assert len({change.digest() for change in changes}) == len(changes)
+    assert cancel_statement(changes[0].digest()) != changes[0].statement()
+
+
+def test_a_request_needs_as_many_signatures_as_the_threshold():
+    second = SigningKey(b"p" * 32)
+    genesis = governed(operators=(OPERATOR, second))
+    change = change_of(genesis)
+    both = request_of(genesis, change, (second, OPERATOR)).authority
+    assert authority_problem(genesis.config, change.statement(), both) is None
+    one = request_of(genesis, change, (OPERATOR,)).authority
+    assert authority_problem(genesis.config, change.statement(), one) == "1 signatures where 2 are needed"
+    problem = authority_problem(genesis.config, cancel_statement(change.digest()), both)
+    assert problem == "the operators have signed something else"
+
+
+def test_a_group_without_operators_cannot_be_changed():
+    config, statement = governed(operators=()).config, change_of(GENESIS).statement()
+    assert "no operators" in str(authority_problem(config, statement, QuorumCertificate.of(statement, {}, 0)))
+
+
+def test_a_change_whose_transition_fits_into_no_message_is_refused():
+    revoked = tuple(Revocation(f"client-{number}", bytes(32), 1) for number in range(1_500))
+    assert change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, revoked=revoked[:900]))) is None
+    assert "may take 49,152" in str(change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, revoked=revoked))))

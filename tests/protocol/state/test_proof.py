@@ -1,0 +1,82 @@
+"""A proof shows the value of one key or its absence, and nothing else can be made of it."""
+
+import tracemalloc
+from contextlib import suppress
+
+import pytest
+
+from bftkit.errors import StateDamaged
+from bftkit.protocol.state.nodes import PIECE_BYTES
+from bftkit.protocol.state.proof import prove_value, proved_value
+from tests.protocol.state.states import checkpoint_of, flipped, rows_with, sample
+
+CONTENT = sample(400, has_pieces=True) | {b"empty": b"", b"one whole piece": bytes(PIECE_BYTES)}
+ABSENT = [b"absent %d" % number for number in range(50)]
+
+
+def prover(content):
+    rows = rows_with(content)
+    return checkpoint_of(rows.trees), lambda key: prove_value(rows.nodes, rows.trees, key)
+
+
+@pytest.mark.parametrize("content", [{}, sample(1), sample(3, 4_000), CONTENT], ids=len)
+def test_every_row_and_every_absence_is_proved(content):
+    checkpoint, prove = prover(content)
+    for key in (*content, *ABSENT):
+        assert proved_value(checkpoint, key, prove(key)) == content.get(key)
+
+
+def test_a_proof_shows_no_other_key_or_value():
+    content = sample(10)
+    _, prove = prover(content)
+    for key in (*content, ABSENT[0]):
+        shown = b"".join(prove(key))
+        assert [each for each, value in content.items() if each in shown or value[:16] in shown] == [key] * (
+            key in content
+        )
+
+
+def test_the_proof_of_one_key_says_nothing_false_of_another():
+    content = sample(40)
+    checkpoint, prove = prover(content)
+    for proof in map(prove, (*content, *ABSENT[:10])):
+        for key in (*content, *ABSENT[:10]):
+            with suppress(StateDamaged):
+                assert proved_value(checkpoint, key, proof) == content.get(key)
+
+
+def test_a_proof_of_another_state_is_refused():
+    checkpoint, _ = prover(sample(3))
+    with pytest.raises(StateDamaged):
+        proved_value(checkpoint, b"a", prover(sample(3) | {b"a": b"forged"})[1](b"a"))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("key", [b"row 000007", b"long", ABSENT[0]])
+def test_an_altered_proof_is_refused_or_says_the_same(key):
+    checkpoint, prove = prover(CONTENT)
+    proof = prove(key)
+    for at, step in enumerate(proof):
+        for wrong in (proof[:at], proof[:at] + proof[at + 1 :], [*proof[:at], step[:-1], *proof[at + 1 :]]):
+            with suppress(StateDamaged):
+                assert proved_value(checkpoint, key, wrong) == CONTENT.get(key)
+        with pytest.raises(StateDamaged):
+            proved_value(checkpoint, key, proof[:at])
+        for place in range(0, len(step), 1 + len(step) // 300):
+            with suppress(StateDamaged):
+                altered = [*proof[:at], flipped(step, place, place % 8), *proof[at + 1 :]]
+                assert proved_value(checkpoint, key, altered) == CONTENT.get(key)
+
+
+@pytest.mark.parametrize(
+    "leaf", [b"\xdd\xff\xff\xff\xff", b"\xdd\x01\x00\x00\x00", b"\x91" * 100_000, b"\x90", b"\xc1"], ids=range(5)
+)
+def test_a_hostile_leaf_is_refused_with_little_memory(leaf):
+    checkpoint, prove = prover(sample(3))
+    tracemalloc.start()
+    try:
+        with pytest.raises(StateDamaged):
+            proved_value(checkpoint, b"a", [*prove(b"a")[:-1], leaf])
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()

@@ -1,0 +1,128 @@
+"""Each chunk of a state is verified against the checkpoint, so a source can send nothing but the truth."""
+
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from bftkit.errors import StateDamaged
+from bftkit.protocol.state.database import MemoryDatabase
+from bftkit.protocol.state.stream import chunk_of, load, verify_chunk, verify_stream
+from tests.protocol.state.states import (
+    CountingDatabase,
+    checkpoint_of,
+    content_of,
+    flipped,
+    rows_with,
+    sample,
+    stored,
+    view_of,
+)
+
+
+class Source:
+    def __init__(self, content, chunk_bytes=1_000):
+        self.rows = rows_with(content)
+        self.trees = self.rows.flush({b"height": b"7"} if content else {})
+        self.checkpoint, self.head = checkpoint_of(self.trees), self.trees.head(chunk_bytes)
+        self.stream = b"".join(self.rows.stream())
+
+    def chunk(self, number, shift=0):
+        start = number * self.head.chunk_bytes + shift
+        return chunk_of(self.rows.nodes, self.trees, start, start + self.head.chunk_bytes)
+
+    def accepts(self, number, chunk, proof):
+        return verify_chunk(self.checkpoint, self.head, number, chunk, proof)
+
+
+@pytest.mark.parametrize(
+    ("count", "chunk_bytes"), [(0, 1), (0, 999), (2, 1), (40, 41), (40, 656), (600, 4_096), (600, 1 << 20)]
+)
+def test_every_chunk_is_verified_and_together_they_are_the_stream(count, chunk_bytes):
+    source = Source(sample(count, has_pieces=count > 100), chunk_bytes)
+    chunks = list(map(source.chunk, range(source.head.chunks)))
+    assert all(source.accepts(number, *chunk) for number, chunk in enumerate(chunks))
+    assert b"".join(data for data, _ in chunks) == source.stream
+    assert len(source.stream) == source.head.size
+    verify_stream([data for data, _ in chunks], source.checkpoint)
+
+
+def test_any_altered_byte_of_a_chunk_or_its_proof_is_refused():
+    source = Source(sample(60, 50))
+    for number in (0, 1, source.head.chunks - 1):
+        data, proof = source.chunk(number)
+        parts = [data, *proof]
+        for which, part in enumerate(parts):
+            for place in range(len(part)):
+                altered = [flipped(part, place, place % 8) if at == which else each for at, each in enumerate(parts)]
+                assert not source.accepts(number, altered[0], altered[1:]), (number, which, place)
+
+
+def test_true_bytes_at_another_place_are_refused():
+    source = Source(sample(60))
+    for number in range(1, source.head.chunks - 1):
+        data, (before, after) = source.chunk(number)
+        whole = before + data + after
+        for cut in (len(before) - 1, len(before) + 1):
+            end = cut + len(data)
+            assert not source.accepts(number, whole[cut:end], (whole[:cut], whole[end:]))
+        assert not source.accepts(number, *source.chunk(number, shift=1))
+        assert not any(source.accepts(other, data, (before, after)) for other in (-1, number - 1, number + 1, 1 << 60))
+
+
+def test_a_malformed_proof_is_refused():
+    source = Source(sample(60))
+    data, (before, after) = source.chunk(3)
+    for proof in [(), (before,), (before, after, b""), (after, before), (b"", b""), (before, after + b"\x00")]:
+        assert not source.accepts(3, data, proof)
+    assert not source.accepts(3, data[:-1], (before, data[-1:] + after))
+    assert not source.accepts(3, *Source(sample(61)).chunk(3))
+
+
+def test_a_false_size_is_refused_at_the_first_chunk():
+    source = Source(sample(60))
+    chunk, head = source.chunk(0), source.head
+    for false in ({"size": head.size + 1}, {"size": head.size - 1}, {"size": 1 << 60}, {"chunk_bytes": 0}):
+        assert not verify_chunk(source.checkpoint, replace(head, **false), 0, *chunk)
+
+
+def test_a_chunk_costs_its_size_and_not_that_of_the_state():
+    database, rows, _ = stored(sample(5_000))
+    _, proof = chunk_of(rows.nodes, rows.trees, 500_000, 510_000)
+    assert database.reads < 40
+    assert sum(map(len, proof)) < 20_000
+
+
+def test_a_damaged_row_is_not_served():
+    database, rows, _ = stored({b"a": bytes(100)})
+    number = max(database.blobs)
+    database.blobs[number] = flipped(database.blobs[number], len(database.blobs[number]) - 50)
+    with pytest.raises(StateDamaged):
+        chunk_of(rows.nodes, rows.trees, 0, 1_000)
+
+
+@pytest.mark.parametrize("count", [0, 1, 600])
+def test_a_loaded_stream_is_the_same_state(count, monkeypatch):
+    monkeypatch.setattr("bftkit.protocol.state.stream.LOADED_BYTES", 10_000)
+    monkeypatch.setattr("bftkit.protocol.state.stream.LOADED_KEY_BYTES", 20_000)
+    content = sample(count, has_pieces=count > 100)
+    source, database = Source(content), CountingDatabase()
+    _, trees = load(database, (memoryview(source.stream)[at : at + 777] for at in range(0, len(source.stream), 777)))
+    database.close()
+    rows = view_of(database, trees)
+    assert trees.are_of(source.checkpoint)
+    assert (content_of(rows), b"".join(rows.stream())) == (content, source.stream)
+
+
+def test_a_wrong_stream_is_neither_verified_nor_loaded_as_the_certified_state():
+    source, random = Source(sample(60, 50)), Random(0)
+    stream = source.stream
+    places = [*range(100), *random.sample(range(len(stream)), 200)]
+    for wrong in (b"", stream[:-1], stream + b"\x00", *(flipped(stream, at, at % 8) for at in places)):
+        with pytest.raises(StateDamaged):
+            verify_stream([wrong], source.checkpoint)
+        try:
+            _, trees = load(MemoryDatabase(), [wrong])
+        except StateDamaged:
+            continue
+        assert not trees.are_of(source.checkpoint)

@@ -1,0 +1,142 @@
+"""Ed25519 signatures: the edge cases on which libraries differ follow ZIP-215."""
+
+import pickle
+from hashlib import sha512
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from bftkit.errors import ConfigurationError
+from bftkit.protocol.wire.auth import SignatureVerifier, SigningKey, verify
+
+KEY = SigningKey(bytes(range(32)))
+OTHER = SigningKey(b"\x07" * 32)
+STATEMENT = b"statement"
+SIGNATURE = KEY.sign(STATEMENT)
+
+
+GROUP_ORDER = 2**252 + 27742317777372353535851937790883648493
+"""L, the order of the base point."""
+FIELD_PRIME = 2**255 - 19
+IDENTITY = (1).to_bytes(32, "little")
+IDENTITY_NOT_CANONICAL = (FIELD_PRIME + 1).to_bytes(32, "little")
+IDENTITY_WITH_A_SIGN = (1 | 1 << 255).to_bytes(32, "little")
+"""The x coordinate of the identity is 0, which has no sign."""
+TORSION = bytes.fromhex("26e8958fc2b227b045c3f489f2ef98f0d5dfac05d3c63339b13802886d53fc05")
+"""A point of order 8."""
+
+
+@pytest.mark.parametrize("point", [IDENTITY, IDENTITY_NOT_CANONICAL, IDENTITY_WITH_A_SIGN, TORSION])
+def test_the_cofactored_equation_decides_for_every_encoding_of_a_point(point):
+    """ZIP-215: [8][S]B = [8]R + [8][k]A, where A and R may have non-canonical encodings. RFC 8032 leaves it open."""
+    assert verify(point, STATEMENT, IDENTITY + bytes(32))
+    assert verify(IDENTITY, STATEMENT, point + bytes(32))
+
+
+def test_a_commitment_of_small_order_is_accepted_under_an_ordinary_key():
+    """R = a point of order 8, S = k a: valid with the cofactor, invalid without it."""
+    scalar, public_key = secret_scalar(KEY), KEY.public_key
+    k = int.from_bytes(sha512(TORSION + public_key + STATEMENT).digest(), "little")
+    assert verify(public_key, STATEMENT, TORSION + (k * scalar % GROUP_ORDER).to_bytes(32, "little"))
+
+
+def secret_scalar(key):
+    """Return the private scalar (RFC 8032 §5.1.5)."""
+    half = int.from_bytes(sha512(key.seed()).digest()[:32], "little")
+    return half & ~7 & ((1 << 254) - 1) | 1 << 254
+
+
+@pytest.mark.parametrize("length", [0, 31, 33])
+def test_keys_of_another_length_verify_nothing(length):
+    assert not verify(bytes(length), STATEMENT, SIGNATURE)
+
+
+def test_keys_off_the_curve_verify_nothing():
+    assert not verify((2).to_bytes(32, "little"), STATEMENT, IDENTITY + bytes(32))
+
+
+def test_a_signature_holds_for_its_key_and_statement_only():
+    assert verify(KEY.public_key, STATEMENT, SIGNATURE)
+    assert not verify(OTHER.public_key, STATEMENT, SIGNATURE)
+    assert not verify(KEY.public_key, STATEMENT + b"!", SIGNATURE)
+
+
+@pytest.mark.parametrize("multiple", range(1, 16))
+def test_a_signature_with_s_of_l_or_more_is_refused(multiple):
+    s = int.from_bytes(SIGNATURE[32:], "little") + multiple * GROUP_ORDER
+    if s < 2**256:
+        assert not verify(KEY.public_key, STATEMENT, SIGNATURE[:32] + s.to_bytes(32, "little"))
+
+
+@given(st.binary(max_size=70), st.binary(max_size=40), st.binary(max_size=130))
+def test_no_bytes_make_verification_raise(public_key, statement, signature):
+    assert not verify(public_key, statement, signature)
+    assert not verify(KEY.public_key, statement, signature)
+
+
+@given(st.binary(min_size=32, max_size=32))
+def test_no_key_of_the_right_length_makes_verification_raise(public_key):
+    assert not verify(public_key, STATEMENT, SIGNATURE)
+
+
+@given(st.integers(0, 511))
+def test_any_flipped_bit_breaks_a_signature(bit):
+    changed = bytearray(SIGNATURE)
+    changed[bit // 8] ^= 1 << bit % 8
+    assert not verify(KEY.public_key, STATEMENT, bytes(changed))
+
+
+def test_reprs_pickles_and_errors_do_not_contain_the_signing_key():
+    assert KEY.seed().hex() not in repr(KEY)
+    assert KEY.public_key.hex()[:16] in repr(KEY)
+    with pytest.raises(ConfigurationError):
+        pickle.dumps(KEY)
+
+
+def test_generated_keys_differ_and_are_restored_from_their_seeds():
+    first, second = SigningKey.generate(), SigningKey.generate()
+    assert first.public_key != second.public_key
+    assert SigningKey(first.seed()).public_key == first.public_key
+
+
+def test_a_short_seed_is_refused():
+    with pytest.raises(ConfigurationError, match="32 bytes, not 31"):
+        SigningKey(bytes(31))
+
+
+def test_the_verifier_checks_each_valid_signature_once():
+    verifier = SignatureVerifier()
+    claims = [(key.public_key, STATEMENT, key.sign(STATEMENT)) for key in (KEY, OTHER)]
+    assert [verifier.verify(*claim) for claim in claims] == [True, True]
+    assert (verifier.hits, verifier.misses) == (0, 2)
+    assert [verifier.verify(*claim) for claim in claims] == [True, True]
+    assert (verifier.hits, verifier.misses) == (2, 2)
+
+
+def test_the_verifier_caches_only_valid_signatures():
+    verifier = SignatureVerifier()
+    good = (KEY.public_key, STATEMENT, SIGNATURE)
+    bad = (OTHER.public_key, STATEMENT, SIGNATURE)
+    other_statement = (KEY.public_key, b"another", SIGNATURE)
+    assert [verifier.verify(*claim) for claim in [good, bad, other_statement, good]] == [True, False, False, True]
+    assert len(verifier) == 1
+    assert not verifier.verify(*bad)
+
+
+def test_a_signature_verified_elsewhere_is_not_verified_again():
+    verifier = SignatureVerifier()
+    verifier.add(KEY.public_key, STATEMENT, SIGNATURE)
+    assert verifier.verify(KEY.public_key, bytes(bytearray(STATEMENT)), SIGNATURE)
+    assert (verifier.hits, verifier.misses) == (1, 0)
+
+
+def test_the_verifier_is_bounded_and_keeps_the_newest():
+    verifier = SignatureVerifier(capacity=8)
+    claims = [(KEY.public_key, b"%d" % number, KEY.sign(b"%d" % number)) for number in range(50)]
+    for claim in claims:
+        assert verifier.verify(*claim)
+        assert len(verifier) <= 8
+    before = verifier.misses
+    assert [verifier.verify(*claim) for claim in claims[-4:]] == [True] * 4
+    assert verifier.misses == before

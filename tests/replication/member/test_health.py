@@ -1,0 +1,67 @@
+"""What a member tells its clients and its operator about its health."""
+
+import pytest
+
+from bftkit.replication.member.catching_up import BEHIND_CHECKS
+from bftkit.replication.member.effects import Announce, AnnounceLead, Sampled
+from bftkit.replication.member.health import CATCHING_UP, CHECK_MS, HEARS_TOO_FEW, STALL_MS, QuorumLostReport
+from tests.replication.member.parts import Driven, Group, only
+
+
+def available(engine: str) -> Driven:
+    group = Group(engine, 4)
+    group.open_session(group.members[0], bytes(16))
+    group.wait(2_000)
+    assert only(Announce, group.members[0].turn(Sampled())) == [Announce("")]
+    return group.members[0]
+
+
+def checks(driven: Driven, count: int) -> list:
+    produced = []
+    for _ in range(count):
+        driven.now += CHECK_MS
+        produced += driven.turn(Sampled())
+    return produced
+
+
+@pytest.mark.parametrize(("ahead", "lags"), [((1,), False), ((1, 2), True)])
+def test_a_member_that_lags_tells_its_clients_and_votes_late_but_one_liar_cannot_cause_that(ahead, lags):
+    driven = available("hotstuff")
+    for peer in ahead:
+        driven.replica.peers.expect(peer, 1_000)
+    assert only(Announce, checks(driven, BEHIND_CHECKS + 1)) == [Announce(CATCHING_UP)] * lags
+    assert driven.member.egress._delays_votes == lags
+
+
+def test_clients_are_told_of_a_stall_once_and_of_its_end():
+    driven = available("pbft")
+    produced = driven.turn(Sampled("stalled for 2 s"), Sampled("stalled for 3 s"), Sampled())
+    assert only(Announce, produced) == [Announce("stalled for 2 s"), Announce("")]
+
+
+def test_a_lost_quorum_is_announced_at_once_and_reported_once_if_it_lasts():
+    driven = available("pbft")
+    for peer in ("n1", "n2"):
+        driven.member.link(peer, is_up=False)
+    produced = checks(driven, STALL_MS // CHECK_MS)
+    assert (only(Announce, produced), only(QuorumLostReport, produced)) == ([Announce(HEARS_TOO_FEW)], [])
+    assert len(only(QuorumLostReport, checks(driven, 50))) == 1
+
+
+@pytest.mark.parametrize(("engine", "says_so"), [("raft", True), ("pbft", False)])
+def test_only_the_leader_of_a_crash_tolerant_group_says_that_it_leads(engine, says_so):
+    group = Group(engine, 4)
+    for driven in group.members:
+        driven.turn(Sampled(), Sampled())
+        assert driven.of(AnnounceLead) == [AnnounceLead(True)] * (says_so and driven is group.leader)
+
+
+@pytest.mark.parametrize("epoch_is_over", [False, True])
+def test_a_leader_without_followers_reports_it_unless_its_epoch_is_over(epoch_is_over):
+    leader = Group("raft", 3).leader
+    leader.turn(Sampled())
+    if epoch_is_over:
+        leader.replica.epoch_end.position = leader.replica.commits.position
+    reports = only(QuorumLostReport, checks(leader, 30))
+    assert leader.replica.engine.status().leader is None
+    assert any("no longer leads" in report.detail for report in reports) != epoch_is_over
