@@ -12,7 +12,7 @@ import pytest
 from bftkit.core.channel import CLIENTS, PROPOSALS, PriorityChannel
 from bftkit.core.inputs import BatchesAvailable, Received
 from bftkit.core.outputs import Commit
-from bftkit.core.shard_router import CACHED_LANES, ShardRouter
+from bftkit.core.shard_router import CACHED_SHARDS, ShardRouter
 from bftkit.core.statement import Statement
 from bftkit.core.votes import VoteTally
 from bftkit.host.storage.files import FileStorage
@@ -28,7 +28,7 @@ MEMBERS = 4
 QUORUM = 3
 REFS = (batch("one"),)
 DIGEST = proposal_digest(REFS)
-LANES = 4
+SHARDS = 4
 STEP_BYTES = 353
 """The length of the log record with which a PBFT replica commits."""
 
@@ -75,11 +75,11 @@ def test_a_backup_decides_a_position(benchmark):
     assert [output.position for output in outputs if isinstance(output, Commit)] == [1]
 
 
-@pytest.mark.parametrize("ids", [1, 2 * CACHED_LANES], ids=["seen-before", "new"])
-def test_a_message_finds_its_lane(benchmark, ids):
-    router = ShardRouter(LANES)
+@pytest.mark.parametrize("ids", [1, 2 * CACHED_SHARDS], ids=["seen-before", "new"])
+def test_a_message_finds_its_shard(benchmark, ids):
+    router = ShardRouter(SHARDS)
     proposals = itertools.cycle([hashlib.sha256(str(number).encode()).digest() for number in range(ids)])
-    assert 0 <= benchmark(lambda: router.lane(next(proposals))) < LANES
+    assert 0 <= benchmark(lambda: router.shard_of(next(proposals))) < SHARDS
 
 
 @pytest.mark.parametrize("items", [1, 64])

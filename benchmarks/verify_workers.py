@@ -11,7 +11,7 @@ import anyio
 import anyio.lowlevel
 
 from bftkit.node.cores import cores
-from bftkit.node.lane_workers import LaneWorkers
+from bftkit.node.signature_workers import SignatureWorkers
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.replication.member.effects import Verified, Verify
 from tests.replication.member.parts import Driven, only
@@ -24,20 +24,20 @@ ROUNDS = 15
 
 async def _measure(count: int) -> None:
     keys = [SigningKey.generate() for _ in range(CLIENTS)]
-    driven = Driven(lanes=count)
+    driven = Driven(workers=count)
     member, answered = driven.member, anyio.Event()
     lines = [driven.connect(key) for key in keys]
 
     def done(result: Verified) -> None:
-        member.lanes.verified(result)
+        member.pipeline.verified(result)
         answered.set()
 
-    workers = LaneWorkers(count, driven.settings, done)
+    workers = SignatureWorkers(count, driven.settings, done)
     rates, shares = [], []
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(workers.run)
-        for lane in range(count):
-            workers.verify(Verify(lane, [], []))  # a process starts with its first job
+        for shard in range(count):
+            workers.verify(Verify(shard, [], []))  # a process starts with its first job
         while len(workers.ready) < count:
             await anyio.sleep(0.01)
         for turn in range(ROUNDS):

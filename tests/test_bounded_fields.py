@@ -28,7 +28,12 @@ TRUSTED = {
             "app.execution.external_state",
             "replication.replica.recovery",
         ),
-        *("host.network.addresses.exchange", "node.groups.supervisor", "node.lane_process", "node.lane_workers"),
+        *(
+            "host.network.addresses.exchange",
+            "node.groups.supervisor",
+            "node.signature_process",
+            "node.signature_workers",
+        ),
         *("node.safety.", "node.signing.guard_log", "node.state.program_file", "protocol.state.versions", "web.tokens"),
     ),
     "types of the application, within the limits on commands and rows": (

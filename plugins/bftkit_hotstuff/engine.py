@@ -70,7 +70,7 @@ from bftkit_hotstuff.request_timers import (
     window_is_full,
 )
 from bftkit_hotstuff.state import State
-from bftkit_hotstuff.validation import check, claims, lane_key, references, window_length
+from bftkit_hotstuff.validation import check, claims, references, routing_key, window_length
 from bftkit_hotstuff.voting import on_vote, repeat_vote, try_vote
 
 Handler = Callable[[State, Any], list[EngineOutput]]
@@ -245,7 +245,7 @@ SPEC = EngineSpec(
     claims=claims,
     references=references,
     proposals=frozenset((Proposal, RelayedProposal)),
-    lane_key=lane_key,
+    routing_key=routing_key,
     commit_problem=commit_problem,
     is_redundant=is_redundant,
     suspects_leaders=True,

@@ -201,10 +201,10 @@ def references(message: HotStuffMessage) -> Iterable[BatchRef]:
     return ()
 
 
-def lane_key(message: HotStuffMessage) -> bytes:
-    """Return the lane of a message; messages in one lane are processed in order.
+def routing_key(message: HotStuffMessage) -> bytes:
+    """Return the shard of a message; messages in one shard are processed in order.
 
-    Each round's proposal and votes share a lane, and all other messages share another one.
+    Each round's proposal and votes share a shard, and all other messages share another one.
     """
     match message:
         case Proposal() | Vote():

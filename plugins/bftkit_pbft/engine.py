@@ -72,7 +72,7 @@ from bftkit_pbft.retransmission import (
     on_retransmit_timeout,
 )
 from bftkit_pbft.state import Slot, State
-from bftkit_pbft.validation import check, claims, commit_problem, lane_key, references
+from bftkit_pbft.validation import check, claims, commit_problem, references, routing_key
 from bftkit_pbft.view_change import (
     on_caught_up,
     on_members_away,
@@ -214,7 +214,7 @@ SPEC = EngineSpec(
     claims=claims,
     references=references,
     proposals=frozenset((PrePrepare,)),
-    lane_key=lane_key,
+    routing_key=routing_key,
     commit_problem=commit_problem,
     is_redundant=is_redundant,
     suspects_leaders=True,

@@ -186,10 +186,10 @@ def references(message: PbftMessage) -> Iterable[BatchRef]:
     return ()
 
 
-def lane_key(message: PbftMessage) -> bytes:
-    """Return the lane of a message; messages in one lane are processed in order.
+def routing_key(message: PbftMessage) -> bytes:
+    """Return the shard of a message; messages in one shard are processed in order.
 
-    Each position has a lane, and all messages about view changes share another one.
+    Each position has a shard, and all messages about view changes share another one.
     """
     match message:
         case PrePrepare() | Prepare() | CommitVote() | FetchProposal():

@@ -51,7 +51,7 @@ from bftkit_raft.recovery import restore, start_again
 from bftkit_raft.replication import on_append_accepted, on_append_rejected, propose, send_appends
 from bftkit_raft.state import Role, State
 from bftkit_raft.timers import ELECTION, HEARTBEAT, READ, RELAY, arm_timers, on_relay_timeout
-from bftkit_raft.validation import check, claims, commit_problem, lane_key, references, window_length
+from bftkit_raft.validation import check, claims, commit_problem, references, routing_key, window_length
 
 Handler = Callable[[State, Any], list[EngineOutput]]
 
@@ -167,7 +167,7 @@ SPEC = EngineSpec(
     claims=claims,
     references=references,
     proposals=frozenset((AppendEntries,)),
-    lane_key=lane_key,
+    routing_key=routing_key,
     commit_problem=commit_problem,
     signing={},
     window=window_length,

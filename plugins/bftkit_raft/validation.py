@@ -95,8 +95,8 @@ def references(message: RaftMessage) -> Iterable[BatchRef]:
     return ()
 
 
-def lane_key(message: RaftMessage) -> bytes:
-    """Return the lane of a message: one for all, so that they are processed in the order in which they were sent."""
+def routing_key(message: RaftMessage) -> bytes:
+    """Return the shard of a message: one for all, so that they are processed in the order in which they were sent."""
     return b"log"
 
 

@@ -28,18 +28,18 @@ class Ledger:
         self.read = [0] * WRITERS
         self.over = False
 
-    async def write(self, lane: int) -> None:
+    async def write(self, writer: int) -> None:
         while not self.over:
-            receipt = await self.client.submit(add(b"lane%d" % lane, 1), timeout=30)
-            self.written[lane] += 1
-            assert int(result(receipt.result).value) == self.written[lane], "executed once, and answered once"
+            receipt = await self.client.submit(add(b"writer%d" % writer, 1), timeout=30)
+            self.written[writer] += 1
+            assert int(result(receipt.result).value) == self.written[writer], "executed once, and answered once"
 
-    async def look(self, lane: int) -> None:
+    async def look(self, writer: int) -> None:
         while not self.over:
-            known = self.written[lane]
-            answer = await self.client.query(get(b"lane%d" % lane), timeout=30)
+            known = self.written[writer]
+            answer = await self.client.query(get(b"writer%d" % writer), timeout=30)
             assert int(result(answer).value or b"0") >= known
-            self.read[lane] += 1
+            self.read[writer] += 1
 
     async def progress(self) -> None:
         """Wait until every writer and reader has got more results."""
@@ -59,9 +59,9 @@ async def test_clients_continue_through_changes_of_the_fault_model(tmp_path, eng
         ledger = Ledger(client)
         with anyio.fail_after(60):
             async with anyio.create_task_group() as tasks:
-                for lane in range(WRITERS):
-                    tasks.start_soon(ledger.write, lane)
-                    tasks.start_soon(ledger.look, lane)
+                for writer in range(WRITERS):
+                    tasks.start_soon(ledger.write, writer)
+                    tasks.start_soon(ledger.look, writer)
                 await ledger.progress()
                 for engine in engines[1:]:
                     await swap(net, engine)
@@ -69,8 +69,8 @@ async def test_clients_continue_through_changes_of_the_fault_model(tmp_path, eng
                 ledger.over = True
             assert client._runtime._epochs.quorum.weak == (1 if engines[-1] == "raft" else 2)
             async with Client.open(net.folder) as second:
-                for lane, written in enumerate(ledger.written):
-                    assert int(result(await second.query(get(b"lane%d" % lane))).value) == written
+                for writer, written in enumerate(ledger.written):
+                    assert int(result(await second.query(get(b"writer%d" % writer))).value) == written
                 assert second._runtime._epochs.quorum == client._runtime._epochs.quorum
 
 

@@ -74,7 +74,7 @@ def test_only_an_overload_passes_by_itself():
 
 
 def test_all_sessions_of_a_client_avoid_a_silent_replica_for_a_while():
-    """Otherwise each session would lose a request to it, and lanes of callers would wait one after the other."""
+    """Otherwise each session would lose a request to it, and queues of callers would wait one after the other."""
     avoided = AvoidedReplicas()
     sessions = [ReplicaSelector(preferred, avoided) for preferred in range(4)]
     for session in sessions:

@@ -1,4 +1,4 @@
-"""The router: known answers of FNV-1a, and an even spread over the lanes."""
+"""The router: known answers of FNV-1a, and an even spread over the shards."""
 
 from hashlib import sha256
 from random import Random
@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bftkit.core.shard_router import ShardRouter, fnv1a_32, lane_of
+from bftkit.core.shard_router import ShardRouter, fnv1a_32, shard_of
 from bftkit.errors import ConfigurationError
 
 
@@ -27,20 +27,20 @@ def test_known_answers(data, expected):
 
 
 def test_the_high_half_is_folded_into_the_low_half():
-    assert lane_of(b"foobar", 1 << 16) == 0xBF9C ^ 0xF968
+    assert shard_of(b"foobar", 1 << 16) == 0xBF9C ^ 0xF968
 
 
 @given(st.binary(max_size=64), st.sampled_from([1, 2, 3, 8, 64]))
-def test_a_proposal_keeps_its_lane(proposal_id, lanes):
-    router = ShardRouter(lanes)
-    assert router.lane(proposal_id) == router.lane(bytes(proposal_id)) == lane_of(proposal_id, lanes)
-    assert 0 <= router.lane(proposal_id) < lanes
+def test_a_proposal_keeps_its_shard(proposal_id, shards):
+    router = ShardRouter(shards)
+    assert router.shard_of(proposal_id) == router.shard_of(bytes(proposal_id)) == shard_of(proposal_id, shards)
+    assert 0 <= router.shard_of(proposal_id) < shards
 
 
-@pytest.mark.parametrize("lanes", [0, -8, 1 << 17])
-def test_the_number_of_lanes_is_bounded(lanes):
+@pytest.mark.parametrize("shards", [0, -8, 1 << 17])
+def test_the_number_of_shards_is_bounded(shards):
     with pytest.raises(ConfigurationError):
-        ShardRouter(lanes)
+        ShardRouter(shards)
 
 
 def uuids(count):
@@ -57,16 +57,16 @@ IDS = {
     "digests": [sha256(b"%d" % number).digest() for number in range(8192)],
 }
 
-# Upper 0.1 % points of the chi-square distribution with lanes - 1 degrees of freedom.
+# Upper 0.1 % points of the chi-square distribution with shards - 1 degrees of freedom.
 CRITICAL = {2: 10.83, 3: 13.82, 8: 24.32, 16: 37.70, 64: 103.44}
 
 
-@pytest.mark.parametrize("lanes", CRITICAL)
+@pytest.mark.parametrize("shards", CRITICAL)
 @pytest.mark.parametrize("ids", IDS.values(), ids=IDS)
-def test_ids_spread_evenly(ids, lanes):
-    router = ShardRouter(lanes)
-    counts = [0] * lanes
+def test_ids_spread_evenly(ids, shards):
+    router = ShardRouter(shards)
+    counts = [0] * shards
     for proposal_id in ids:
-        counts[router.lane(proposal_id)] += 1
-    expected = len(ids) / lanes
-    assert sum((count - expected) ** 2 / expected for count in counts) < CRITICAL[lanes]
+        counts[router.shard_of(proposal_id)] += 1
+    expected = len(ids) / shards
+    assert sum((count - expected) ** 2 / expected for count in counts) < CRITICAL[shards]

@@ -77,7 +77,7 @@ _USUAL = Profile(
     session_reply_bytes=24, checkpoint_interval=4, snapshot_positions=8,
 )  # fmt: skip
 SETTINGS = {
-    "typed": replace(_USUAL, lanes=2),
+    "typed": replace(_USUAL, workers=2),
     "swaps": replace(_USUAL, swaps=2, signers=4),
     "governed": replace(_USUAL, governs=True),
     "absence": replace(_USUAL, crashes=2, down_ms=(200, 600)),

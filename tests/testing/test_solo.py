@@ -130,7 +130,7 @@ def test_messages_of_others_and_absurd_ones_are_refused():
     assert decoding_problem(Durable(0))
     assert not list(SPEC.claims(0, Durable(1)))
     assert not list(SPEC.references(Durable(1)))
-    assert len(SPEC.lane_key(Durable(-1))) == 8
+    assert len(SPEC.routing_key(Durable(-1))) == 8
     codec = Codec(SPEC.messages)
     assert codec.decode(codec.encode(Durable(3))) == Durable(3)
 

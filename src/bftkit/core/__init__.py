@@ -7,12 +7,15 @@ from bftkit.core.batch import BatchRef, CommittedBatch, Refs
 from bftkit.core.batch_queue import PendingBatches
 from bftkit.core.bounds import Digest, Number, Signature
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
+from bftkit.core.channel import PriorityChannel
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import ConsensusEngine, EngineContext, EngineSpec, EngineStatus, SigningRule
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.leader_schedule import LeaderSchedule, RoundRobin
 from bftkit.core.membership import Member, Membership
+from bftkit.core.pipeline import Ticket, WorkerPipeline
 from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.core.shard_router import ShardRouter
 from bftkit.core.statement import MemberSignature, SignedMessage, Statement, statement_bytes
 from bftkit.core.votes import Evidence, VoteTally
 
@@ -36,15 +39,19 @@ __all__ = [
     "Membership",
     "Number",
     "PendingBatches",
+    "PriorityChannel",
     "Quorum",
     "QuorumCertificate",
     "Refs",
     "RoundRobin",
+    "ShardRouter",
     "Signature",
     "SignedMessage",
     "SigningRule",
     "Statement",
+    "Ticket",
     "VoteTally",
+    "WorkerPipeline",
     "certificate_problem",
     "statement_bytes",
 ]

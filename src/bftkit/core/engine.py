@@ -175,7 +175,7 @@ def no_claims(sender: ReplicaIndex, message: Any) -> Iterable[MemberSignature]:
     return ()
 
 
-def one_lane(message: Any) -> bytes:
+def single_shard(message: Any) -> bytes:
     """Return the same key for every message."""
     return b""
 
@@ -227,7 +227,7 @@ class EngineSpec(msgspec.Struct, frozen=True):
     """Return every batch that a message names."""
     claims: Callable[[ReplicaIndex, Any], Iterable[MemberSignature]] = no_claims
     """Return every signed statement in a message, including those in nested certificates. The node verifies them."""
-    lane_key: Callable[[Any], bytes] = one_lane
+    routing_key: Callable[[Any], bytes] = single_shard
     """Return up to 32 bytes that identify the proposal a message is about. Receivers decode and verify messages with
     equal keys in order, and others in parallel."""
     commit_problem: Callable[[EngineContext, CommitEntry], str | None] = empty_proof_problem

@@ -1,7 +1,7 @@
-"""Map keys to the groups of a sharded cluster, and proposals to the lanes that verify their messages.
+"""Map keys to the groups of a sharded cluster, and proposals to the shards that verify their messages.
 
 Neither hash is keyed, so a client can choose keys that all fall into one group, and a Byzantine member proposal ids
-that all fall into one lane. That costs only speed: both have bounded queues.
+that all fall into one shard. That costs only speed: both have bounded queues.
 """
 
 from functools import lru_cache
@@ -16,8 +16,8 @@ ShardKey = str | bytes | int | UUID | tuple[Any, ...]
 FNV_OFFSET_BASIS = 0x811C9DC5
 FNV_PRIME = 0x01000193
 
-CACHED_LANES = 8192
-"""Proposal ids whose lane is cached: a hit costs 0.06 us, hashing 32 bytes in Python 3 us, and votes repeat ids."""
+CACHED_SHARDS = 8192
+"""Proposal ids whose shard is cached: a hit costs 0.06 us, hashing 32 bytes in Python 3 us, and votes repeat ids."""
 
 
 def fnv1a_32(data: bytes) -> int:
@@ -28,13 +28,13 @@ def fnv1a_32(data: bytes) -> int:
     return state
 
 
-def lane_of(proposal_id: bytes, lanes: int) -> int:
-    """Return the lane of a proposal, from 0 to `lanes` - 1.
+def shard_of(proposal_id: bytes, shards: int) -> int:
+    """Return the shard of a proposal, from 0 to `shards` - 1.
 
     The high half of the hash is folded into the low half first: the low bits of FNV-1a are weak on short, similar ids.
     """
     state = fnv1a_32(proposal_id)
-    return (state ^ state >> 16) % lanes
+    return (state ^ state >> 16) % shards
 
 
 def group_of(key: object, groups: int) -> int:
@@ -53,20 +53,20 @@ def group_of(key: object, groups: int) -> int:
 
 
 class ShardRouter:
-    """Distributes keys over `count` groups: ``ShardRouter(4).group_of("eve")``. A member uses one for its lanes.
+    """Distributes keys over `count` groups: ``ShardRouter(4).group_of("eve")``. A member uses one for its shards.
 
     Raises:
         ConfigurationError: `count` is not from 1 to 65,536.
     """
 
-    __slots__ = ("_lane", "count")
+    __slots__ = ("_shard", "count")
 
     def __init__(self, count: int) -> None:
         if not 1 <= count <= 1 << 16:
-            raise ConfigurationError(f"the number of groups or lanes must be from 1 to 65536, not {count}")
+            raise ConfigurationError(f"the number of groups or shards must be from 1 to 65536, not {count}")
         self.count: int = count
-        """Number of groups or lanes."""
-        self._lane = lru_cache(maxsize=CACHED_LANES)(lane_of)
+        """Number of groups or shards."""
+        self._shard = lru_cache(maxsize=CACHED_SHARDS)(shard_of)
 
     def group_of(self, key: ShardKey) -> int:
         """Return the group of a key, from 0, equal in every process and version; TypeError for other types.
@@ -76,6 +76,6 @@ class ShardRouter:
         """
         return group_of(key, self.count)
 
-    def lane(self, proposal_id: bytes) -> int:
-        """Return the lane of a proposal, from 0 to `count` - 1."""
-        return self._lane(proposal_id, self.count)
+    def shard_of(self, proposal_id: bytes) -> int:
+        """Return the shard of a proposal, from 0 to `count` - 1."""
+        return self._shard(proposal_id, self.count)

@@ -87,7 +87,7 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     max_observers: int = 1
     """Observers that the node serves at a time."""
     workers: int = 0
-    """Number of processes that verify signatures ahead of the event loop; each is a lane."""
+    """Number of processes that verify signatures ahead of the event loop."""
     uses_tls: bool | None = None
     """Whether connections use TLS; None if there are none over a network."""
     may_block: bool = False

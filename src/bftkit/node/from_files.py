@@ -53,11 +53,11 @@ from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.components import AuditParts, NodeComponents
 from bftkit.node.cores import cores
 from bftkit.node.frontend.client_listener import ClientListener
-from bftkit.node.lane_workers import workers_for
 from bftkit.node.reconfig.rotated_keys import KeyFiles, read_rotated_keys
 from bftkit.node.safety.data_folder import open_data_folder, prepare_data_folder
 from bftkit.node.safety.disk_space import free_bytes_in
 from bftkit.node.safety.first_start import FirstStart
+from bftkit.node.signature_workers import workers_for
 from bftkit.node.signing.link import SignerLink
 from bftkit.plugins import load_engine, load_engines
 from bftkit.protocol.reconfig.change import keys_of

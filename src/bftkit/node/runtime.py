@@ -50,7 +50,6 @@ from bftkit.node.health.monitor import HealthMonitor
 from bftkit.node.history.block_server import BlockServer
 from bftkit.node.history.store import BlockStore
 from bftkit.node.history.watches import Watches
-from bftkit.node.lane_workers import LaneWorkers
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.monitoring.certificate_events import watch_certificate
 from bftkit.node.monitoring.event_stream import EventStream, NodeEvents
@@ -68,6 +67,7 @@ from bftkit.node.safety.data_folder import damage_found
 from bftkit.node.safety.disk_space import measure_disk
 from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.node.safety.freeze import Freezer, refuse_rolled_back
+from bftkit.node.signature_workers import SignatureWorkers
 from bftkit.node.signing.link import SignerLink
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
 from bftkit.node.view import NodeView
@@ -336,7 +336,7 @@ class NodeRuntime(NodeTasks):
         replica, self._disk = self.replica, disk
         settings = replica.settings  # the log may have led to a later epoch
         self.member: MemberMachine = MemberMachine(
-            replica, executor, _environment(parts, verifier), clock.now_ms(), log.durable_index, lanes=parts.workers
+            replica, executor, _environment(parts, verifier), clock.now_ms(), log.durable_index, workers=parts.workers
         )
         self.apply_loop: ApplyLoop = ApplyLoop(
             executor, disk.bodies, disk.state, clock, self._on_applied, parts.hit, may_block=parts.may_block
@@ -347,7 +347,7 @@ class NodeRuntime(NodeTasks):
         self.freezer: Freezer = Freezer(parts, replica, self.apply_loop, disk)
         self.reads: LocalReads = LocalReads(self.apply_loop, driver.read, driver.done)
         self.changes: Changes = Changes(parts, self.member, driver.handle, self.audit, verifier.verify)
-        self.workers: LaneWorkers = LaneWorkers(parts.workers, settings, driver.done)
+        self.workers: SignatureWorkers = SignatureWorkers(parts.workers, settings, driver.done)
         spans = find_spans()
         self.traces: MemberTraces | None = None if spans is None else MemberTraces(spans, parts, replica, log)
         self.clients: ClientFrames = ClientFrames(

@@ -19,10 +19,10 @@ from bftkit.node.frontend.proofs import Prover
 from bftkit.node.health.monitor import HealthMonitor
 from bftkit.node.history.block_server import BlockServer
 from bftkit.node.history.watches import Watches
-from bftkit.node.lane_workers import LaneWorkers
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.node.safety.freeze import Freezer
+from bftkit.node.signature_workers import SignatureWorkers
 from bftkit.replication.member.member import MemberMachine
 from bftkit.replication.replica.replica import Replica
 
@@ -40,7 +40,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     blocks: BlockServer
     watches: Watches
     backups: BackupServer
-    workers: LaneWorkers
+    workers: SignatureWorkers
     changes: Changes
     audit: AuditRecorder
     freezer: Freezer

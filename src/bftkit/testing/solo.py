@@ -240,8 +240,8 @@ def references(message: Durable) -> Iterable[BatchRef]:
     return ()
 
 
-def lane_key(message: Durable) -> bytes:
-    """Return the lane of a message; one worker verifies the messages of a lane."""
+def routing_key(message: Durable) -> bytes:
+    """Return the shard of a message; one worker verifies the messages of a shard."""
     return message.position.to_bytes(8, "big", signed=True)
 
 
@@ -266,7 +266,7 @@ _SPEC = EngineSpec(
     check=check,
     claims=claims,
     references=references,
-    lane_key=lane_key,
+    routing_key=routing_key,
     commit_problem=commit_problem,
     signing={},
     window=window,

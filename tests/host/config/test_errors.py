@@ -9,16 +9,16 @@ def test_a_finding_shows_its_line_and_underlines_the_place():
         line=12,
         column=3,
         width=5,
-        source="  lanez = 8",
-        key="runtime.lanez",
-        message='unknown key "lanez" in [runtime]',
-        suggestion='did you mean "lanes"?',
+        source="  workerz = 8",
+        key="runtime.workerz",
+        message='unknown key "workerz" in [runtime]',
+        suggestion='did you mean "workers"?',
     )
     assert problem.render() == (
-        'net/bftkit.toml:12:3: error: unknown key "lanez" in [runtime]\n'
-        "   12 |   lanez = 8\n"
+        'net/bftkit.toml:12:3: error: unknown key "workerz" in [runtime]\n'
+        "   12 |   workerz = 8\n"
         "      |   ^^^^^\n"
-        '      = help: did you mean "lanes"?'
+        '      = help: did you mean "workers"?'
     )
 
 

@@ -119,7 +119,7 @@ MUTANTS = (
     ),
     Mutant(
         "accounts: invalid batches are cheap",
-        "A member pays for a rejected batch as for a full one: a lane may have verified its requests.",
+        "A member pays for a rejected batch as for a full one: a worker may have verified its requests.",
         "bftkit.replication.member.ingress:Ingress._take_frame",
         rewriting("FULL_US * is_body", "0"),
         fails(
@@ -161,10 +161,10 @@ MUTANTS = (
     ),
     Mutant(
         "accounts: relayed batches are verified ahead",
-        "Lanes verify only batches that come from their origin and will be taken.",
+        "Workers verify only batches that come from their origin and will be taken.",
         "bftkit.replication.member.ingress:Ingress._items",
         rewriting("made.origin == sender and self._replica.tracks.takes(made.epoch, sender, made.number)", "True"),
-        fails(test_accounts.test_lanes_verify_ahead_only_the_batches_that_come_from_their_origin_and_will_be_stored),
+        fails(test_accounts.test_workers_verify_ahead_only_the_batches_that_come_from_their_origin_and_will_be_stored),
     ),
     Mutant(
         "accounts: answers are free",

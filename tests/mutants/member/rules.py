@@ -123,11 +123,11 @@ MUTANTS = (
         (Schedules("raft", 3, READING),),
     ),
     Mutant(
-        "member: a late lane is waited for for ever",
+        "member: a late worker is waited for for ever",
         "A worker that is stuck costs time, but never a message (decision 0039).",
-        "bftkit.replication.member.lanes:Lanes._give_up",
+        "bftkit.replication.member.signature_pipeline:SignaturePipeline._on_timeout",
         doing_nothing,
-        (GroupTest(test_node.test_a_lane_that_never_answers_delays_a_member_once),),
+        (GroupTest(test_node.test_a_worker_that_never_answers_delays_a_member_once),),
     ),
     Mutant(
         "member: the origin does not reply",

@@ -23,7 +23,7 @@ from bftkit_hotstuff.messages import (
     Vote,
 )
 from bftkit_hotstuff.state import MAX_LINKS
-from bftkit_hotstuff.validation import check, claims, lane_key, references
+from bftkit_hotstuff.validation import check, claims, references, routing_key
 from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 from tests.plugins.hotstuff.parts import (
     batch,
@@ -71,7 +71,7 @@ def test_what_correct_members_say_passes(sender, message):
     assert check(CONTEXT, sender, message) is None
     for claim in claims(sender, message):
         assert claim.signature == signature_of(claim.signer, claim.statement)
-    assert lane_key(message)
+    assert routing_key(message)
 
 
 def stated(**fields) -> QuorumCertificate:

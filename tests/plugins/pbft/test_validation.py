@@ -28,7 +28,7 @@ from bftkit_pbft.messages import (
     ViewChangeName,
     proposal_digest,
 )
-from bftkit_pbft.validation import check, claims, commit_problem, lane_key, references
+from bftkit_pbft.validation import check, claims, commit_problem, references, routing_key
 from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 from tests.plugins.pbft.lone import new_view, prepared_at, signed, view_change
 from tests.plugins.pbft.parts import START, batch, checkpoint_at, context_of, signature_of
@@ -117,7 +117,7 @@ def test_what_correct_members_send_is_well_formed(sender, message):
     assert check(CONTEXT, sender, message) is None
     decoded = msgspec.msgpack.decode(canonical(message), type=SPEC.messages)
     assert decoded == message
-    assert isinstance(lane_key(message), bytes)
+    assert isinstance(routing_key(message), bytes)
 
 
 @pytest.mark.parametrize(("sender", "message", "words"), BAD)
@@ -172,10 +172,10 @@ def test_the_batches_that_a_message_names_are_listed():
     assert list(references(Prepare(0, 1, DA))) == []
 
 
-def test_messages_about_one_position_share_a_lane():
-    keys = {lane_key(message) for message in (PrePrepare(0, 7, (A,)), Prepare(1, 7, DA), CommitVote(2, 7, DA))}
+def test_messages_about_one_position_share_a_shard():
+    keys = {routing_key(message) for message in (PrePrepare(0, 7, (A,)), Prepare(1, 7, DA), CommitVote(2, 7, DA))}
     assert len(keys) == 1
-    assert lane_key(Prepare(0, 8, DA)) not in keys
+    assert routing_key(Prepare(0, 8, DA)) not in keys
 
 
 # --- Proofs of decisions --------------------------------------------------------------------------------------------

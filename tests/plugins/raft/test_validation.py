@@ -24,9 +24,9 @@ from bftkit_raft.validation import (
     check,
     claims,
     commit_problem,
-    lane_key,
     proof_of_term,
     references,
+    routing_key,
     term_of_proof,
     window_length,
 )
@@ -84,7 +84,7 @@ def test_what_a_member_may_say(message):
     assert check(CONTEXT, 1, message) is None
     assert check(CONTEXT, 0, message) is None, "to itself too"
     assert list(claims(1, message)) == []
-    assert len(lane_key(message)) > 0
+    assert len(routing_key(message)) > 0
 
 
 @pytest.mark.parametrize(("message", "problem"), BAD, ids=repr)

@@ -257,7 +257,7 @@ class Group:
         application: Callable[[], Any] = Journal,
         **options: Any,
     ) -> None:
-        """`verify` gets a member and a job of its lanes; without it, the workers never answer."""
+        """`verify` gets a member and a job of its workers; without it, the workers never answer."""
         limits = msgspec.structs.replace(LIMITS, checkpoint_interval=500, max_sessions=64, max_batch_bytes=65_536)
         genesis = genesis or genesis_of(size, limits, load_engine(engine))
         self.members = [

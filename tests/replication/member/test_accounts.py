@@ -165,7 +165,7 @@ def test_a_batch_too_far_ahead_is_charged_and_neither_verified_nor_stored():
     assert (driven.bodies, driven.counters.verified) == ({}, 0)
 
 
-def test_lanes_verify_ahead_only_the_batches_that_come_from_their_origin_and_will_be_stored():
+def test_workers_verify_ahead_only_the_batches_that_come_from_their_origin_and_will_be_stored():
     stage, own = Stage(), signed_batch()
     bodies = own, signed_batch(2), signed_batch(settings=AFTER), signed_batch(number=TOO_FAR)
     items = stage.ingress._items("n1", [frame_of(body) for body in bodies])

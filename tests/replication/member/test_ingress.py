@@ -155,7 +155,7 @@ def reenveloped(message, group: int = 0, epoch: int = 0, kind: int | None = None
     envelope = decode_envelope(frame.payload)
     whole = bytes(memoryview(envelope.body)) if body is None else body
     kind = envelope.kind if kind is None else kind
-    return Frame(frame.type, encode_envelope(group, epoch, envelope.lane_key, kind, whole))
+    return Frame(frame.type, encode_envelope(group, epoch, envelope.routing_key, kind, whole))
 
 
 def body_frame(body) -> Frame:

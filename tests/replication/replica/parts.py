@@ -145,7 +145,7 @@ def scripted_spec(
         check=lambda context, sender, message: None,
         claims=lambda sender, message: (),
         references=lambda message: (),
-        lane_key=lambda message: b"",
+        routing_key=lambda message: b"",
         commit_problem=lambda context, entry: "a bad proof" if entry.proof.links == b"bad" else None,
         signing=signing or {"vote": SigningRule(), "leave": SigningRule(guarded=False, raises_floor=0)},
         window=lambda context: window,

@@ -136,16 +136,16 @@ def hinting() -> EngineSpec:
             return [MemberSignature(sender, message.statement(), message.signature)]
         return PBFT.claims(sender, message)
 
-    def lane_key(message: Any) -> bytes:
-        return b"" if isinstance(message, Hint) else PBFT.lane_key(message)
+    def routing_key(message: Any) -> bytes:
+        return b"" if isinstance(message, Hint) else PBFT.routing_key(message)
 
     rules = {**PBFT.signing, "hint": SigningRule(guarded=False)}
     return broken(
-        PBFT, Hinting, messages=PBFT.messages | Hint, check=check, claims=claims, lane_key=lane_key, signing=rules
+        PBFT, Hinting, messages=PBFT.messages | Hint, check=check, claims=claims, routing_key=routing_key, signing=rules
     )
 
 
-def lane_key_of_four_bytes(message: Any) -> bytes:
+def routing_key_of_four_bytes(message: Any) -> bytes:
     return int(getattr(message, "position", 0)).to_bytes(4, "big")
 
 
@@ -431,7 +431,7 @@ BROKEN: dict[str, EngineSpec] = {
     "declared": broken(PBFT, window=lambda context: 1),
     "signing-rules": broken(PBFT, signing={kind: rule for kind, rule in PBFT.signing.items() if kind != "new-view"}),
     "options": broken(SOLO, options_type=LooseOptions),
-    "codec": broken(PBFT, lane_key=lambda message: bytes(33)),
+    "codec": broken(PBFT, routing_key=lambda message: bytes(33)),
     "claims": broken(PBFT, claims=first_claim_only),
     "sealed-fields": hinting(),
     "references": broken(PBFT, references=lambda message: getattr(message, "refs", ())),
@@ -439,7 +439,7 @@ BROKEN: dict[str, EngineSpec] = {
     "surplus": broken(PBFT, is_redundant=every_prepare),
     "repeatable": broken(PBFT, AskingTheTime),
     "hash-seeds": broken(PBFT, build=build_in_the_order_of_a_set),
-    "total-functions": broken(PBFT, lane_key=lane_key_of_four_bytes),
+    "total-functions": broken(PBFT, routing_key=routing_key_of_four_bytes),
     "total-steps": broken(PBFT, Trusting),
     "any-order": broken(PBFT, Orderly),
     "ordered": broken(PBFT, Skipping),

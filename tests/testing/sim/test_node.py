@@ -77,11 +77,11 @@ def test_a_message_of_the_next_epoch_is_handled_when_that_begins():
     assert opened.count(EpochMessage(1, early)) == 1
 
 
-def test_a_lane_that_never_answers_delays_a_member_once():
-    world = World(1, Profile(clients=2, envelopes=4, think_ms=1, encoded=True, lanes=2))
+def test_a_worker_that_never_answers_delays_a_member_once():
+    world = World(1, Profile(clients=2, envelopes=4, think_ms=1, encoded=True, workers=2))
     jobs = []
     for node in world.nodes:
-        node._verify_in_lane = jobs.append
+        node._verify_in_worker = jobs.append
     world.start()
     assert is_served(world)
     assert len(jobs) == 2 * len(world.nodes)

@@ -22,9 +22,9 @@ from bftkit.host.systemd import watchdog_s
 from bftkit.node.cores import cores
 from bftkit.node.from_files import is_placed
 from bftkit.node.groups.messages import GroupState, WorkerLog, WorkerReport, WorkerRequest
-from bftkit.node.lane_process import LENGTH_BYTES
 from bftkit.node.monitoring.http import MonitoringServer
 from bftkit.node.monitoring.metrics import LIVE
+from bftkit.node.signature_process import LENGTH_BYTES
 from bftkit.plugins import load_engines
 
 ANSWER_S = 2.0

@@ -28,7 +28,6 @@ from bftkit.node.groups.arrival import GroupPlace
 from bftkit.node.groups.messages import GroupState, WorkerLog, WorkerReport, WorkerRequest
 from bftkit.node.groups.supervisor import RestartPause
 from bftkit.node.health.exit_codes import INVALID_FILES, exit_code, start_error
-from bftkit.node.lane_process import with_length
 from bftkit.node.load_application import load_application
 from bftkit.node.node import Node
 from bftkit.node.process import (
@@ -42,6 +41,7 @@ from bftkit.node.process import (
     tune_process,
 )
 from bftkit.node.safety.data_folder import room_for_clients
+from bftkit.node.signature_process import with_length
 from bftkit.plugins import load_engines
 
 MOST_RECORDS = 10_000

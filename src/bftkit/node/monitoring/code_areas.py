@@ -44,7 +44,7 @@ FILES = {
     "bftkit/node/frontend/local_reads.py": CLIENTS,
     "bftkit/replication/member/accounts.py": PIPELINE,
     "bftkit/replication/member/ingress.py": PIPELINE,
-    "bftkit/replication/member/lanes.py": PIPELINE,
+    "bftkit/replication/member/signature_pipeline.py": PIPELINE,
     "bftkit/replication/replica/message_validation.py": PIPELINE,
     "bftkit/replication/member/member.py": REPLICA,
     "bftkit/node/driver.py": REPLICA,

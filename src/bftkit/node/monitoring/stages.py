@@ -27,9 +27,9 @@ def stages_of(node: NodeView) -> list[Stage]:
             lists=sum(link.writes for link in links),
         ),
     ]
-    if member.lanes is not None:
-        depth, worked_us = member.lanes.depth, workers.worked_ns // 1_000
+    if member.pipeline is not None:
+        depth, worked_us = member.pipeline.depth, workers.worked_ns // 1_000
         stages.insert(
-            0, Stage(name="lanes", depth=depth, items=workers.verified, lists=workers.jobs, worked_us=worked_us)
+            0, Stage(name="workers", depth=depth, items=workers.verified, lists=workers.jobs, worked_us=worked_us)
         )
     return stages

@@ -24,7 +24,7 @@ from bftkit.errors import HandshakeRefused
 from bftkit.host.config.node_schema import UNIX, SignerSection
 from bftkit.host.network.credentials import client_context, read_credentials, tls_refusal
 from bftkit.host.network.listener import host_and_port, stream_of
-from bftkit.node.lane_process import LENGTH_BYTES, with_length
+from bftkit.node.signature_process import LENGTH_BYTES, with_length
 from bftkit.protocol.wire.run_key import RunCertificate
 from bftkit.protocol.wire.sanitize import printable
 

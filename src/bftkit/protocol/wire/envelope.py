@@ -1,4 +1,4 @@
-"""Route a message without decoding it: the envelope names its group, epoch and lane.
+"""Route a message without decoding it: the envelope names its group, epoch and shard.
 
 The message itself stays encoded until a worker has made the cheap checks. Batch bodies have a layout of their own, with
 the blob at the end, so that the blob is never copied between the socket and the disk.
@@ -15,8 +15,8 @@ from bftkit.errors import MalformedMessage
 from bftkit.protocol.wire.codec import same_bytes
 from bftkit.protocol.wire.framing import Buffer
 
-LANE_KEY_BYTES: Final = 32
-"""Greatest length of a lane key."""
+ROUTING_KEY_BYTES: Final = 32
+"""Greatest length of a routing key."""
 
 
 class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -26,8 +26,8 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_un
     """Number of the replicated log that the message belongs to."""
     epoch: Number
     """The epoch that the message belongs to."""
-    lane_key: Annotated[bytes, msgspec.Meta(max_length=LANE_KEY_BYTES)]
-    """Id of the message's subject, such as a proposal; messages with equal keys are verified in one lane."""
+    routing_key: Annotated[bytes, msgspec.Meta(max_length=ROUTING_KEY_BYTES)]
+    """Id of the message's subject, such as a proposal; messages with equal keys are verified in one shard."""
     kind: Annotated[int, msgspec.Meta(ge=0, le=255)]
     """Number of the codec for the body."""
     body: msgspec.Raw
@@ -40,9 +40,9 @@ _decode = msgspec.msgpack.Decoder(Envelope).decode
 _U16 = Layout(">H")
 
 
-def encode_envelope(group: int, epoch: int, lane_key: bytes, kind: int, body: bytes) -> bytes:
+def encode_envelope(group: int, epoch: int, routing_key: bytes, kind: int, body: bytes) -> bytes:
     """Return the payload of a frame; `body` is an encoded message."""
-    return _encode(Envelope(group, epoch, lane_key, kind, msgspec.Raw(body)))
+    return _encode(Envelope(group, epoch, routing_key, kind, msgspec.Raw(body)))
 
 
 def decode_envelope(payload: Buffer) -> Envelope:

@@ -113,7 +113,7 @@ class PeerCodec:
         if kind in _FRAMES[REPLICA_KIND]:
             payload = encode_envelope(self._group, settings.epoch, b"", REPLICA_KIND, self.replica.encode(message))
         else:
-            key = settings.spec.lane_key(message)
+            key = settings.spec.routing_key(message)
             payload = encode_envelope(self._group, settings.epoch, key, ENGINE_KIND, self.engine.encode(message))
             kind = FrameType.PROPOSAL if len(payload) > _LARGE_BYTES else kind
         return Encoded(PRIORITIES[kind], (frame_header(kind, len(payload)) + payload,))

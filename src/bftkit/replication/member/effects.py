@@ -162,7 +162,7 @@ class ChunkStored(msgspec.Struct, frozen=True, gc=False):
 
 
 class PeerFrame(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A frame whose signatures a lane verifies."""
+    """A frame whose signatures a shard verifies."""
 
     sender: int
     type: int
@@ -170,9 +170,9 @@ class PeerFrame(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Verify(msgspec.Struct, frozen=True, array_like=True):
-    """Have the worker of a lane verify signatures. `Verified` follows, and no other job for that lane before it."""
+    """Have the worker of a shard verify signatures. `Verified` follows, and no other job for that shard before it."""
 
-    lane: int
+    shard: int
     frames: list[PeerFrame]
     """Messages of the epoch that the driver has entered last."""
     claims: list[SignedBytes]
@@ -180,9 +180,9 @@ class Verify(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Verified(msgspec.Struct, frozen=True):
-    """The signatures that the worker of a lane has found valid; none if it has failed."""
+    """The signatures that the worker of a shard has found valid; none if it has failed."""
 
-    lane: int
+    shard: int
     valid: list[SignedBytes]
 
 

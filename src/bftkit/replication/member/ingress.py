@@ -2,7 +2,7 @@
 
 1. The frames of one read wait in their peer's inbox, and the peer is not read while some are left after a turn.
 2. Peers take turns with portions of their frames, unless their account is in debt.
-3. If many frames wait and the member has worker processes, lanes verify their signatures first.
+3. If many frames wait and the member has worker processes, pipeline verify their signatures first.
 4. A frame is decoded, checked and verified; a redundant vote or batch is dropped before that costs a signature.
 5. The replica handles the message, and the sender is charged for the work, unless the replica needed what it sent.
 """
@@ -16,6 +16,7 @@ from bftkit.core.channel import PROPOSALS
 from bftkit.core.ids import DECODE_ERRORS, ReplicaIndex
 from bftkit.core.inputs import Received, SuspectLeader
 from bftkit.core.membership import Membership
+from bftkit.core.pipeline import Ticket
 from bftkit.errors import WireError
 from bftkit.protocol.wire.envelope import decode_body, decode_envelope
 from bftkit.protocol.wire.framing import Frame, FrameType
@@ -23,8 +24,8 @@ from bftkit.replication.member.accounts import PERIOD_MS, Accounts
 from bftkit.replication.member.codec import PRIORITIES, Opened
 from bftkit.replication.member.context import MemberContext, Verifier
 from bftkit.replication.member.effects import PausePeer, PeerFrame, TraceReceived
-from bftkit.replication.member.lanes import Item, Lanes, Ticket
 from bftkit.replication.member.next_epoch_buffer import NextEpochBuffer
+from bftkit.replication.member.signature_pipeline import Item, SignaturePipeline
 from bftkit.replication.replica.message_cost import LONE_MESSAGE_US, data_length, listed_us, processing_us, signing_us
 from bftkit.replication.replica.message_validation import REDUNDANT
 from bftkit.replication.replica.messages import Commits
@@ -44,7 +45,7 @@ SUSPECTED_PAUSES = 8
 """Pauses for the same frames after which their sender is suspected as a leader."""
 
 LONG_BODY_BYTES = 1_024
-"""A shorter batch holds too few signatures to be worth an exchange with a lane."""
+"""A shorter batch holds too few signatures to be worth an exchange with a worker."""
 
 
 class _Inbox:
@@ -60,7 +61,7 @@ class _Inbox:
         self.pauses = 0
         """How often these frames have waited for a debt."""
         self.verifying: list[Frame] = []
-        """The portion that lanes verify, until `ticket` has nothing left."""
+        """The portion that pipeline verify, until `ticket` has nothing left."""
         self.ticket: Ticket | None = None
 
 
@@ -74,7 +75,7 @@ class Ingress:
         executor: Executor,
         verifier: Verifier,
         accounts: Accounts,
-        lanes: Lanes | None,
+        pipeline: SignaturePipeline | None,
         deliver: Callable[[Received], None],
     ) -> None:
         """`deliver` has the replica handle a message at once, so that the next vote may turn out to be redundant."""
@@ -83,7 +84,7 @@ class Ingress:
         self._executor = executor
         self._verifier = verifier
         self._accounts = accounts
-        self._lanes = lanes
+        self._pipeline = pipeline
         self._deliver = deliver
         self.waiting: dict[str, _Inbox] = {}
         """The peers that have frames here."""
@@ -103,7 +104,7 @@ class Ingress:
     @property
     def is_ready(self) -> bool:
         """Return whether some frames wait only for the next turn."""
-        return any(not (one.is_in_debt or (one.ticket and one.ticket.left)) for one in self.waiting.values())
+        return any(not (one.is_in_debt or (one.ticket and one.ticket.pending)) for one in self.waiting.values())
 
     def receive(self, peer: str, frames: Sequence[Frame]) -> None:
         """Queue frames for the next turn."""
@@ -130,12 +131,12 @@ class Ingress:
 
     def take(self) -> None:
         """Pass a bounded part of the waiting frames to the replica; pause the peers that have more."""
-        waiting, lanes = self.waiting, self._lanes
-        if lanes is not None and self.depth < lanes.fewest and not self._has_long_body():
-            lanes = None
+        waiting, pipeline = self.waiting, self._pipeline
+        if pipeline is not None and self.depth < pipeline.min_items and not self._has_long_body():
+            pipeline = None
         for _ in range(PORTIONS_PER_TURN):
             for peer, inbox in tuple(waiting.items()):
-                self._take_portion(peer, inbox, lanes)
+                self._take_portion(peer, inbox, pipeline)
             if not waiting:
                 return
         for peer, inbox in waiting.items():
@@ -143,7 +144,7 @@ class Ingress:
                 inbox.is_paused = True
                 self._context.effects.append(PausePeer(peer, True))
 
-    def _take_portion(self, peer: str, inbox: _Inbox, lanes: Lanes | None) -> None:
+    def _take_portion(self, peer: str, inbox: _Inbox, pipeline: SignaturePipeline | None) -> None:
         if inbox.is_in_debt:
             return
         if inbox.ticket is None and inbox.frames:
@@ -154,9 +155,9 @@ class Ingress:
             count = _portion(inbox.frames) if distrusts else TRUSTED_PORTION
             inbox.verifying, inbox.frames = inbox.frames[:count], inbox.frames[count:]
             # Only the members of a Byzantine epoch sign much.
-            if lanes is not None and distrusts:
-                inbox.ticket = lanes.submit(self._items(peer, inbox.verifying))
-        if inbox.ticket is not None and inbox.ticket.left:
+            if pipeline is not None and distrusts:
+                inbox.ticket = pipeline.submit(self._items(peer, inbox.verifying))
+        if inbox.ticket is not None and inbox.ticket.pending:
             return
         portion, inbox.verifying, inbox.ticket = inbox.verifying, [], None
         for frame in portion:
@@ -202,7 +203,7 @@ class Ingress:
         except WireError as error:
             counters.rejected += 1
             self.last_rejection = f"{peer}: {error}"
-            event, self._is_free, extra_us = None, False, FULL_US * is_body  # a lane may have verified its requests
+            event, self._is_free, extra_us = None, False, FULL_US * is_body  # a worker may have verified its requests
         else:
             if opened is not None and opened.message is not None and opened.message is not REDUNDANT:
                 event = Received(context.now, sender, opened.message, opened.epoch, context.settings.epoch)
@@ -251,7 +252,7 @@ class Ingress:
         self._context.counters.verified += 1
         return self._verifier.verify(public_key, statement, signature)
 
-    # -- lanes ------------------------------------------------------------------------------------
+    # -- pipeline ------------------------------------------------------------------------------------
 
     def _has_long_body(self) -> bool:
         """Return whether a batch waits that may hold the signatures of many clients."""
@@ -259,7 +260,7 @@ class Ingress:
         return any(frame.type is FrameType.BODY and len(frame.payload) > LONG_BODY_BYTES for frame in frames)
 
     def _items(self, peer: str, frames: Sequence[Frame]) -> Iterator[Item]:
-        """Yield what lanes can verify in some frames; invalid ones are rejected when they are opened."""
+        """Yield what pipeline can verify in some frames; invalid ones are rejected when they are opened."""
         settings = self._context.settings
         sender = settings.membership.index(peer)
         for frame in frames if sender is not None else ():
@@ -273,7 +274,7 @@ class Ingress:
                         yield from ((claim[2][:4], PROPOSALS, claim) for claim in self._executor.claims_in(blob))
                 elif frame.type in (FrameType.VOTE, FrameType.PROPOSAL) and sender is not None:
                     item = PeerFrame(sender, frame.type, bytes(frame.payload))
-                    yield decode_envelope(frame.payload).lane_key, PRIORITIES[frame.type], item
+                    yield decode_envelope(frame.payload).routing_key, PRIORITIES[frame.type], item
 
 
 def _portion(frames: Sequence[Frame]) -> int:

@@ -35,11 +35,11 @@ from bftkit.replication.member.gossip.server import MEMBER_PLACES, GossipServer
 from bftkit.replication.member.handover import Handover
 from bftkit.replication.member.health import Health
 from bftkit.replication.member.ingress import Ingress
-from bftkit.replication.member.lanes import FEWEST, Lanes
 from bftkit.replication.member.leadership import Leadership
 from bftkit.replication.member.pauses import Pauses
 from bftkit.replication.member.reads import Read, Readers
 from bftkit.replication.member.requests import Requests
+from bftkit.replication.member.signature_pipeline import MIN_ITEMS, SignaturePipeline
 from bftkit.replication.member.signing import SigningQueue
 from bftkit.replication.member.skip_gate import ApplyJob, SkipGate
 from bftkit.replication.replica import outputs, reports
@@ -76,13 +76,13 @@ class MemberMachine:
         now: int,
         durable_index: int,
         *,
-        lanes: int = 0,
-        fewest_for_lanes: int = FEWEST,
+        workers: int = 0,
+        pipeline_min_items: int = MIN_ITEMS,
         observer: StepObserver | None = None,
     ) -> None:
         """Take a recovered replica, whose log is durable up to its end, `durable_index`.
 
-        `lanes` is the number of worker processes. The member only reads the executor's sessions; the driver executes.
+        `workers` is the number of worker processes. The member only reads the executor's sessions; the driver executes.
         """
         self.replica = replica
         self._world = world
@@ -92,10 +92,12 @@ class MemberMachine:
         self.context: MemberContext = context
         self.counters: Counters = context.counters
         self.disk: Disk = Disk(context, durable_index)
-        self.lanes: Lanes | None = Lanes(context, world.verifier, lanes, fewest_for_lanes) if lanes else None
+        self.pipeline: SignaturePipeline | None = (
+            SignaturePipeline(context, world.verifier, workers, pipeline_min_items) if workers else None
+        )
         self.accounts: Accounts = Accounts(context, world.verifier)
         self.ingress: Ingress = Ingress(
-            context, replica, executor, world.verifier, self.accounts, self.lanes, self._take
+            context, replica, executor, world.verifier, self.accounts, self.pipeline, self._take
         )
         self.egress: Egress = Egress(context, world, replica.bodies, self.accounts)
         self.signing: SigningQueue | None = (
@@ -104,7 +106,7 @@ class MemberMachine:
         self.reads: Readers = Readers(context, replica, world.first_read_token)
         self._checks = Checks(context, self.reads)
         self.requests: Requests = Requests(
-            context, replica, executor, world.verifier, self.disk, self.lanes, self._checks
+            context, replica, executor, world.verifier, self.disk, self.pipeline, self._checks
         )
         self.handover: Handover = Handover(context, replica, self.disk)
         self.leadership: Leadership = Leadership(context, replica, self.egress, self.requests, world.read_clock)
@@ -245,8 +247,8 @@ class MemberMachine:
     def _end_turn(self) -> None:
         if self.skip_gate.height is not None:
             self.skip_gate.end_turn()
-        if self.lanes is not None:
-            self.lanes.end_turn()
+        if self.pipeline is not None:
+            self.pipeline.end_turn()
         if self.reads.has_readers:
             self.reads.end_turn()
         if self.requests.replies:
@@ -331,8 +333,8 @@ class MemberMachine:
         self.context.inputs.extend(result.events)
 
     def _on_verified(self, result: effects.Verified) -> None:
-        if self.lanes is not None:
-            self.lanes.verified(result)
+        if self.pipeline is not None:
+            self.pipeline.verified(result)
 
     def _on_link(self, peer: str, is_up: bool) -> None:
         # The replica's own epoch, which it may have entered before the context.

@@ -44,6 +44,7 @@ from bftkit.app.execution.user_code import failure_of, shown
 from bftkit.core.channel import CLIENTS
 from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.ids import DECODE_ERRORS
+from bftkit.core.pipeline import Ticket
 from bftkit.errors import Rejected
 from bftkit.protocol.wire.codec import Codec
 from bftkit.protocol.wire.framing import FrameType, message_header
@@ -53,7 +54,7 @@ from bftkit.replication.member.context import MemberContext, TurnContext, Verifi
 from bftkit.replication.member.disk import FULL_DISK_RETRY_MS, HIGH_BYTES, Disk
 from bftkit.replication.member.effects import BatchAnswers, Connection, Disconnect, PauseClient, Respond
 from bftkit.replication.member.gossip.messages import PassOn
-from bftkit.replication.member.lanes import Item, Lanes, Ticket
+from bftkit.replication.member.signature_pipeline import Item, SignaturePipeline
 from bftkit.replication.replica.inputs import Submission, Submitted
 from bftkit.replication.replica.outputs import Refuse
 from bftkit.replication.replica.replica import Replica
@@ -85,7 +86,7 @@ MAX_PASSED_BYTES = 2 << 20
 """Waiting requests of one observer, and their bytes, from which on further ones are dropped."""
 
 LITTLE_BYTES = 16_384
-"""Longest request whose signature is left to a lane: hashing a longer one costs more than verifying it."""
+"""Longest request whose signature is left to a worker: hashing a longer one costs more than verifying it."""
 
 
 def check_problem(check: Callable[[bytes], None] | None, commands: Sequence[bytes]) -> Reason | None:
@@ -138,12 +139,12 @@ class ConnectedClient:
         self.is_held: bool = False
         """Whether some of its requests are in `Checks`. The later ones wait, so that none overtakes them."""
         self.ticket: Ticket | None = None
-        """For the waiting requests, once lanes were given them."""
+        """For the waiting requests, once pipeline were given them."""
 
     @property
     def is_ready(self) -> bool:
         """Return whether its requests wait only for a turn."""
-        return not self.is_held and (self.ticket is None or not self.ticket.left)
+        return not self.is_held and (self.ticket is None or not self.ticket.pending)
 
 
 class _Token(msgspec.Struct, frozen=True):
@@ -418,13 +419,13 @@ class Requests(ClientRequests):
         executor: Executor,
         verifier: Verifier,
         disk: Disk,
-        lanes: Lanes | None,
+        pipeline: SignaturePipeline | None,
         checks: Checks,
     ) -> None:
         super().__init__(context, executor, verifier, checks)
         self._replica = replica
         self._disk = disk
-        self._lanes = lanes
+        self._pipeline = pipeline
         self._observers: dict[bytes, ConnectedClient] = {}
         """The observers whose requests wait, by name. Each counts as one client."""
 
@@ -448,12 +449,12 @@ class Requests(ClientRequests):
 
     def take(self) -> None:
         """Check a bounded number of requests, and submit the valid ones together."""
-        context, waiting, lanes = self._context, self.waiting, self._lanes
+        context, waiting, pipeline = self._context, self.waiting, self._pipeline
         if self._replica.settings.epoch != context.settings.epoch:
             self.drop_revoked(self._replica.settings.genesis.config)
-        if lanes is not None and not self.closed and self.depth >= lanes.fewest:
+        if pipeline is not None and not self.closed and self.depth >= pipeline.min_items:
             for client in waiting:
-                client.ticket = client.ticket or lanes.submit(self._items(client))
+                client.ticket = client.ticket or pipeline.submit(self._items(client))
         self._take_turns(self._replica.settings.limits)
 
     def _lacks_state(self) -> bool:
@@ -469,7 +470,7 @@ class Requests(ClientRequests):
         return self._replica.dissemination.overload_ms(client.holder, key, size)
 
     def _items(self, client: ConnectedClient) -> Iterator[Item]:
-        """Yield the signatures of short requests that are not refused for overload: only those repay a lane."""
+        """Yield the signatures of short requests that are not refused for overload: only those repay a worker."""
         for data in client.requests:
             with suppress(*DECODE_ERRORS):  # `_check_some` finds that too
                 request = decode_request(data) if len(data) <= LITTLE_BYTES else None

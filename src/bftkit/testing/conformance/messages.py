@@ -11,7 +11,7 @@ from bftkit.core.outputs import Broadcast, Commit, EngineOutput, Persist, Send
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import SignedMessage
 from bftkit.protocol.wire.codec import Codec
-from bftkit.protocol.wire.envelope import LANE_KEY_BYTES
+from bftkit.protocol.wire.envelope import ROUTING_KEY_BYTES
 from bftkit.testing.byzantine.mutation import alterations, leaves
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance.case import Trial, expect, promise
@@ -25,16 +25,16 @@ _MOMENTS = 4
 
 @promise("codec", "messages", eventful, once=True)
 def codec(trial: Trial) -> None:
-    """Each message and record decodes to itself, and lane keys are short.
+    """Each message and record decodes to itself, and routing keys are short.
 
-    Check that each message and record decodes to itself, and that lane keys are short.
+    Check that each message and record decodes to itself, and that routing keys are short.
     """
     messages, records = Codec[Any](trial.spec.messages), msgspec.msgpack.Decoder(trial.spec.records)
     recording = Recording(trial)
     for _, message in recording.messages:
         expect(messages.decode(messages.encode(message)) == message, f"it does not decode to itself: {message}")
-        key = trial.spec.lane_key(message)
-        expect(type(key) is bytes and len(key) <= LANE_KEY_BYTES, f"the lane key of {message} is {key!r}")
+        key = trial.spec.routing_key(message)
+        expect(type(key) is bytes and len(key) <= ROUTING_KEY_BYTES, f"the routing key of {message} is {key!r}")
     for record in recording.records:
         expect(records.decode(canonical(record)) == record, f"it does not decode to itself: {record}")
 

@@ -20,7 +20,7 @@ _INPUTS = 40
 
 @promise("total-functions", "totality", eventful, once=True)
 def functions(trial: Trial) -> None:
-    """`check`, `claims`, `references`, `lane_key` and `commit_problem` never raise, for any message of a peer.
+    """`check`, `claims`, `references`, `routing_key` and `commit_problem` never raise, for any message of a peer.
 
     Call the functions of the specification with changed messages and decisions; none may raise.
     """
@@ -32,7 +32,7 @@ def functions(trial: Trial) -> None:
             if not group.decodes(other):
                 continue
             tuple(spec.references(other))
-            expect(isinstance(spec.lane_key(other), bytes), f"the lane key of {other} is not bytes")
+            expect(isinstance(spec.routing_key(other), bytes), f"the routing key of {other} is not bytes")
             sender, context = trial.random.randrange(members), trial.random.choice(contexts)
             problem = spec.check(context, sender, other)
             if problem is not None:

@@ -461,7 +461,7 @@ class EngineGroup:
         if decoded != message:
             raise Violation(f"{sender.name} sends a message that does not decode to itself: {message}")
         tuple(self.spec.references(decoded))
-        self.spec.lane_key(decoded)
+        self.spec.routing_key(decoded)
         return decoded
 
     def decodes(self, message: Any) -> bool:

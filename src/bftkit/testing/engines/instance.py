@@ -95,7 +95,7 @@ class GroupSettings(msgspec.Struct, frozen=True):
     """Whether to check the invariants of the engine's own package too, see `bftkit.testing.checks.engine_invariants`.
     """
     thorough: bool = False
-    """Whether to encode and decode each message and record, and to call `references` and `lane_key` for each message.
+    """Whether to encode and decode each message and record, and to call `references` and `routing_key` on messages.
     """
     traced: bool = False
     """Whether to write `EngineGroup.trace`."""

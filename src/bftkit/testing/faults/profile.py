@@ -138,7 +138,7 @@ class Profile(msgspec.Struct, frozen=True):
     """Share of requests for which a client sends other commands under the same sequences to some members."""
     encoded: bool = False
     """Whether messages between members are encoded as frames instead of passed by reference."""
-    lanes: int = 0
+    workers: int = 0
     """Worker processes of each member; they are used only if messages are `encoded`."""
     turn_us: int = 0
     """How long a turn keeps a member busy. What arrives meanwhile is handled together."""
@@ -298,7 +298,7 @@ def draw_profile(name: str, random: Random) -> Profile:
         segment_bytes=random.choice((4_096, 16_384, 131_072)),
         reads=random.choice((0.0, 0.1, 0.3)),
         **_draw_bounds(random, _SMALL if classes else 0.0),
-        lanes=random.choice((0, 2)),
+        workers=random.choice((0, 2)),
         turn_us=random.choice((0, 300, 1_000)),
         checks_health=random.random() < 0.5,
         attacks=bool(on.get("byzantine")) and random.random() < 0.2,

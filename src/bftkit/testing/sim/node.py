@@ -32,9 +32,9 @@ from bftkit.replication.member.egress import with_signature
 from bftkit.replication.member.gossip.effects import CloseGossip, GossipChunkRead, ReadGossipChunk, SendGossip
 from bftkit.replication.member.handover import STOPPING
 from bftkit.replication.member.health import CHECK_MS
-from bftkit.replication.member.lanes import PATIENCE_MS, valid_signatures
 from bftkit.replication.member.member import MemberMachine
 from bftkit.replication.member.reads import Read
+from bftkit.replication.member.signature_pipeline import JOB_TIMEOUT_MS, valid_signatures
 from bftkit.replication.replica.inputs import EngineLoaded
 from bftkit.replication.replica.outputs import (
     Append,
@@ -84,8 +84,8 @@ MEMORY_BYTES = 8_192
 MOST_LATENESS = 10
 """How many times its delay a late timer takes at most."""
 
-LANE_US = (200, 200, 200, 2_000, 2_000 * PATIENCE_MS)
-"""How long the job of a lane may take."""
+WORKER_JOB_US = (200, 200, 200, 2_000, 2_000 * JOB_TIMEOUT_MS)
+"""How long the job of a worker may take."""
 
 
 class SimulatedNode(SimulatedMemberContext):
@@ -167,8 +167,8 @@ class SimulatedNode(SimulatedMemberContext):
         )
         parts = (self.replica, self.executor, world, self.clock.now_ms(), self.log.durable_index)
         self._audit = ReplicaAudit(self, self.log, self.replica.settings.epoch)
-        lanes = context.drawn.lanes if context.drawn.encoded else 0
-        self.member = MemberMachine(*parts, lanes=lanes, fewest_for_lanes=1, observer=self._audit)
+        workers = context.drawn.workers if context.drawn.encoded else 0
+        self.member = MemberMachine(*parts, workers=workers, pipeline_min_items=1, observer=self._audit)
         disk, hit = self._disk, self.crash_plan.reached
         stage = ApplyLoop(self.executor, disk.bodies, disk.state, self.clock, lambda outcome: None, hit)
         stage.answered_at_once = self.answered_at_once
@@ -423,7 +423,7 @@ class SimulatedNode(SimulatedMemberContext):
             effects.TransmitBody: self._transmit_body,
             effects.PausePeer: self._pause_peer,
             effects.Sync: self._begin_sync,
-            effects.Verify: self._verify_in_lane,
+            effects.Verify: self._verify_in_worker,
             effects.HandedOver: lambda effect: self.later(0, self.members.handed_over, self, self._down_us),
             effects.ReadChunk: lambda job: self._done(
                 effects.ChunkRead(job, served_chunk(state, job.snapshot, job.request))
@@ -498,12 +498,14 @@ class SimulatedNode(SimulatedMemberContext):
         elif unread := self._unread.pop(effect.peer, None):
             self.member.ingress.receive(effect.peer, [self._codec.frame(message) for message in unread])
 
-    def _verify_in_lane(self, job: effects.Verify) -> None:
+    def _verify_in_worker(self, job: effects.Verify) -> None:
         valid = valid_signatures(job, PeerCodec(self._codec.settings), self._signatures.verify)
         delay_us = (
-            LANE_US[0] if self.context.healed else self.context.choices.disk.among("lane", self.instance, LANE_US)
+            WORKER_JOB_US[0]
+            if self.context.healed
+            else self.context.choices.disk.among("lane", self.instance, WORKER_JOB_US)
         )
-        self.later(delay_us, self.turn, effects.Verified(job.lane, valid))
+        self.later(delay_us, self.turn, effects.Verified(job.shard, valid))
 
     # -- the disk ---------------------------------------------------------------------------------
 

@@ -41,7 +41,7 @@ class SimulatedProcessor:
         return valid
 
     def add(self, public_key: bytes, statement: bytes, signature: bytes) -> None:
-        """Note a signature that this member has made, or that a lane has verified."""
+        """Note a signature that this member has made, or that a worker has verified."""
         self._known.add(signature)
 
     def transfer(self, message: Any, copies: int = 1) -> None:

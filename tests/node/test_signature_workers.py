@@ -1,4 +1,4 @@
-"""The worker processes of lanes: they fill the member's cache, and one that fails loses no message."""
+"""Signature workers: they fill the member's cache, and one that fails loses no message."""
 
 import io
 import os
@@ -12,14 +12,14 @@ import msgspec
 import pytest
 
 from bftkit.core.statement import statement_bytes
-from bftkit.node import lane_workers
+from bftkit.node import signature_workers
 from bftkit.node.cluster import Cluster
 from bftkit.node.cores import cores
-from bftkit.node.lane_process import LaneJob, serve, with_length
-from bftkit.node.lane_workers import LaneWorkers, workers_for
-from bftkit.replication.member import lanes
+from bftkit.node.signature_process import WorkerJob, serve, with_length
+from bftkit.node.signature_workers import SignatureWorkers, workers_for
+from bftkit.replication.member import signature_pipeline
 from bftkit.replication.member.effects import Verify
-from bftkit.replication.member.lanes import PATIENCE_MS
+from bftkit.replication.member.signature_pipeline import JOB_TIMEOUT_MS
 from bftkit.replication.replica.outputs import EnterEpoch
 from bftkit.testing.sim.workload import Sum
 from bftkit_pbft.messages import Prepare
@@ -35,11 +35,11 @@ CLAIM = KEYS[0].public_key, b"a statement", KEYS[0].sign(b"a statement")
 
 
 class Rig(Driven):
-    """A member whose lanes have real workers. Its clock stands still, so it waits for them however long they take."""
+    """A member with real worker processes. Its clock stands still, so it waits for them however long they take."""
 
     def __init__(self, count: int) -> None:
-        super().__init__(BEFORE, lanes=count)
-        self.workers = LaneWorkers(count, BEFORE, self.member.done)
+        super().__init__(BEFORE, workers=count)
+        self.workers = SignatureWorkers(count, BEFORE, self.member.done)
         self.sent: list[Prepare] = []
 
     def turn(self, *results):
@@ -59,7 +59,7 @@ class Rig(Driven):
         return self.sent[-count:]
 
     async def misses_for(self, *messages) -> int:
-        """Pass messages through the lanes; return how many signatures the member had to verify itself."""
+        """Pass messages through the workers; return how many signatures the member had to verify itself."""
         before = self.verifier.misses
         self.hear(2, *messages)
         with anyio.fail_after(120):
@@ -90,20 +90,20 @@ async def until(condition) -> None:
 def worker_ids() -> list[int]:
     """Return the processes that verify for this one, whichever thread has started them."""
     children = [int(child) for each in Path("/proc/self/task").glob("*/children") for child in each.read_text().split()]
-    return [child for child in children if b"lane_process" in Path(f"/proc/{child}/cmdline").read_bytes()]
+    return [child for child in children if b"signature_process" in Path(f"/proc/{child}/cmdline").read_bytes()]
 
 
 def test_a_worker_says_that_it_is_ready_and_answers_each_job_until_its_input_ends():
     jobs = [Verify(0, [], [CLAIM, (CLAIM[0], b"forged", CLAIM[2])]), Verify(0, [], [])]
     answers = io.BytesIO()
-    serve(io.BytesIO(b"".join(with_length(LaneJob(job)) for job in jobs) + b"\0\0"), answers)
+    serve(io.BytesIO(b"".join(with_length(WorkerJob(job)) for job in jobs) + b"\0\0"), answers)
     assert answers.getvalue() == with_length([]) + with_length([CLAIM]) + with_length([])
 
 
 def test_a_worker_that_lacks_the_engine_still_verifies_the_signatures_of_clients():
     genesis = msgspec.structs.replace(GOVERNED, config=msgspec.structs.replace(GOVERNED.config, engine="private"))
     answers = io.BytesIO()
-    serve(io.BytesIO(with_length(LaneJob(Verify(0, [], [CLAIM]), ("n0", genesis)))), answers)
+    serve(io.BytesIO(with_length(WorkerJob(Verify(0, [], [CLAIM]), ("n0", genesis)))), answers)
     assert answers.getvalue() == with_length([]) + with_length([CLAIM])
 
 
@@ -131,7 +131,7 @@ async def test_few_signatures_start_no_worker():
 
 
 async def test_workers_are_not_restarted_if_none_has_ever_started(monkeypatch):
-    monkeypatch.setattr(lane_workers, "COMMAND", (sys.executable, "-c", ""))
+    monkeypatch.setattr(signature_workers, "COMMAND", (sys.executable, "-c", ""))
     rig = Rig(2)
     await rig.misses_for(*rig.votes())
     await rig.workers.run()
@@ -140,11 +140,11 @@ async def test_workers_are_not_restarted_if_none_has_ever_started(monkeypatch):
 
 
 async def test_a_worker_that_dies_loses_no_message_and_is_replaced_also_after_a_failed_attempt(monkeypatch, tmp_path):
-    monkeypatch.setattr(lane_workers, "RESTART_S", 0.001)
+    monkeypatch.setattr(signature_workers, "RESTART_S", 0.001)
     async with working() as rig:
         (process,), tried = worker_ids(), tmp_path / "tried"
         with monkeypatch.context() as short_of_memory:
-            short_of_memory.setattr(lane_workers, "COMMAND", (sys.executable, "-c", f"open({str(tried)!r}, 'w')"))
+            short_of_memory.setattr(signature_workers, "COMMAND", (sys.executable, "-c", f"open({str(tried)!r}, 'w')"))
             os.kill(process, signal.SIGKILL)
             assert await rig.misses_for(*rig.votes()) == 16
             await until(tried.exists)
@@ -158,7 +158,7 @@ async def test_a_stuck_worker_loses_no_message_and_does_not_delay_the_end():
         (process,) = worker_ids()
         os.kill(process, signal.SIGSTOP)
         rig.hear(2, *rig.votes())
-        rig.wait(PATIENCE_MS)
+        rig.wait(JOB_TIMEOUT_MS)
         assert await rig.misses_for(*rig.votes()) == 16
         os.kill(process, signal.SIGCONT)
         await until(lambda: rig.workers.verified == 16)
@@ -168,7 +168,7 @@ async def test_a_stuck_worker_loses_no_message_and_does_not_delay_the_end():
 
 
 async def test_the_workers_of_a_node_follow_a_change_of_the_engine(monkeypatch):
-    monkeypatch.setattr(lanes, "PATIENCE_MS", 60_000)
+    monkeypatch.setattr(signature_pipeline, "JOB_TIMEOUT_MS", 60_000)
 
     def adapt(parts):
         return msgspec.structs.replace(parts, workers=int(parts.settings.name == "n1"))
@@ -176,7 +176,7 @@ async def test_the_workers_of_a_node_follow_a_change_of_the_engine(monkeypatch):
     async with Cluster.in_memory(4, Sum, engine="pbft", adapt=adapt) as cluster:
         node = cluster.nodes[1]
         workers, member = node.runtime.workers, node.runtime.member
-        member.lanes.fewest = 1
+        member.pipeline.min_items = 1
         await node.submit(b"1", timeout=60)
         await until(lambda: workers.ready)
         await swap(node, "hotstuff", 120)

@@ -1,4 +1,4 @@
-"""The worker processes of a member's lanes, for machines with free cores. See `bftkit.replication.member.lanes`."""
+"""Start and supervise the processes that run the jobs of a member's `SignaturePipeline`."""
 
 import subprocess
 import sys
@@ -14,11 +14,11 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.statement import SignedBytes
-from bftkit.node.lane_process import LENGTH_BYTES, LaneJob, with_length
+from bftkit.node.signature_process import LENGTH_BYTES, WorkerJob, with_length
 from bftkit.replication.member.effects import Verified, Verify
 from bftkit.replication.replica.settings import ReplicaSettings
 
-COMMAND: Final = (sys.executable, "-m", "bftkit.node.lane_process")
+COMMAND: Final = (sys.executable, "-m", "bftkit.node.signature_process")
 
 RESTART_S: Final = 1.0
 """Pause before an ended worker is replaced."""
@@ -34,15 +34,15 @@ def workers_for(cores: int) -> int:
     return min(MOST, max(0, cores - 2) // 2)
 
 
-class LaneWorkers:
-    """One process for each lane, started with its first job. Until it is ready, its jobs end at once without effect."""
+class SignatureWorkers:
+    """One process per shard, started on its first job. Until a process is ready, its jobs return no signatures."""
 
     def __init__(self, count: int, settings: ReplicaSettings, done: Callable[[Verified], None]) -> None:
         self.count = count
         self.settings = settings
         """Those of the epoch that the node has entered last."""
         self.ready: set[int] = set()
-        """The lanes whose worker runs."""
+        """The shards whose worker runs."""
         self.endings: int = 0
         """Workers that have ended by themselves."""
         self.verified: int = 0
@@ -57,22 +57,22 @@ class LaneWorkers:
         self._has_come_up = False
 
     def verify(self, job: Verify) -> None:
-        """Give a job to its lane."""
-        self._wanted[job.lane].set()
-        if job.lane in self.ready:
-            self._jobs[job.lane] = job, self.settings
+        """Give a job to its shard."""
+        self._wanted[job.shard].set()
+        if job.shard in self.ready:
+            self._jobs[job.shard] = job, self.settings
         else:
-            self._done(Verified(job.lane, []))
+            self._done(Verified(job.shard, []))
 
     async def run(self) -> None:
         """Keep the workers alive until cancelled."""
         async with anyio.create_task_group() as tasks:
-            for lane in range(self.count):
-                tasks.start_soon(self._keep_one, lane)
+            for shard in range(self.count):
+                tasks.start_soon(self._keep_one, shard)
 
-    async def _keep_one(self, lane: int) -> None:
+    async def _keep_one(self, shard: int) -> None:
         """Restart one worker whenever it ends. If no worker has ever started, this program cannot start any: stop."""
-        await self._wanted[lane].wait()
+        await self._wanted[shard].wait()
         while True:
             with suppress(OSError, anyio.IncompleteRead, anyio.BrokenResourceError, *DECODE_ERRORS):
                 # In a session of its own: Ctrl-C in a terminal must reach it only through the node.
@@ -80,33 +80,33 @@ class LaneWorkers:
                     COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=None, start_new_session=True
                 ) as process:
                     if process.stdin is not None and process.stdout is not None:
-                        await self._use(lane, process.stdin, BufferedByteReceiveStream(process.stdout))
+                        await self._use(shard, process.stdin, BufferedByteReceiveStream(process.stdout))
             if not self._has_come_up:
                 return
             self.endings += 1
             await anyio.sleep(RESTART_S)
 
-    async def _use(self, lane: int, requests: ByteSendStream, answers: BufferedByteReceiveStream) -> None:
+    async def _use(self, shard: int, requests: ByteSendStream, answers: BufferedByteReceiveStream) -> None:
         await _answer(answers)
         self._has_come_up, known = True, None
-        self.ready.add(lane)
+        self.ready.add(shard)
         try:
             while True:
-                self._wanted[lane] = anyio.Event()
-                if lane not in self._jobs:
-                    await self._wanted[lane].wait()
-                (job, settings), began_ns = self._jobs[lane], perf_counter_ns()
+                self._wanted[shard] = anyio.Event()
+                if shard not in self._jobs:
+                    await self._wanted[shard].wait()
+                (job, settings), began_ns = self._jobs[shard], perf_counter_ns()
                 epoch, known = None if settings is known else (settings.name, settings.genesis), settings
-                await requests.send(with_length(LaneJob(job, epoch)))
+                await requests.send(with_length(WorkerJob(job, epoch)))
                 valid = await _answer(answers)
                 self.worked_ns += perf_counter_ns() - began_ns
                 self.verified, self.jobs = self.verified + len(valid), self.jobs + 1
-                del self._jobs[lane]
-                self._done(Verified(lane, valid))
+                del self._jobs[shard]
+                self._done(Verified(shard, valid))
         finally:
-            self.ready.remove(lane)
-            if self._jobs.pop(lane, None) is not None:
-                self._done(Verified(lane, []))
+            self.ready.remove(shard)
+            if self._jobs.pop(shard, None) is not None:
+                self._done(Verified(shard, []))
 
 
 async def _answer(stream: BufferedByteReceiveStream) -> list[SignedBytes]:

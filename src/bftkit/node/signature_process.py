@@ -1,4 +1,4 @@
-"""The worker process of a lane: ``python -m bftkit.node.lane_process``. See `bftkit.replication.member.lanes`.
+"""The main program of a signature worker: ``python -m bftkit.node.signature_process``.
 
 It reads messages from its standard input, each after its length, and answers each job with the signatures that are
 valid. An empty answer comes first, to say that it is ready. It ends when its input is closed, which the system also
@@ -17,14 +17,14 @@ from bftkit.plugins import load_engine
 from bftkit.protocol.wire.auth import SignatureVerifier
 from bftkit.replication.member.codec import PeerCodec
 from bftkit.replication.member.effects import Verify
-from bftkit.replication.member.lanes import valid_signatures
+from bftkit.replication.member.signature_pipeline import valid_signatures
 from bftkit.replication.replica.settings import ReplicaSettings
 
 LENGTH_BYTES = 4
 """Length of the length prefix, which is big-endian."""
 
 
-class LaneJob(msgspec.Struct, frozen=True, array_like=True):
+class WorkerJob(msgspec.Struct, frozen=True, array_like=True):
     """A job, and the epoch of its frames unless the worker knows that already."""
 
     verify: Verify
@@ -47,7 +47,7 @@ def _codec_of(name: str, genesis: Genesis) -> PeerCodec | None:
 
 def serve(requests: BinaryIO, answers: BinaryIO) -> None:
     """Do jobs until the input ends."""
-    codec, verifier, decoder = None, SignatureVerifier(), msgspec.msgpack.Decoder(LaneJob)
+    codec, verifier, decoder = None, SignatureVerifier(), msgspec.msgpack.Decoder(WorkerJob)
     answers.write(with_length([]))
     answers.flush()
     while len(length := requests.read(LENGTH_BYTES)) == LENGTH_BYTES:
