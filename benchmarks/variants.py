@@ -26,8 +26,7 @@ from bftkit.host.config.loader import NODE_FILE, LimitsSection
 from bftkit.host.network.connection import NetworkTuning
 from bftkit.host.storage.files import PosixAppendFile
 from bftkit.host.storage.wal.log import Log
-from bftkit.node import from_files as node_files
-from bftkit.node import runtime
+from bftkit.node import from_files as node_files, runtime
 from bftkit.node.components import CustomizeComponents, NodeComponents
 from bftkit.plugins import load_engine
 from bftkit.protocol.wire.auth import SignatureVerifier, SigningKey

@@ -5,11 +5,14 @@ import inspect
 from functools import cache
 from importlib import import_module
 from itertools import pairwise
+from pathlib import Path
 
 
 @cache
 def _tree(module: str) -> ast.Module:
-    return ast.parse(inspect.getsource(import_module(module)))
+    path = Path(inspect.getfile(import_module(module)))
+    stub = path.with_suffix(".pyi")
+    return ast.parse((stub if stub.exists() else path).read_text(encoding="utf-8"))
 
 
 def attribute_docstrings(module: str, owner: str = "") -> dict[str, str]:
@@ -44,7 +47,7 @@ def defined_names(module: str) -> list[str]:
 @cache
 def _imports(module: str) -> dict[str, tuple[str, str]]:
     return {
-        alias.asname or alias.name: (node.module, alias.name)
+        alias.asname or alias.name: (f"{module}.{node.module}" if node.level else node.module, alias.name)
         for node in ast.walk(_tree(module))
         if isinstance(node, ast.ImportFrom) and node.module and node.module != module
         for alias in node.names

@@ -1,8 +1,7 @@
 """The key-value store: against a dictionary of Python, and from the command line."""
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit import Rejected, encode_call
 from bftkit.app.execution.blocks import milliseconds_of

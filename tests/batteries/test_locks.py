@@ -1,8 +1,7 @@
 """Leases: one holder at a time, until the end that it was told, and with rising tokens."""
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit import encode_call
 from bftkit.app.typed.timers import TIMERS_PER_BLOCK

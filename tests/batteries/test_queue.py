@@ -1,8 +1,7 @@
 """Queues: in order, to one worker at a time, and until a job is acknowledged."""
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.batteries.queue import Job, Queue
 from tests.batteries.timed import Timed, at

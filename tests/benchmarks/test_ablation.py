@@ -20,8 +20,7 @@ from bftkit.bench.results import Latency
 from bftkit.bench.run import RunPlan
 from bftkit.cli.main import FINE, UNSAFE, USAGE
 from bftkit.errors import ConfigurationError
-from tests.bench.report.measured import ENVIRONMENT
-from tests.bench.report.measured import made_up as single_run
+from tests.bench.report.measured import ENVIRONMENT, made_up as single_run
 from tests.bench.report.reader import Reader
 
 

@@ -15,8 +15,7 @@ from bftkit.host.network.connection import NetworkTuning
 from bftkit.host.storage.files import FileStorage, PosixAppendFile
 from bftkit.host.storage.memory import MemoryStorage
 from bftkit.host.storage.wal.log import Log
-from bftkit.node import from_files as node_files
-from bftkit.node import runtime
+from bftkit.node import from_files as node_files, runtime
 from bftkit.node.from_files import node_parts
 from bftkit.plugins import load_engine, load_engines
 from bftkit.protocol.wire.auth import SignatureVerifier

@@ -8,8 +8,7 @@ from functools import partial
 import anyio
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.app.execution.requests import Reason
 from bftkit.client.admin_messages import (

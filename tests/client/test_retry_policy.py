@@ -5,8 +5,7 @@ from __future__ import annotations
 from itertools import groupby
 from random import Random
 
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.app.execution.requests import Reason, RefusalCode
 from bftkit.client.retry_policy import (

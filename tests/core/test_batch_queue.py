@@ -3,8 +3,7 @@
 from hashlib import sha256
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.batch_queue import LITTLE_BYTES, PendingBatches

@@ -2,8 +2,7 @@
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.ids import canonical

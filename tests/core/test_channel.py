@@ -1,8 +1,7 @@
 """The channel: order, shares and capacities."""
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.core.channel import BULK, CLIENTS, CONTROL, PROPOSALS, PriorityChannel
 from bftkit.errors import ConfigurationError

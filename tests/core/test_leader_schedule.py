@@ -4,8 +4,7 @@ from itertools import combinations, product
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.core.engine import EngineContext
 from bftkit.core.epoch import Limits

@@ -5,8 +5,7 @@ from __future__ import annotations
 from hashlib import sha256
 
 import msgspec
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.core.merkle import MerkleTree, merkle_root_of
 

@@ -1,8 +1,7 @@
 """Thresholds: two quorums share a correct member, and the correct ones alone are a quorum."""
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.core.quorum import FaultModel, Quorum, members_needed
 

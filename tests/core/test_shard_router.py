@@ -5,8 +5,7 @@ from random import Random
 from uuid import UUID
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.core.shard_router import ShardRouter, fnv1a_32, shard_of
 from bftkit.errors import ConfigurationError

@@ -1,8 +1,7 @@
 """Counting votes: by content, one for each signer, in any order."""
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.core.statement import Statement
 from bftkit.core.votes import VoteTally

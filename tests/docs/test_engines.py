@@ -18,7 +18,8 @@ from tests.docs.pages import ROOT, Command, Page, text_of
 pytestmark = pytest.mark.processes
 
 ONE_SIGNATURE = """
-from bftkit.testing import Profile, finish, seeded_world
+from bftkit.testing import Profile, finish
+from bftkit.testing.simulation import seeded_world
 from bls_hotstuff import SPEC
 world = seeded_world(1, engine=SPEC, profile=Profile(envelopes=4))
 judge, found = world.checkers.executing, set()

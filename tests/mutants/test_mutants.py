@@ -85,8 +85,7 @@ def mutant(target: str, make, *hunts) -> Mutant:
 
 
 def test_a_function_is_replaced_wherever_it_was_imported_to():
-    from bftkit_pbft import normal_case
-    from bftkit_pbft import validation as check
+    from bftkit_pbft import normal_case, validation as check
     from bftkit_pbft.messages import proposal_digest
 
     original = proposal_digest

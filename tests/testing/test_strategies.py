@@ -5,11 +5,11 @@ from __future__ import annotations
 import sys
 
 import pytest
-from hypothesis import HealthCheck, find, given, settings
-from hypothesis import strategies as st
+from hypothesis import HealthCheck, find, given, settings, strategies as st
 
 from bftkit.errors import ConfigurationError
-from bftkit.testing import PROFILES, Schedule, schedules
+from bftkit.testing import Schedule, schedules
+from bftkit.testing.faults.profile import PROFILES
 from bftkit.testing.sim.workload import Sum
 
 SOLO = {"engine": "solo", "replicas": 1}

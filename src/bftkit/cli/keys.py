@@ -132,8 +132,7 @@ class _Rotation(EpochChange):
         return request
 
     async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
-        from bftkit.admin.member_changes import member_of
-        from bftkit.admin.member_changes import rotate as rotate_key
+        from bftkit.admin.member_changes import member_of, rotate as rotate_key
 
         record = await rotate_key(operator, self.folder, self.name, self.public_key, conditions, timeout)
         tell_problems(self.folder)

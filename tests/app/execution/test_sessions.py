@@ -7,8 +7,7 @@ from collections import Counter
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.app.execution import sessions as session_rules
 from bftkit.app.execution.requests import Deferred, Refusal, Reply

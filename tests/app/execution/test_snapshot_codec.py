@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.app.execution.blocks import LastBlock
 from bftkit.app.execution.snapshot_codec import SnapshotHeader, SnapshotStream, open_image

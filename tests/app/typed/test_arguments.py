@@ -13,8 +13,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from bftkit import Rejected, Replicated, command, renamed_from
 from bftkit.app.typed.encoding import MAX_COLLIDING_KEYS, MAX_INTEGER_KEYS, dump

@@ -5,8 +5,7 @@ from uuid import UUID
 
 import msgspec
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from bftkit.app.typed.keys import KeyCodec, decode_key, encode_key, field_key, shown_key
 from bftkit.errors import ConfigurationError

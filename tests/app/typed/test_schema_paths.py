@@ -11,8 +11,7 @@ from typing import Annotated, Any
 
 import anyio
 import pytest
-from hypothesis import HealthCheck, example, given, settings
-from hypothesis import strategies as st
+from hypothesis import HealthCheck, example, given, settings, strategies as st
 from msgspec import defstruct, json, to_builtins
 
 from bftkit import (

@@ -6,8 +6,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import Operators

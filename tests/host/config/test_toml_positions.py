@@ -3,8 +3,7 @@
 import tomllib
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.host.config.render import toml_key, toml_value
 from bftkit.host.config.toml_positions import Position, TomlPositions

@@ -2,8 +2,7 @@
 
 import anyio
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.core.channel import BULK, CLIENTS, CONTROL, PROPOSALS
 from bftkit.errors import ConfigurationError

@@ -14,8 +14,7 @@ from bftkit.core.outputs import Broadcast, Commit, Send
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
 from bftkit.testing.engines.group import EngineGroup
-from bftkit_hotstuff import block_sync as fetching
-from bftkit_hotstuff import proposing, voting
+from bftkit_hotstuff import block_sync as fetching, proposing, voting
 from bftkit_hotstuff.commit import commits_last, follows
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.messages import (

@@ -14,9 +14,7 @@ from bftkit.core.outputs import Broadcast, ForwardBatches
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
 from bftkit.testing.engines.group import EngineGroup
-from bftkit_hotstuff import checkpointing
-from bftkit_hotstuff import pacemaker as synchronizer
-from bftkit_hotstuff import recovery as restart
+from bftkit_hotstuff import checkpointing, pacemaker as synchronizer, recovery as restart
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.messages import (
     GENESIS_QC,

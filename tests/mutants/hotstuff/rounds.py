@@ -13,8 +13,7 @@ from bftkit.core.outputs import Broadcast, ForwardBatches, Send, SetTimer
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
 from bftkit.testing.engines.group import EngineGroup
-from bftkit_hotstuff import pacemaker as synchronizer
-from bftkit_hotstuff import request_timers as watching
+from bftkit_hotstuff import pacemaker as synchronizer, request_timers as watching
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.messages import GENESIS_QC, VOTE_KIND, Proposal, Timeout
 from bftkit_hotstuff.state import initial_state

@@ -3,8 +3,7 @@
 from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.replication.replica.epochs import test_changes_at_a_time as changes
-from tests.replication.replica.time import test_alarm as alarm
-from tests.replication.replica.time import test_readings as readings
+from tests.replication.replica.time import test_alarm as alarm, test_readings as readings
 from tests.replication.replica.time.test_simulated_clocks import LYING, WRONG
 
 _VALIDATION = "bftkit.replication.replica.message_validation:"

@@ -8,15 +8,12 @@ from bftkit.client.admin_messages import GetBlocks
 from tests.client import test_epoch_gate as clients
 from tests.mutants.runner import GroupTest, Mutant, answering, doing_nothing, fails, rewriting
 from tests.node.history import test_store as history
-from tests.protocol.reconfig import test_lease as leases
-from tests.protocol.reconfig import test_tolerance as tolerance
-from tests.protocol.reconfig import test_trust as anchors
+from tests.protocol.reconfig import test_lease as leases, test_tolerance as tolerance, test_trust as anchors
 from tests.replication.member import test_missed_end as members
 from tests.replication.observer import test_lease as observers
 from tests.replication.replica.batching import test_proposers as proposers
 from tests.replication.replica.epochs import test_unproven_log as logs
-from tests.replication.replica.sync import test_certified_log as pages
-from tests.replication.replica.sync import test_state_sources as sources
+from tests.replication.replica.sync import test_certified_log as pages, test_state_sources as sources
 from tests.trust.schedule import run_seed
 
 

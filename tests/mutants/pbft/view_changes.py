@@ -6,8 +6,7 @@ import msgspec
 
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.outputs import Broadcast
-from bftkit_pbft import request_timers as watching
-from bftkit_pbft import view_change
+from bftkit_pbft import request_timers as watching, view_change
 from bftkit_pbft.messages import (
     Prepare,
     ViewChange,

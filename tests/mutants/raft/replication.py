@@ -7,8 +7,7 @@ import msgspec
 from bftkit.core.batch import BatchRef
 from bftkit.core.inputs import CaughtUp, Received
 from bftkit.core.outputs import FetchBatches, Persist, Send
-from bftkit_raft import checkpointing, election, replication
-from bftkit_raft import follower as following
+from bftkit_raft import checkpointing, election, follower as following, replication
 from bftkit_raft.commit import commit_through
 from bftkit_raft.messages import AppendAccepted, AppendEntries, LogEntry
 from bftkit_raft.validation import proof_of_term

@@ -7,8 +7,7 @@ import msgspec
 
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.inputs import CaughtUp, Received
-from bftkit_raft import checkpointing, election
-from bftkit_raft import recovery as restart
+from bftkit_raft import checkpointing, election, recovery as restart
 from bftkit_raft.messages import LogEntry, RequestVote
 from tests.mutants.library.schedules import POWER_CUTS
 from tests.mutants.raft.elections import member

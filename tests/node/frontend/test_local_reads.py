@@ -28,8 +28,7 @@ from bftkit.client.admin_messages import (
 from bftkit.core.epoch import Limits
 from bftkit.errors import NotReady, Rejected
 from bftkit.node.cluster import Cluster
-from bftkit.node.frontend import local_reads
-from bftkit.node.frontend import local_reads as reads
+from bftkit.node.frontend import local_reads, local_reads as reads
 from bftkit.node.frontend.local_reads import AT_ONCE, LocalReads, ReadOutcome, RemoteReader
 from bftkit.protocol.wire.codec import Codec
 from bftkit.protocol.wire.framing import HEADER_BYTES, Frame, FrameType

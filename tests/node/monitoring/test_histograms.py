@@ -3,8 +3,7 @@
 from math import ceil
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.errors import ConfigurationError
 from bftkit.node.monitoring.histograms import GREATEST_VALUE, Histogram, LogLinearHistogram

@@ -8,8 +8,7 @@ from bftkit.core.outputs import Broadcast, ForwardBatches, Send
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff.messages import Proposal
-from bftkit_hotstuff.request_timers import RETRANSMIT
-from bftkit_hotstuff.request_timers import ROUND as ROUND_TIMER
+from bftkit_hotstuff.request_timers import RETRANSMIT, ROUND as ROUND_TIMER
 from bftkit_hotstuff.slow_leaders import TIMES_AS_LONG, SlowLeaderTracker
 from bftkit_hotstuff.voting import send_vote
 from tests.mutants.hotstuff.slow_leaders import (

@@ -1,7 +1,6 @@
 """The view timeout: doubling, capped, back to the base after progress."""
 
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit_pbft.view_timer import ViewTimer
 

@@ -1,8 +1,7 @@
 """The engine as the library sees it."""
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from bftkit.core.inputs import (
     BatchesAvailable,

@@ -4,8 +4,7 @@ from itertools import count, islice, product
 from random import Random
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.protocol.state.nodes import LEAF_BYTES, PIECE_BYTES, path_of
 from bftkit.protocol.state.rows import Rows

@@ -4,8 +4,7 @@ import pickle
 from hashlib import sha512
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.errors import ConfigurationError
 from bftkit.protocol.wire.auth import SignatureVerifier, SigningKey, verify

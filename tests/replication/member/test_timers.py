@@ -1,8 +1,7 @@
 """The timer heap behaves like a dictionary of deadlines, in bounded space."""
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.replication.member.timers import COMPACTION_FLOOR, TimerHeap
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.core.outputs import Broadcast, CancelTimer, Send, SetTimer
 from bftkit.replication.replica.durability_gate import DurabilityGate

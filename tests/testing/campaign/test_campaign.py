@@ -13,8 +13,7 @@ from concurrent.futures.process import BrokenProcessPool
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.core.outputs import Persist
 from bftkit.errors import ConfigurationError, EngineError

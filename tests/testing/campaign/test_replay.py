@@ -12,8 +12,9 @@ import pytest
 from bftkit import testing
 from bftkit.core.epoch import Limits
 from bftkit.plugins import load_engine
-from bftkit.testing import CrashMode, Profile, Workload, World, finish, run_schedule, simulate
+from bftkit.testing import Profile, Workload, World, finish, run_schedule, simulate
 from bftkit.testing.campaign.replay import as_python, installed_name, replay_line
+from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.solo import solo_spec
 from tests import machines
 from tests.machines import KeyValue

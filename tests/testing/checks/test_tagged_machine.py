@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.bench.load.tally import Tally
 from bftkit.testing.checks.tagged_machine import TAG_BYTES, TaggedMachine, tagged

@@ -19,8 +19,7 @@ from bftkit.testing.engines.twins_scenarios import (
     parse_scenario,
     scenario_text,
 )
-from bftkit_pbft import engine as pbft_engine
-from bftkit_pbft import messages
+from bftkit_pbft import engine as pbft_engine, messages
 from bftkit_pbft.invariants import PbftInvariants
 
 SCENARIOS = sorted((Path(__file__).parents[2] / "scenarios" / "twins").glob("*.txt"))

@@ -4,8 +4,7 @@ from itertools import permutations, product
 from math import factorial
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.testing.engines.twins_scenarios import (
     LOSSES,

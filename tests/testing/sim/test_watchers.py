@@ -6,7 +6,8 @@ import pytest
 
 from bftkit.app.execution.requests import Busy, OpenSession, Reply, SessionOpened
 from bftkit.core.ids import canonical
-from bftkit.testing import Profile, Watchers, World, finish
+from bftkit.testing import Profile, World, finish
+from bftkit.testing.sim.watchers import Watchers
 from bftkit_pbft.messages import Prepare, PrePrepare
 
 SHORT = Profile(duration_ms=400, clients=2, envelopes=3, think_ms=20)

@@ -10,12 +10,18 @@ import msgspec
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engine
-from bftkit.testing.conformance import agreement as order
-from bftkit.testing.conformance import bounded_state as bounds
-from bftkit.testing.conformance import declarations, determinism, inputs, liveness, messages
-from bftkit.testing.conformance import fault_tolerance as faults
-from bftkit.testing.conformance import recovery as records
-from bftkit.testing.conformance import robustness as totality
+from bftkit.testing.conformance import (
+    agreement as order,
+    bounded_state as bounds,
+    declarations,
+    determinism,
+    fault_tolerance as faults,
+    inputs,
+    liveness,
+    messages,
+    recovery as records,
+    robustness as totality,
+)
 from bftkit.testing.conformance.case import BOUND_MS, Case, Failure, NotConforming, Property, Settings
 from bftkit.testing.engines.group import EngineGroup
 

@@ -2,8 +2,7 @@
 
 import hashlib
 
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.host.storage.wal.record import HEADER_BYTES, RecordCodec, RecordHeader, sha256_of
 

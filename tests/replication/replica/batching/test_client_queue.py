@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.replication.replica.batching.client_queue import TURN_BYTES, RequestQueue
 from bftkit.replication.replica.inputs import Submission

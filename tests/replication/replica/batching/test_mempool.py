@@ -6,8 +6,7 @@ import itertools
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.app.execution.requests import OVERLOADED
 from bftkit.client.retry_policy import SessionPolicy

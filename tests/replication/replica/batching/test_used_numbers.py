@@ -1,7 +1,6 @@
 """Each number of an origin takes effect once: a later reference with it has no height, no root and no body."""
 
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
 from bftkit.core.batch import BatchRef

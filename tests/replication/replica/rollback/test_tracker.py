@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, Received
 from bftkit.core.outputs import Broadcast, Persist, Send
