@@ -1,8 +1,7 @@
-"""Find and load the engines and policies that are installed as plugins.
+"""Find and load the engines that are installed as plugins.
 
 An engine is a module with a function `bftkit_engine` marked with `@hookimpl`, listed in the entry-point group `bftkit`
-under the engine's name. A policy, which proposes reconfigurations, is the same with `bftkit_policy` in the group
-`bftkit.policies`. A plugin is imported only when it is loaded by name.
+under the engine's name. A plugin is imported only when it is loaded by name.
 """
 
 import importlib
@@ -19,17 +18,14 @@ import pluggy
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import EngineError
 from bftkit.extras import EXTRAS, needs
-from bftkit.protocol.reconfig.policy import PolicySpec
 
 ENTRY_POINT_GROUP = "bftkit"
 """Entry-point group of engines."""
 
-POLICY_GROUP = "bftkit.policies"
-"""Entry-point group of policies."""
 
 hookspec: pluggy.HookspecMarker = pluggy.HookspecMarker("bftkit")
 hookimpl: pluggy.HookimplMarker = pluggy.HookimplMarker("bftkit")
-"""Decorator for the function of a plugin that returns its engine or policy."""
+"""Decorator for the function of a plugin that returns its engine."""
 
 
 class EngineHooks:
@@ -38,10 +34,6 @@ class EngineHooks:
     @hookspec
     def bftkit_engine(self) -> EngineSpec:  # type: ignore[empty-body]  # pluggy reads only the signature
         """Return the engine of this plugin."""
-
-    @hookspec
-    def bftkit_policy(self) -> PolicySpec:  # type: ignore[empty-body]  # pluggy reads only the signature
-        """Return the policy of this plugin."""
 
 
 def installed_engines() -> list[str]:
@@ -61,50 +53,37 @@ def load_engine(name: str) -> EngineSpec:
     Raise EngineError if it is not installed, cannot be imported, or does not return one engine of this name.
     """
     key = (name, *sys.path)
-    point = _FOUND.get(key) or _find(ENTRY_POINT_GROUP, "engine", name)
-    spec = _engine_at(point)
+    point = _FOUND.get(key) or _find(name)
+    spec = _load(point)
     _FOUND[key] = point  # only one that works: a broken engine may be installed anew
     return spec
 
 
-def _engine_at(point: EntryPoint) -> EngineSpec:
-    offer, name = _load(point, "engine"), point.name
-    if not isinstance(offer, EngineSpec) or offer.name != name:
-        raise EngineError(f"plugin {name!r} does not offer exactly one engine of that name")
-    return offer
-
-
-def load_policy(name: str) -> PolicySpec:
-    """Import a policy and return its spec. Raise EngineError as `load_engine` does."""
-    offer: Any = _load(_find(POLICY_GROUP, "policy", name), "policy")
-    if not isinstance(offer, PolicySpec) or offer.name != name:
-        raise EngineError(f"plugin {name!r} does not offer exactly one policy of that name")
-    return offer
-
-
-def _find(group: str, kind: str, name: str) -> EntryPoint:
+def _find(name: str) -> EntryPoint:
     """Return the entry point of a plugin; this reads the metadata of all installed packages."""
-    points = entry_points(group=group)
+    points = entry_points(group=ENTRY_POINT_GROUP)
     matching: list[EntryPoint] = [point for point in points if point.name == name]
     if not matching:
         names = sorted({point.name for point in points})
         hint = "".join(f"; did you mean {near!r}?" for near in get_close_matches(name.lower(), names, n=1))
-        raise EngineError(f"{kind} {name!r} is not installed (installed: {', '.join(names) or 'none'}){hint}")
+        raise EngineError(f"engine {name!r} is not installed (installed: {', '.join(names) or 'none'}){hint}")
     return matching[0]
 
 
-def _load(point: EntryPoint, kind: str) -> Any:
-    """Import a plugin; return what its hook returns, or None unless there is exactly one result."""
+def _load(point: EntryPoint) -> EngineSpec:
+    """Import a plugin and return its engine."""
     name, manager = point.name, pluggy.PluginManager("bftkit")
     manager.add_hookspecs(EngineHooks)
     try:
         manager.register(_import(point), name=name)
-        offers = getattr(manager.hook, f"bftkit_{kind}")()
+        offers = manager.hook.bftkit_engine()
     except Exception as error:
         if isinstance(error, ModuleNotFoundError) and error.name in EXTRAS:
-            raise EngineError(needs(f"{kind} {name!r}", error.name)) from error
-        raise EngineError(f"{kind} {name!r} cannot be loaded: {error}") from error
-    return offers[0] if len(offers) == 1 else None
+            raise EngineError(needs(f"engine {name!r}", error.name)) from error
+        raise EngineError(f"engine {name!r} cannot be loaded: {error}") from error
+    if len(offers) != 1 or not isinstance(offers[0], EngineSpec) or offers[0].name != name:
+        raise EngineError(f"plugin {name!r} does not offer exactly one engine of that name")
+    return offers[0]
 
 
 def _import(point: EntryPoint) -> Any:
@@ -139,7 +118,7 @@ class _LazyEngines(Mapping[str, EngineSpec]):
             key = (name, *sys.path)
             if key not in _FOUND:
                 _FOUND[key] = self._points[name]
-            self._loaded[name] = _engine_at(_FOUND[key])
+            self._loaded[name] = _load(_FOUND[key])
         return self._loaded[name]
 
     def __iter__(self) -> Iterator[str]:

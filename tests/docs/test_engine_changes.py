@@ -1,11 +1,9 @@
-"""The pages about changes of the engine: by a command, by an edit, by a schedule, and by a policy."""
+"""The pages about changes of the engine: by a command, by an edit, and by a schedule."""
 
 import json
-import runpy
 
 import pytest
 
-from bftkit.admin import LogFigures
 from tests.docs.edits import set_keys
 from tests.docs.pages import Page, blocks_of
 from tests.namespaces.production_run import wait_until
@@ -32,8 +30,8 @@ def test_by_a_command_and_then_by_an_edit(page: Page) -> None:
 
 
 @pytest.mark.page("docs/operate/schedule-a-change.md")
-def test_by_a_schedule_and_by_a_policy(page: Page) -> None:
-    key, schedule, policy = blocks_of(page.text, "toml")
+def test_by_a_schedule(page: Page) -> None:
+    key, schedule = blocks_of(page.text, "toml")
     node = page.folder / "net" / "n0"
     page.run(before="config check")
     set_keys(node / "bftkit.toml", key)
@@ -42,9 +40,3 @@ def test_by_a_schedule_and_by_a_policy(page: Page) -> None:
     page.run(before="engine history")
     wait_until(lambda: "hotstuff" in page.shell("bftkit submit put colour red && bftkit engine history"), "the change")
     page.run()
-
-    set_keys(node / "bftkit.toml", policy)
-    page.shell("bftkit config check net/n0")
-    spec = runpy.run_path(str(page.folder / "program.py"))["bftkit_policy"]()
-    proposals = [spec.decide(spec.options_type(), LogFigures("pbft", 0, height, 100, 0)) for height in (999, 1_000)]
-    assert [proposal and proposal.engine for proposal in proposals] == [None, "hotstuff"]

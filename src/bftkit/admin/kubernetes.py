@@ -141,7 +141,7 @@ def _place_of(directory: Path) -> _Place:
 def tolerated_disruptions(fault_model: FaultModel, members: int) -> int:
     """Return how many members may be evicted at a time: the f of the strictest engine that the group can change to.
 
-    A schedule, a policy or the application changes the engine without an update of the budget.
+    A schedule or the application changes the engine without an update of the budget.
     """
     return Quorum.of(FaultModel.BYZANTINE, members).faults or Quorum.of(fault_model, members).faults
 

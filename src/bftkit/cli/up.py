@@ -16,7 +16,7 @@ from bftkit.cli.signals import ends_on_signals, run_until_signal
 if TYPE_CHECKING:
     from bftkit.admin.processes.cluster import NodeProcess
     from bftkit.node.reconfig.config_watch import RequestedEngines
-    from bftkit.protocol.reconfig.policy import EngineProposal
+    from bftkit.protocol.reconfig.proposal import EngineProposal
 
 WATCH_S = 0.2
 """Pause between two checks of the nodes and the genesis file."""

@@ -48,10 +48,10 @@ from bftkit.node.load_application import load_application
 from bftkit.node.monitoring.startup import WhyNotReady, report_readiness
 from bftkit.node.node import Node
 from bftkit.node.reconfig.config_watch import watch_genesis_file
-from bftkit.node.reconfig.proposer import Proposer, keep_policy
+from bftkit.node.reconfig.proposer import Proposer
 from bftkit.node.reconfig.schedule import keep_schedule
 from bftkit.node.safety.data_folder import prepare_data_folder, raise_open_files
-from bftkit.plugins import load_engines, load_policy
+from bftkit.plugins import load_engines
 
 T = TypeVar("T")
 
@@ -185,13 +185,11 @@ def run_loop(settings: NodeConfig | ObserverFile, function: Callable[[], Awaitab
 
 
 def propose_changes(tasks: anyio.abc.TaskGroup, node: Node, config: NodeConfig) -> None:
-    """Start the tasks that propose what the genesis file and the policy of a running node call for."""
+    """Start the tasks that propose what the genesis file of a running node calls for."""
     genesis, has_key = Path(config.node.genesis), bool(config.keys.operator)
     proposer = Proposer(node.runtime.changes, node.runtime.audit, has_key=has_key)
     tasks.start_soon(watch_genesis_file, genesis, proposer.propose_edit)
     tasks.start_soon(keep_schedule, genesis, proposer)
-    if config.policy.use:
-        tasks.start_soon(keep_policy, proposer, load_policy(config.policy.use), config.policy.options)
 
 
 def _use_one_heap() -> None:

@@ -4,8 +4,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from bftkit.host.config.loader import load_genesis, load_node_config, render_genesis
-from tests.host.config.test_loader import ENGINES, GENESIS, NODE, folder, genesis, only_problem, problems_in
+from bftkit.host.config.loader import load_genesis, render_genesis
+from tests.host.config.test_loader import ENGINES, GENESIS, folder, genesis, only_problem
 
 __all__ = ["folder"]
 
@@ -120,29 +120,3 @@ def test_a_group_too_small_for_a_scheduled_engine_is_warned(folder):
     problem = only_problem(folder, genesis=text)
     assert (problem.key, problem.severity) == ("epochs[1].engine", "warning")
     assert "that takes 4" in problem.message
-
-
-POLICY = '[policy]\nuse = "{}"\noptions = {{{}}}\n'
-
-
-@pytest.mark.parametrize(
-    ("name", "options", "key", "word"),
-    [
-        ("retread", "", "policy.use", "policy 'retread' is not installed"),
-        ("retreat", "", "policy.options", 'lacks the key "engine"'),
-        ("retreat", 'engine = "pbft", lost_view = 3', "policy.options.lost_view", "unknown key"),
-        ("retreat", 'engine = "pbft"', "policy.use", "keys.operator is empty"),
-    ],
-)
-def test_problems_of_a_policy_are_reported(folder, name, options, key, word):
-    text = NODE[: NODE.index("[policy]")] + POLICY.format(name, options)
-    found = {problem.key: problem.message for problem in problems_in(folder, node=text)}
-    assert word in found[key]
-
-
-def test_a_policy_loads_with_its_options(folder):
-    (folder / "keys" / "operator.key").write_bytes(b"x")
-    (folder / "keys" / "operator.key").chmod(0o600)
-    text = NODE[: NODE.index("[policy]")].replace('operator = ""', 'operator = "keys/operator.key"')
-    (folder / "bftkit.toml").write_text(text + POLICY.format("retreat", 'engine = "pbft"'))
-    assert load_node_config(folder / "bftkit.toml", ENGINES).policy.options == {"engine": "pbft"}

@@ -24,7 +24,7 @@ from bftkit.node.audit.entry import AuditAction
 from bftkit.node.audit.verify import History, verify_log
 from bftkit.node.cluster import Cluster
 from bftkit.node.components import AuditParts, NodeComponents
-from bftkit.protocol.reconfig.policy import EngineProposal
+from bftkit.protocol.reconfig.proposal import EngineProposal
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.protocol.wire.handshake import LocalIdentity
 from bftkit.replication.replica.reports import (

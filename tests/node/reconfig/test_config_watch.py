@@ -14,7 +14,7 @@ from bftkit.client.reconfigure import SwapRequest
 from bftkit.host.network.credentials import read_signing_key
 from bftkit.node.reconfig import config_watch
 from bftkit.node.reconfig.config_watch import read_requested, watch_genesis_file
-from bftkit.protocol.reconfig.policy import EngineProposal
+from bftkit.protocol.reconfig.proposal import EngineProposal
 from tests.host.network.loopback_net import loopback_net
 from tests.node.parts import proposer_of
 

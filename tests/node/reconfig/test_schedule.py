@@ -15,7 +15,7 @@ from bftkit.host.config.genesis_schema import EpochSection
 from bftkit.host.network.credentials import read_signing_key
 from bftkit.node.reconfig import schedule as schedule_module
 from bftkit.node.reconfig.schedule import AHEAD, due, due_by_time, keep_schedule, read_schedule
-from bftkit.protocol.reconfig.policy import EngineProposal
+from bftkit.protocol.reconfig.proposal import EngineProposal
 from tests.host.network.loopback_net import loopback_net
 from tests.machines import put
 from tests.node.parts import proposer_of

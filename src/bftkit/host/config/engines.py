@@ -1,4 +1,4 @@
-"""Check the engines that configuration files name: the first one, scheduled ones, and the policy that proposes them."""
+"""Check the engines that configuration files name: the first engine and the scheduled engines."""
 
 import re
 from collections.abc import Mapping
@@ -8,12 +8,10 @@ import msgspec
 
 from bftkit.core.engine import EngineSpec
 from bftkit.core.quorum import FaultModel, Quorum, members_needed
-from bftkit.errors import EngineError
 from bftkit.host.config.errors import did_you_mean
 from bftkit.host.config.genesis_schema import ClusterSection, SlotsSection
 from bftkit.host.config.toml_file import ConfigFile, Values
 from bftkit.host.config.toml_positions import KeyPath
-from bftkit.plugins import load_policy
 
 Engines = Mapping[str, EngineSpec]
 """The installed engines by name."""
@@ -31,10 +29,8 @@ def check_engine(file: ConfigFile, cluster: Values, engines: Engines) -> Values:
     return _check_options(file, ("engine_options",), file.content.get("engine_options", {}), engines[name].options_type)
 
 
-def _check_options(
-    file: ConfigFile, place: KeyPath, raw: Any, options_type: type[msgspec.Struct], owner: str = "engine"
-) -> Values:
-    """Check the options of an engine, or of a policy; return all of them, defaults included."""
+def _check_options(file: ConfigFile, place: KeyPath, raw: Any, options_type: type[msgspec.Struct]) -> Values:
+    """Check the options of an engine; return all of them, defaults included."""
     before = len(file.problems)
     found = file.table(place, raw, options_type)
     if len(file.problems) > before:
@@ -45,7 +41,7 @@ def _check_options(
         reason = str(error).removesuffix(" - at `$`")
         # The message comes from the engine's own `__post_init__`. If it names an option, put the caret there.
         named = [key for key in found if re.search(rf"\b{re.escape(key)}\b", reason)]
-        file.note((*place, named[0]) if named else place, f"the {owner} refuses its options: {reason}")
+        file.note((*place, named[0]) if named else place, f"the engine refuses its options: {reason}")
         return {}
     # `render_genesis` writes these options, and TOML has no null.
     return {key: value for key, value in options.items() if value is not None}
@@ -117,18 +113,3 @@ def _check_successor(
     elif Quorum.of(before.fault_model, members).faults and not Quorum.of(model, members).faults:
         message = f"{members} members survive no {model.value} fault: that takes {members_needed(model, 1)} by then"
         file.note((*place, "engine"), message, severity="warning")
-
-
-def check_policy(file: ConfigFile, policy: Values, *, has_key: bool) -> None:
-    """Check the policy of a node and its options, and that the node has the operator's key which the policy needs."""
-    if not policy.get("use"):
-        return
-    place: KeyPath = ("policy", "use")
-    try:
-        spec = load_policy(policy["use"])
-    except EngineError as error:
-        file.note(place, str(error))
-        return
-    _check_options(file, ("policy", "options"), policy.get("options", {}), spec.options_type, "policy")
-    if not has_key:
-        file.note(place, "a policy signs its proposals with an operator's key, and keys.operator is empty")

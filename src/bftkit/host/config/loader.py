@@ -25,7 +25,6 @@ from bftkit.host.config.engines import (
     DEFAULT_ENGINE,
     Engines,
     check_engine,
-    check_policy,
     check_schedule,
 )
 from bftkit.host.config.errors import Problem, did_you_mean, render
@@ -49,7 +48,6 @@ from bftkit.host.config.node_schema import (
     MetricsSection,
     NodeFile,
     NodeSection,
-    PolicySection,
     RuntimeSection,
     SignerSection,
     StorageSection,
@@ -76,7 +74,6 @@ __all__ = [
     "NodeFile",
     "NodeSection",
     "OperatorsSection",
-    "PolicySection",
     "Problem",
     "RuntimeSection",
     "SlotsSection",
@@ -421,7 +418,6 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_k
     if check_keys:
         needed = keys | {"consensus": ""} if signer.address else keys
         _check_key_files(file, needed, insecure=values.get("runtime", {}).get("insecure", False))
-    check_policy(file, values.get("policy", {}), has_key=bool(keys["operator"]))
     if genesis is None or _errors(problems) > before:
         # The keys of another release only look like mistakes, and correcting them would not let the node start.
         check_folder(folder / node.get("data", DATA_FOLDER))

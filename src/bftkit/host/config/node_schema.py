@@ -168,8 +168,8 @@ class KeysSection(msgspec.Struct, frozen=True, kw_only=True):
     operator: Annotated[
         str,
         key(
-            "Private key of an operator, for a node that proposes changes of the cluster by itself, from [[epochs]] "
-            "or by a policy. Empty: none.",
+            "Private key of an operator, for a node that proposes changes of the cluster by itself, from [[epochs]]. "
+            "Empty: none.",
             RESTART,
             _optional_file_rule,
         ),
@@ -298,16 +298,6 @@ class HistorySection(msgspec.Struct, frozen=True, kw_only=True):
         return None if self.max_bytes == "all" else self.max_bytes
 
 
-class PolicySection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[policy]`: changes that this node proposes by itself."""
-
-    use: Annotated[
-        str,
-        key("Policy that proposes another engine when it sees need, signed with keys.operator. Empty: none.", RESTART),
-    ] = ""
-    options: Annotated[dict[str, Any], key("Options of the policy.", RESTART)] = {}
-
-
 class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     """`bftkit.toml`; paths are relative to the file."""
 
@@ -327,4 +317,3 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     audit: AuditSection = AuditSection()
     storage: StorageSection = StorageSection()
     history: HistorySection = HistorySection()
-    policy: PolicySection = PolicySection()

@@ -37,7 +37,7 @@ from bftkit.node.audit.writer import AuditWriter
 from bftkit.node.components import NodeComponents
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
-from bftkit.protocol.reconfig.policy import EngineProposal
+from bftkit.protocol.reconfig.proposal import EngineProposal
 from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.rollback.incarnation import ProgressMark
 

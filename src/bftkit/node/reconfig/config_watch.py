@@ -13,7 +13,7 @@ import anyio.to_thread
 import msgspec
 
 from bftkit.host.embedding.ticks import to_next_tick_s
-from bftkit.protocol.reconfig.policy import EngineProposal
+from bftkit.protocol.reconfig.proposal import EngineProposal
 
 POLL_S = 0.5
 """How often a genesis file is read."""

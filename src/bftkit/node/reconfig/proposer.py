@@ -1,4 +1,4 @@
-"""Changes that a node proposes by itself: for an edited genesis file, for its schedule, or for an automatic policy.
+"""Changes that a node proposes by itself: for an edited genesis file, or for its schedule.
 
 Each is signed with the operator's key that the node holds. A node without such a key logs the command that operators
 have to run.
@@ -6,10 +6,8 @@ have to run.
 
 import logging
 from collections.abc import Mapping
-from itertools import islice
 from typing import Any
 
-import anyio
 import msgspec
 
 from bftkit.client.reconfigure import SwapRequest, date_of, with_engine
@@ -17,7 +15,7 @@ from bftkit.errors import ClientError, EngineError
 from bftkit.host.log_lines import log_event
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.reconfig.reconfigure import Changes
-from bftkit.protocol.reconfig.policy import EngineProposal, LogFigures, PolicySpec, log_figures
+from bftkit.protocol.reconfig.proposal import EngineProposal
 from bftkit.replication.replica.replica import Replica
 
 _LOGGER = logging.getLogger("bftkit.node.reconfig")
@@ -26,10 +24,6 @@ READY_S = 60.0
 """How long a group waits for members that are not ready, before a proposed change is taken back."""
 RETRY_S = 60.0
 """Pause after a refusal: another change may be pending, or a member not be ready."""
-POLICY_POLL_S = 2.0
-"""How often a policy decides."""
-POLICY_POSITIONS = 100
-"""Most positions that a policy gets figures about, the newest of the log."""
 
 
 class Proposer:
@@ -104,30 +98,3 @@ class Proposer:
             return False
         # `config` is that of a next epoch, so its number and its fallback differ in any case.
         return msgspec.structs.replace(config, epoch=present.epoch, fallback=present.fallback) == present
-
-
-def figures_of(replica: Replica) -> LogFigures:
-    """Return the figures about the newest positions in a replica's log."""
-    settings, commits = replica.settings, replica.commits
-    newest = tuple(islice(reversed(commits), POLICY_POSITIONS))[::-1]
-    return log_figures(settings.spec, settings.genesis, commits.height, newest)
-
-
-async def keep_policy(proposer: Proposer, policy: PolicySpec, options: Mapping[str, Any]) -> None:
-    """Propose what a policy decides, until cancelled; not while a change is pending, nor soon after a refusal.
-
-    A policy that raises is logged and not called again: the node goes on without it.
-    """
-    chosen = msgspec.convert(dict(options), policy.options_type)
-    while True:
-        await anyio.sleep(POLICY_POLL_S)
-        try:
-            proposal = policy.decide(chosen, figures_of(proposer.replica))
-        except Exception as error:
-            text = f"the policy {policy.name} has failed, and is not called again: {error!r}"
-            log_event(_LOGGER, logging.ERROR, proposer.name, "policy_failed", text, error, policy=policy.name)
-            return
-        if proposal is None or proposer.changes.phase() or await proposer.has(proposal.engine, proposal.options):
-            continue
-        if not await proposer.propose(proposal):
-            await anyio.sleep(RETRY_S)

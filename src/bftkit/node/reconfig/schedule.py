@@ -16,7 +16,7 @@ from bftkit.client.reconfigure import milliseconds
 from bftkit.host.config.genesis_schema import EpochSection, SlotsSection
 from bftkit.host.embedding.ticks import to_next_tick_s
 from bftkit.node.reconfig.proposer import RETRY_S, Proposer
-from bftkit.protocol.reconfig.policy import EngineProposal
+from bftkit.protocol.reconfig.proposal import EngineProposal
 
 POLL_S = 0.5
 """How often file and height are read."""
