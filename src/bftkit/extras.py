@@ -8,7 +8,6 @@ EXTRAS = {
     "matplotlib": "plots",
     "opentelemetry": "otel",
     "pkcs11": "hsm",
-    "py-spy": "profile",
     "py_arkworks_bls12381": "bls",
     "rich": "cli",
     "rich_click": "cli",
@@ -18,7 +17,7 @@ EXTRAS = {
     "uvloop": "fast",
     "websockets": "web",
 }
-"""The extra of each module; py-spy is a program."""
+"""The extra of each module."""
 
 
 def needs(feature: str, module: str) -> str:

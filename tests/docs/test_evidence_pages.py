@@ -7,13 +7,11 @@ from hashlib import sha256
 import pytest
 
 from bftkit.node.audit.entry import AuditAction
-from bftkit.node.monitoring.code_areas import AREAS
 from tests.docs.pages import text_of
 
 
-def test_the_pages_name_every_action_and_every_area():
+def test_the_pages_name_every_action():
     assert [each for each in AuditAction if f"`{each.value}`" not in text_of("docs/operate/audit-log.md")] == []
-    assert [area for area in AREAS if f"`{area}`" not in text_of("docs/operate/profile.md")] == []
 
 
 @pytest.mark.processes

@@ -79,7 +79,6 @@ def try_command() -> None:
         assert json.loads(command("query get colour --json"))["result"] == '"blue"'
     finally:
         command("down net")
-    assert "pip install 'bftkit[profile]'" in command("node run net/n0 --profile", 2)
     assert "pip install 'bftkit[dask]'" in command("sim run --engine raft --seeds 0:1 --dask tcp://127.0.0.1:1", 2)
 
 

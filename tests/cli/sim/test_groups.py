@@ -55,16 +55,6 @@ def test_a_violation_exits_with_4_and_names_the_replay_command(capsys, broken, m
     assert violation["replay"].startswith("bftkit sim replay 0 ")
 
 
-@pytest.mark.full
-def test_a_campaign_that_is_slower_than_asked_for_ends_with_1(capsys):
-    command = ["sim", "run", "--engine", "solo", "--seeds", "0:2", "--profile", "calm", "--jobs", "1", "--json"]
-    assert run([*command, "--least-events-per-s", "0.001"]) == 0
-    assert document(capsys)["violated"] == 0
-    assert run([*command, "--least-events-per-s", "1e9"]) == 1
-    assert "1,000,000,000 are required" in capsys.readouterr().err
-    assert run([*command, "--least-events-per-s", "0"]) == 2
-
-
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [

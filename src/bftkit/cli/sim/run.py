@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import rich_click as click
 
-from bftkit.cli.main import CHECK_FAILED, FINE, UNSAFE
-from bftkit.cli.options import Number, emit, json_option, print_progress, progress_of, whole_numbers, wrapped
+from bftkit.cli.main import FINE, UNSAFE
+from bftkit.cli.options import emit, json_option, progress_of, whole_numbers, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import (
     USUAL_ENGINE,
@@ -64,12 +64,6 @@ def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[in
     type=click.Path(path_type=Path),
     help="File with the progress of the campaign. It is created, or continued if it exists.",
 )
-@click.option(
-    "--least-events-per-s",
-    "least",
-    type=Number(0, min_open=True),
-    help="Exit with code 1 if a core simulates fewer events per second.",
-)
 @json_option
 def run(
     *,
@@ -82,7 +76,6 @@ def run(
     scheduler: str | None,
     shard: tuple[int, int] | None,
     resume: Path | None,
-    least: float | None,
     as_json: bool,
 ) -> int:
     """Simulate one schedule per seed, and report all violations with commands that replay them."""
@@ -107,12 +100,7 @@ def run(
             progress=on_progress,
         )
     emit(document_of(result), _text(result), as_json=as_json)
-    slow = least is not None and result.events_per_s < least
-    if slow:
-        print_progress(f"too slow: {result.events_per_s:,.0f} events/s per core, and {least:,.0f} are required")
-    if not result.ok:
-        return UNSAFE
-    return CHECK_FAILED if slow else FINE
+    return FINE if result.ok else UNSAFE
 
 
 def document_of(result: "CampaignResult") -> dict[str, Any]:
