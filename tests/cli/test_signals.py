@@ -42,7 +42,7 @@ def test_an_interrupted_request_may_still_take_effect(words, outcome, tmp_path, 
     ("line", "is_endless"),
     [
         ("blocks", False),
-        ("watch --events 2", False),
+        ("watch size --events 2", False),
         ("watch get a --seconds 9", False),
         ("up --detach", False),
         ("blocks --follow", True),

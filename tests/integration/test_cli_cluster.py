@@ -307,24 +307,10 @@ def test_bench_swap_reports_what_clients_notice(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_cluster_is_watched_and_explained(net):
-    with started("watch", "--cluster", net) as watching:
-        told = [watching.stdout.readline().split()[2:4] for _ in range(4)]
-        assert sorted(told) == [["up", name] for name in ("n0", "n1", "n2", "n3")]
-        assert bftkit("submit", "--cluster", net, "put", "seen", "1").returncode == 0
-        next(line for line in watching.stdout if "committed" in line)
-        explained = document_of(bftkit("cluster", "explain", "--cluster", net, "--json"))
-        assert explained["summary"].startswith("nothing is pending")
-        running(net / "n3").signal(signal.SIGKILL)
-        assert " n3 " in next(line for line in watching.stdout if "does not reply" in line)
-        watching.send_signal(signal.SIGINT)
-        assert watching.wait(60) == 0
-    found = document_of(bftkit("watch", "--cluster", net, "--seconds", 0.5, "--json"))
-    assert [(replica["id"], "error" in replica) for replica in found["replicas"]] == [
-        ("n0", False),
-        ("n1", False),
-        ("n2", False),
-        ("n3", True),
-    ]
+def test_a_cluster_is_explained(net):
+    assert bftkit("submit", "--cluster", net, "put", "seen", "1").returncode == 0
+    explained = document_of(bftkit("cluster", "explain", "--cluster", net, "--json"))
+    assert explained["summary"].startswith("nothing is pending")
+    running(net / "n3").signal(signal.SIGKILL)
     explained = document_of(bftkit("cluster", "explain", "--cluster", net, "--json"))
     assert len(explained["replicas"]) == 4

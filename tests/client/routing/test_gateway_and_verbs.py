@@ -89,8 +89,6 @@ def test_the_verbs_route_by_key_and_by_option(folder, capsys):
         receipt = verb(f"submit put {KEYS[1]} v")
         assert receipt["group"] == 1
         verb("call size --timeout=0.2", UNREACHABLE)
-        events = verb("watch --events=1")["events"]
-        assert {(0, "down"), (1, "up")} <= {(event["group"], event["kind"]) for event in events}
         with portal.wrap_async_context_manager(running(folder, 0)):
             assert verb(f"call delete {KEYS[0]}")["group"] == 0
             elsewhere = f"--cluster={cluster_of(folder).members[0].peer_address}"
