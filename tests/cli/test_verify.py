@@ -1,4 +1,4 @@
-"""`verify-chain` and `verify-proof`: exported files, checked without the cluster."""
+"""`verify`: exported files, checked without the cluster."""
 
 from __future__ import annotations
 
@@ -29,54 +29,54 @@ def test_a_chain_is_verified(tmp_path, capsys):
     genesis, links = chain_of("raft", "pbft", "raft")
     write_chain(tmp_path / "chain.json", genesis, links)
     for place in (tmp_path, tmp_path / "chain.json"):
-        assert run(["verify-chain", str(place), "--json"]) == FINE
+        assert run(["verify", str(place), "--json"]) == FINE
         verdict = json.loads(capsys.readouterr().out)
         assert (verdict["ok"], verdict["epoch"], verdict["links"], verdict["weakest_link"]) == (True, 2, 2, "crash")
-    assert run(["verify-chain", str(tmp_path)]) == FINE
+    assert run(["verify", str(tmp_path)]) == FINE
     shown = capsys.readouterr().out
     assert "2 epoch transitions are valid" in shown
     assert genesis.digest().hex() in shown
     write_chain(tmp_path / "chain.json", genesis, links[1:])
-    assert run(["verify-chain", str(tmp_path)]) == CHECK_FAILED
+    assert run(["verify", str(tmp_path)]) == CHECK_FAILED
     assert "invalid: the transition to epoch 2: it does not follow this epoch" in capsys.readouterr().out
 
 
 def test_a_chain_of_another_cluster_is_invalid(tmp_path, capsys):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     write_chain(tmp_path / "net" / "chain.json", *chain_of("pbft", "hotstuff"))
-    assert run(["verify-chain", str(tmp_path / "net")]) == CHECK_FAILED
+    assert run(["verify", str(tmp_path / "net")]) == CHECK_FAILED
     assert "begins with another genesis" in capsys.readouterr().out
     write_chain(tmp_path / "chain.json", *chain_of("pbft", "hotstuff"))
     elsewhere = str(tmp_path / "net" / "genesis.toml")
-    assert run(["verify-chain", str(tmp_path / "chain.json"), "--genesis", elsewhere]) == CHECK_FAILED
+    assert run(["verify", str(tmp_path / "chain.json"), "--genesis", elsewhere]) == CHECK_FAILED
 
 
 def test_other_files_are_rejected_as_chains(tmp_path, capsys):
-    assert run(["verify-chain", str(tmp_path)]) == USAGE
-    assert run(["verify-chain", str(tmp_path / "nothing")]) == USAGE
+    assert run(["verify", str(tmp_path)]) == USAGE
+    assert run(["verify", str(tmp_path / "nothing")]) == USAGE
     assert capsys.readouterr().err
 
 
 def test_a_proof_is_verified(tmp_path, capsys):
     path = tmp_path / "proof.json"
     write_proof(path, proof_of())
-    assert run(["verify-proof", str(path), "--json"]) == FINE
+    assert run(["verify", str(path), "--json"]) == FINE
     verdict = json.loads(capsys.readouterr().out)
     assert (verdict["ok"], verdict["height"], verdict["place"], verdict["command_hex"]) == (True, 1, 3, "62")
     assert (verdict["client"], verdict["session"], verdict["sequence"]) == (CLIENT.public_key.hex(), [1, 0], 6)
-    assert run(["verify-proof", str(path)]) == FINE
+    assert run(["verify", str(path)]) == FINE
     shown = capsys.readouterr().out
     assert "'b' is at height 1, place 3" in shown
     assert GENESIS.digest().hex() in shown
     write_proof(path, proof_of(b"a"))
-    assert run(["verify-proof", str(path)]) == CHECK_FAILED
+    assert run(["verify", str(path)]) == CHECK_FAILED
     assert "not proved: another command stands at this place of the session" in capsys.readouterr().out
 
 
 def test_a_proof_of_another_cluster_is_invalid(tmp_path, capsys):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     write_proof(tmp_path / "net" / "proof.json", proof_of())
-    assert run(["verify-proof", str(tmp_path / "net" / "proof.json")]) == CHECK_FAILED
+    assert run(["verify", str(tmp_path / "net" / "proof.json")]) == CHECK_FAILED
     assert "begins with another genesis" in capsys.readouterr().out
 
 
@@ -102,18 +102,18 @@ def test_a_first_genesis_with_an_unsigned_past_proves_nothing(tmp_path, capsys, 
         verify_command_proof(forged, verify)
     for folder in (tmp_path / "net", tmp_path):
         write_proof(folder / "proof.json", forged)
-        assert run(["verify-proof", str(folder / "proof.json")]) == CHECK_FAILED
+        assert run(["verify", str(folder / "proof.json")]) == CHECK_FAILED
         assert "does not begin with the first epoch of a new cluster" in capsys.readouterr().out
 
 
 def test_other_files_are_rejected_as_proofs(tmp_path, capsys):
     path = tmp_path / "proof.json"
     path.write_text("{}")
-    assert run(["verify-proof", str(path)]) == USAGE
+    assert run(["verify", str(path)]) == USAGE
     endless = proof_of()
     command = msgspec.structs.replace(endless.command, sequence=1 << 80)
     write_proof(path, msgspec.structs.replace(endless, command=command))
-    assert run(["verify-proof", str(path)]) == USAGE
+    assert run(["verify", str(path)]) == USAGE
     assert capsys.readouterr().err.count("holds no proof of a command") == 2
 
 
@@ -127,5 +127,5 @@ def test_an_existing_proof_is_not_overwritten(tmp_path, capsys):
 @pytest.mark.parametrize("option", ["--application=shop:Shop", "--group=0"])
 def test_options_for_rows_are_refused_with_the_proof_of_a_command(tmp_path, capsys, option):
     write_proof(tmp_path / "proof.json", proof_of())
-    assert run(["verify-proof", str(tmp_path / "proof.json"), option]) == USAGE
+    assert run(["verify", str(tmp_path / "proof.json"), option]) == USAGE
     assert "is for the proof of a row" in capsys.readouterr().err

@@ -52,7 +52,7 @@ def test_a_renamed_class_has_its_own_and_its_inherited_members():
 
 
 def test_an_imported_constant_has_its_docstring():
-    assert ".. py:data:: CALM\n\n   No faults." in api.describe("bftkit.testing", "CALM")
+    assert ".. py:data:: REGISTER\n\n   " in api.describe("bftkit.testing", "REGISTER")
 
 
 @pytest.mark.parametrize(

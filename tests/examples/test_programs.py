@@ -111,7 +111,7 @@ def test_every_example_is_run_listed_and_short() -> None:
 def test_the_chain_admits_a_validator_slashes_another_and_proves_a_balance(page: Page) -> None:
     example("chain.py", page.folder)
     page.replacements["bftkit call "] = f"bftkit call --timeout {HANGS_S} "
-    page.run(before="prove-row")
+    page.run(before="prove --row")
 
     page.shell("bftkit down net/n1")
     page.shell(f"python {shlex.quote(equivocator.__file__)} net/n1 &")

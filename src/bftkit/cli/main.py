@@ -207,9 +207,7 @@ TASKS: Mapping[str, Mapping[str, str]] = {
     },
     "Prove and verify": {
         "prove": "prove:prove",
-        "prove-row": "prove:prove_row",
-        "verify-proof": "verify:verify_proof",
-        "verify-chain": "verify:verify_chain",
+        "verify": "verify:verify",
     },
     "Test and measure": {"check-app": "check_app:check_app", "sim": "sim:sim", "bench": "bench:bench"},
 }

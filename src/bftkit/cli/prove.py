@@ -1,4 +1,4 @@
-"""`bftkit prove` and `bftkit prove-row`: export a proof that a command is in the log, or a row in the state."""
+"""`bftkit prove`: export a proof that a command is in the log, or a row in the state."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
@@ -8,7 +8,6 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_or_observer
 from bftkit.cli.options import (
-    Decorator,
     Integer,
     WordsCommand,
     as_plain,
@@ -25,7 +24,11 @@ if TYPE_CHECKING:
     from bftkit.app.execution.command_proof import CommandProof
     from bftkit.app.typed.row_proof import RowProof
 
-out_option: Decorator = click.option(
+
+@click.command(cls=WordsCommand)
+@click.argument("words", metavar="HEIGHT COMMAND... | --row TABLE KEY...", nargs=-1, required=True)
+@click.option("--row", "table", metavar="TABLE", help="Prove a row of this table instead of a command.")
+@click.option(
     "--out",
     "file",
     default="proof.json",
@@ -34,23 +37,31 @@ out_option: Decorator = click.option(
     callback=new_file,
     help="The file for the proof.",
 )
-
-
-@click.command(cls=WordsCommand)
-@click.argument("height", type=Integer(0))
-@click.argument("command", nargs=-1, required=True)
-@out_option
 @cluster_or_observer
 @timeout_option
 @json_option
 def prove(
-    height: int, command: tuple[str, ...], file: Path, cluster: ClusterLocation, timeout: float, as_json: bool
+    words: tuple[str, ...], table: str | None, file: Path, cluster: ClusterLocation, timeout: float, as_json: bool
 ) -> None:
-    """Write a proof that COMMAND, in the words in which it was submitted, is in the log at HEIGHT.
+    """Write a proof that a command is in the log, or that a row is in the state.
 
-    A quorum signs the log at each checkpoint, so this waits for the next one. `bftkit verify-proof` verifies the file
-    without the cluster.
+    Write COMMAND as it was submitted. With --row, prove the value or the absence of KEY: pass one argument for each
+    part of a tuple, and bytes in hexadecimal.
+
+    This waits for the next checkpoint, which a quorum signs. `bftkit verify` checks the proof offline.
     """
+    if table is not None:
+        _write_row_proof(table, words, file, cluster, timeout, as_json=as_json)
+    elif len(words) < 2:
+        raise click.UsageError("expected HEIGHT and COMMAND, or --row TABLE and KEY")
+    else:
+        height = Integer(0).convert(words[0], click.Argument(["height"]), click.get_current_context())
+        _write_command_proof(height, words[1:], file, cluster, timeout, as_json=as_json)
+
+
+def _write_command_proof(
+    height: int, command: tuple[str, ...], file: Path, cluster: ClusterLocation, timeout: float, *, as_json: bool
+) -> None:
     from bftkit.admin.proof_file import judge_proof, write_proof
 
     application = cluster.application()
@@ -60,7 +71,7 @@ def prove(
     write_proof(file, proof)
     place = judge_proof(proof, None).place
     document = {"file": str(file), "height": height, "place": place, "command_hex": data.hex()}
-    text = f"{file}: the command is at height {height}, place {place}\nnext: bftkit verify-proof {file}"
+    text = f"{file}: the command is at height {height}, place {place}\nnext: bftkit verify {file}"
     emit(document | cluster.in_json(), text, as_json=as_json)
 
 
@@ -70,21 +81,9 @@ async def _prove(cluster: ClusterLocation, height: int, command: bytes, timeout:
         return await client.admin.prove((height, command), timeout=timeout)
 
 
-@click.command("prove-row", cls=WordsCommand)
-@click.argument("table")
-@click.argument("key", nargs=-1, required=True)
-@out_option
-@cluster_or_observer
-@timeout_option
-@json_option
-def prove_row(
-    table: str, key: tuple[str, ...], file: Path, cluster: ClusterLocation, timeout: float, as_json: bool
+def _write_row_proof(
+    table: str, key: tuple[str, ...], file: Path, cluster: ClusterLocation, timeout: float, *, as_json: bool
 ) -> None:
-    """Write a proof of the row that KEY has in a TABLE of the application, or that it has none.
-
-    Write a word for each part of a tuple, and bytes in hexadecimal digits. `bftkit verify-proof` verifies the file
-    without the cluster.
-    """
     from bftkit.app.typed.machine import TypedMachine
     from bftkit.app.typed.samples import key_from_words
     from bftkit.core.shard_router import group_of
@@ -100,7 +99,7 @@ def prove_row(
         proof = anyio.run(_prove_row, cluster, field, typed_key, timeout)
     proof.save(file)
     document = {"file": str(file), "table": table, "key": as_plain(proof.key), "height": proof.height}
-    text = f"{file}: {table}[{value_as_text(proof.key)}] at height {proof.height}\nnext: bftkit verify-proof {file}"
+    text = f"{file}: {table}[{value_as_text(proof.key)}] at height {proof.height}\nnext: bftkit verify {file}"
     emit(document | cluster.in_json(), text + named, as_json=as_json)
 
 

@@ -1,4 +1,4 @@
-"""`bftkit verify-chain` and `bftkit verify-proof`: check exported files without the cluster or its engines."""
+"""`bftkit verify`: check exported files without the cluster or its engines."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -7,8 +7,6 @@ import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import (
-    EXISTING_FILE,
-    Decorator,
     Integer,
     as_plain,
     emit,
@@ -23,14 +21,6 @@ if TYPE_CHECKING:
     from bftkit.host.config.chain_file import ChainVerdict
 
 
-genesis_option: Decorator = click.option(
-    "--genesis",
-    "genesis_file",
-    type=EXISTING_FILE,
-    help="The cluster's genesis.toml. By default the one in the same folder, if there is one.",
-)
-
-
 def _genesis_beside(file: Path) -> Path | None:
     from bftkit.host.config.chain_file import GENESIS_FILE
     from bftkit.host.config.groups import group_of_folder
@@ -41,15 +31,7 @@ def _genesis_beside(file: Path) -> Path | None:
     return beside if beside.is_file() else None
 
 
-@click.command("verify-chain")
-@click.argument("chain", type=click.Path(path_type=Path, exists=True))
-@genesis_option
-@json_option
-def verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
-    """Verify the epochs in CHAIN, which `engine history --export` wrote: a file, or a folder with a chain.json.
-
-    Neither the cluster nor its engines are needed. In a client's folder of a sharded cluster, each chain is verified.
-    """
+def _verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
     import msgspec
 
     from bftkit.host.config.chain_file import CHAIN_FILE, read_chain, verify_chain_file
@@ -74,15 +56,15 @@ def verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
     return FINE if is_fine else CHECK_FAILED
 
 
-@click.command("verify-proof")
-@click.argument("proof", type=EXISTING_FILE)
+@click.command()
+@click.argument("path", type=click.Path(path_type=Path, exists=True))
 @click.option(
     "--anchor",
     "--genesis",
     "anchor",
     type=click.Path(path_type=Path, exists=True),
-    help="What to trust: a chain.json, a client's directory or, weakest, a genesis.toml. By default the directory of "
-    "PROOF, if it has a genesis.toml.",
+    help="Trust anchor. For a proof: a chain.json, a client directory or (weakest) a genesis.toml. For a chain: a "
+    "genesis.toml. Defaults to the directory of PATH, if it contains a genesis.toml.",
 )
 @click.option(
     "--application",
@@ -92,23 +74,31 @@ def verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
 )
 @click.option("--group", type=Integer(0), show_default="that of its key", help="The group that a row must come from.")
 @json_option
-def verify_proof(proof: Path, anchor: Path | None, application: str, group: int | None, as_json: bool) -> int:
-    """Verify a PROOF that `prove` or `prove-row` wrote: every signature and hash, from the first genesis on.
+def verify(path: Path, anchor: Path | None, application: str, group: int | None, as_json: bool) -> int:
+    """Verify a proof or an epoch chain offline.
 
-    Neither the cluster nor its engines are needed.
+    PATH is a file from `prove` or `engine history --export`, or a directory that contains a chain.json. In the client
+    directory of a sharded cluster, the chain of every group is verified. The engines need not be installed.
     """
     import msgspec
 
     from bftkit.admin.proof_file import judge_proof, read_proof
     from bftkit.app.typed.row_proof import ROW_PROOF_FORMAT
+    from bftkit.host.config.chain_file import CHAIN_FILE, CHAIN_FORMAT
     from bftkit.host.config.file_format import has_kind
 
-    if anchor is None and (beside := _genesis_beside(proof)):
+    is_row = has_kind(path, ROW_PROOF_FORMAT)
+    if not is_row:
+        refuse_options(("--group", "--application"), "is for the proof of a row")
+    if path.is_dir() or path.name == CHAIN_FILE or has_kind(path, CHAIN_FORMAT):
+        if anchor is not None and (anchor.is_dir() or has_kind(anchor, CHAIN_FORMAT)):
+            raise click.UsageError(f"the anchor of a chain must be a genesis.toml, not {anchor}")
+        return _verify_chain(path, anchor, as_json)
+    if anchor is None and (beside := _genesis_beside(path)):
         anchor = beside.parent
-    if has_kind(proof, ROW_PROOF_FORMAT):
-        return _verify_row(proof, anchor, application, group, as_json)
-    refuse_options(("--group", "--application"), "is for the proof of a row")
-    verdict = judge_proof(read_proof(proof), anchor)
+    if is_row:
+        return _verify_row(path, anchor, application, group, as_json)
+    verdict = judge_proof(read_proof(path), anchor)
     if verdict.problem is not None:
         text = f"not proved: {verdict.problem}"
     else:

@@ -150,7 +150,7 @@ class CallRoutes:
             raise block_problem(error) from None
 
     async def proof(self, request: Request) -> Response:
-        """Return a row, or its absence, with what `bftkit verify-proof` takes."""
+        """Return a row, or its absence, with what `bftkit verify` takes."""
         require(request, Right.BLOCKS)
         name, text = request.path_params["table"], request.path_params["key"]
         if (field := self._tables.get(name)) is None:

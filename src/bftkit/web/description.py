@@ -170,7 +170,7 @@ def _proof_path(table: str, key: Any, row: Schema) -> dict[str, Any]:
         {"name": name, "in": "path", "required": True, "schema": _KEY_PARTS.get(kind, _TEXT)}
         for name, kind in kinds.items()
     ]
-    proof = {"type": "object", "description": "As a file, `bftkit verify-proof` verifies it without the cluster."}
+    proof = {"type": "object", "description": "As a file, `bftkit verify` verifies it without the cluster."}
     answer = _object(exists={"type": "boolean"}, row={"anyOf": [row, {"type": "null"}]}, height=_INTEGER, proof=proof)
     operation = _operation(f"prove_{table}", "A row, or its absence, with the proof.", _json(answer), parameters)
     return {f"{API}/proofs/{table}" + "".join(f"/{{{name}}}" for name in kinds): {"get": operation}}

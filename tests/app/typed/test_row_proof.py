@@ -156,14 +156,14 @@ async def proved(tmp_path_factory, anyio_backend) -> Path:
         await client.within(PATIENCE_S).call(Bank.open, 100, "x" * 200)
         await deposit(client, 2)
         for name, key in (("row", "0"), ("absence", "100")):
-            words = ["prove-row", "accounts", key, "--out", str(folder / name), "--cluster", str(net.folder)]
+            words = ["prove", "--row", "accounts", key, "--out", str(folder / name), "--cluster", str(net.folder)]
             assert await anyio.to_thread.run_sync(run, [*words, "--timeout", "60"]) == FINE
     return folder
 
 
 def verdict(capsys, file: Path, genesis: Path, *more: str) -> tuple[int, str]:
     capsys.readouterr()
-    return run(["verify-proof", str(file), "--genesis", str(genesis), *more]), capsys.readouterr().out
+    return run(["verify", str(file), "--genesis", str(genesis), *more]), capsys.readouterr().out
 
 
 @pytest.mark.network
@@ -185,8 +185,8 @@ async def test_a_key_of_another_type_proves_no_absence(capsys, tmp_path):
         RowProof(await disks["n0"]._prove_row(encode_key("accounts", "1"), PATIENCE_S), None).save(file)
         with pytest.raises(NotProved, match="needs int in its key"):
             RowProof.load(file, Bank.accounts).verify(cluster.genesis)
-    assert run(["verify-proof", str(file), "--application", APPLICATION]) == CHECK_FAILED
-    run(["verify-proof", str(file)])
+    assert run(["verify", str(file), "--application", APPLICATION]) == CHECK_FAILED
+    run(["verify", str(file)])
     assert "accounts['1'] has no row" in capsys.readouterr().out
 
 

@@ -175,10 +175,10 @@ def test_a_client_that_one_group_has_revoked_is_not_listed_as_revoked_or_renewed
     renewed = {each["name"] for each in document("certs renew")["renewed"]}
     assert renewed & {"n0", "n1", "eve"} == {"n0", "n1"}
     text("clients add bob")
-    chain = document("verify-chain net/clients/bob")["groups"][-1]
+    chain = document("verify net/clients/bob")["groups"][-1]
     assert (chain["group"], chain["epoch"], chain["anchored"]) == (1, 1, True)
     shutil.copytree("net/client/group-1", "net/client/group-0", dirs_exist_ok=True)
-    assert "not of group 0" in text("verify-chain net/client", CHECK_FAILED)
+    assert "not of group 0" in text("verify net/client", CHECK_FAILED)
     assert "not of group 0" in text("config check net", USAGE)
 
 

@@ -94,13 +94,13 @@ def test_the_verbs_route_by_key_and_by_option(folder, capsys):
             elsewhere = f"--cluster={cluster_of(folder).members[0].peer_address}"
             assert verb(f"query get {KEYS[1]} --client={folder}", where=elsewhere)["result"] == '"v"'
             assert [each["result"] for each in verb("call size")["groups"]] == [0, 1]
-            verb(f"prove-row entries {KEYS[1]} --group=0 --out={file}")
-        assert "belongs to group 1" in verb(f"verify-proof {file}", CHECK_FAILED, genesis)["problem"]
-        assert verb(f"verify-proof {file} --group=0", FINE, genesis)["exists"] is False
-        for words in (f"prove-row entries {KEYS[1]}", f"prove {receipt['height']} put {KEYS[1]} v"):
+            verb(f"prove --row entries {KEYS[1]} --group=0 --out={file}")
+        assert "belongs to group 1" in verb(f"verify {file}", CHECK_FAILED, genesis)["problem"]
+        assert verb(f"verify {file} --group=0", FINE, genesis)["exists"] is False
+        for words in (f"prove --row entries {KEYS[1]}", f"prove {receipt['height']} put {KEYS[1]} v"):
             file.unlink()
             assert verb(f"{words} --out={file}")["group"] == 1
-            assert verb(f"verify-proof {file}", FINE, genesis)["ok"]
+            assert verb(f"verify {file}", FINE, genesis)["ok"]
         assert verb(f"watch get {KEYS[1]} --events=1")["answers"][0]["result"] == '"v"'
         assert any(block["commands"] for block in verb("blocks --group=1")["blocks"])
         for words in ("blocks", "watch size --events=1"):

@@ -49,7 +49,7 @@ class RestoredBackup(msgspec.Struct, frozen=True, kw_only=True):
     origin: str
     """Name of the cluster that the backup is of."""
     origin_genesis: str
-    """Digest of its first genesis, as `bftkit verify-chain` shows it."""
+    """Digest of its first genesis, as `bftkit verify` shows it."""
     is_certified: bool = msgspec.field(name="certified")
     has_dropped_change: bool = msgspec.field(name="dropped_change")
     """Whether a reconfiguration was pending in the backup; it does not take place in the new cluster."""

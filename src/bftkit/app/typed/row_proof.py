@@ -180,7 +180,7 @@ class RowProof(Generic[V]):
         return cls._about(evidence, table)
 
     def save(self, path: str | Path) -> None:
-        """Write the proof to a file, for `load` and `bftkit verify-proof`; ConfigurationError if that fails."""
+        """Write the proof to a file, for `load` and `bftkit verify`; ConfigurationError if that fails."""
         try:
             Path(path).write_bytes(msgspec.json.format(self.encode(), indent=1) + b"\n")
         except OSError as error:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 def show_history(file: Path | None, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
     """List the epochs of a cluster, with the height after which each began, and its signers.
 
-    Every signature is verified. `bftkit verify-chain` does that with an exported file, without the cluster.
+    Every signature is verified. `bftkit verify` does that with an exported file, without the cluster.
     """
     in_turn(cluster, partial(_history, cluster, file), as_json=as_json, open_timeout=timeout, persists=True)
 
