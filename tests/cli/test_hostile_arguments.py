@@ -124,7 +124,7 @@ def nothing_starts(files, tmp_path, monkeypatch):
 
 STARTS = (
     "admin.processes.cluster.write_testnet",
-    "bench.run.datapath_limit",
+    "bench.run.write_testnet",
     "node.process.run_node",
     "testing.campaign.dask_executor.dask_executor",
     "testing.conformance.report.run_cases",

@@ -18,7 +18,6 @@ def test_the_page_runs(page):
         "@5 --seconds 14": "@1 --seconds 2",
         "--tolerance 10": "--tolerance 1e9",
         "--limit-ms 200": f"--limit-ms 200 {SMALL} --trials 1",
-        "--mode in-process": f"--mode in-process {SMALL}",
     }
     page.run(before="bench compare")
     compared = page.run(before="bench saturation")

@@ -12,7 +12,7 @@ from bftkit.bench.experiment.network import Topology
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 
-Mode = Literal["clients", "in-process", "cluster", "simulated"]
+Mode = Literal["clients", "cluster", "simulated"]
 FAILED_SWAP = "failed swap"
 """The kind of the event for an engine change that did not take place."""
 
@@ -164,8 +164,6 @@ class Run(Observed, frozen=True, kw_only=True):
     fsyncs_per_block: float | None = None
     messages_per_decision: Traffic | None = None
     bytes_per_decision: Traffic | None = None
-    limit_tx_s: float | None = None
-    share_of_limit: float | None = None
     within_limit: bool | None = None
     """Of a trial of `bench saturation`."""
     refused: int | None = None

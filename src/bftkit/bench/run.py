@@ -16,16 +16,13 @@ from bftkit.bench.experiment.network import Topology
 from bftkit.bench.experiment.real_run import check_real_run, engine_options, run_experiment
 from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.load.generator import ENVELOPE_COMMANDS, LoadConfig
-from bftkit.bench.load.in_process import InMemory
 from bftkit.bench.load.multi_node import host, hosted_cluster, long_timeouts, process_count
 from bftkit.bench.load.own_commands import write_commands
 from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.load.tally import APPLICATION
-from bftkit.bench.network_limit import datapath_limit
 from bftkit.bench.own_load import UserLoad, own_figures
 from bftkit.bench.report.summary import all_synced, all_use_tls, run_figures
 from bftkit.bench.results import Run
-from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.plugins import load_engine
 
@@ -113,7 +110,7 @@ class CountingSetup(ClusterSetup):
         return NodeProcess(folders[0], program=traffic, arguments=list(map(str, folders)))
 
 
-def load_config(plan: RunPlan, client: str | InMemory, folder: Path, only: int | None = None) -> LoadConfig:
+def load_config(plan: RunPlan, client: str, folder: Path, only: int | None = None) -> LoadConfig:
     """Return the load generator's settings for a plan; `folder` takes a file that it reads.
 
     With `only`, the load goes to that group alone; ConfigurationError if none of the commands belongs to it.
@@ -156,8 +153,6 @@ def run_once(
     """
     spec = load_engine(plan.engine)
     setup = setup or (ClusterSetup() if plan.groups > 1 else CountingSetup())
-    # Before any node uses the processor. Over a network, the machine's limit says nothing.
-    limit = None if plan.network else datapath_limit(plan.replicas) / plan.payload_bytes
     processes = min(plan.processes, plan.replicas) or process_count(plan.replicas)
     if plan.groups > 1 or plan.is_experiment:
         processes = plan.replicas  # each is the supervisor of a machine's workers, or can be killed alone
@@ -195,24 +190,7 @@ def run_once(
         settings |= own_figures(plan.load, events)
         figures = run_figures(settings, events, tls=all_use_tls(after), fsync=syncs_to_disk(net) and has_synced)
     messages, size = traffic.per_decision(events["measured"]["sent"], figures.messages_per_block)
-    return msgspec.structs.replace(
-        figures,
-        messages_per_decision=messages,
-        bytes_per_decision=size,
-        limit_tx_s=limit,
-        share_of_limit=limit and figures.throughput_tx_s / limit,
-    )
-
-
-def run_in_process(plan: RunPlan, on_event: Callable[[dict[str, Any]], None], _: Path | None = None) -> Run:
-    """Measure nodes that run in the load generator's process, without sockets, TLS or disk."""
-    with tempfile.TemporaryDirectory(prefix="bftkit-bench-") as folder:
-        cluster = InMemory(
-            plan.engine, plan.replicas, plan.application, encode_arguments(plan.genesis_arguments) or b""
-        )
-        events = run_load(load_config(plan, cluster, Path(folder)), on_event)
-    settings = {"mode": "in-process", **plan.settings(), "processes": 1}
-    return run_figures(settings | own_figures(plan.load, events), events, tls=False, fsync=False)
+    return msgspec.structs.replace(figures, messages_per_decision=messages, bytes_per_decision=size)
 
 
 def run_load(config: LoadConfig, on_event: Callable[[dict[str, Any]], None]) -> dict[str, dict[str, Any]]:

@@ -4,7 +4,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 import msgspec
@@ -22,14 +22,10 @@ from bftkit.host.config.hosts import host_key
 if TYPE_CHECKING:
     from bftkit.testing.campaign.dask_executor import DaskExecutor
 
-ISOLATION = {"clients": "processes", "in-process": "one process"}
-"""The environment's `isolation`, by mode."""
-
 
 class Measurement(msgspec.Struct, frozen=True, kw_only=True):
     """How to measure each combination."""
 
-    mode: Literal["clients", "in-process"] = "clients"
     cluster: RunningCluster | None = None
     """The cluster to measure, in place of a new one for each run."""
     repeat: int = 1
@@ -38,15 +34,14 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
 
     def environment(self) -> dict[str, Any]:
         """Return the fingerprint of this machine."""
-        isolation = ISOLATION[self.mode] if self.cluster is None else "running cluster"
+        isolation = "processes" if self.cluster is None else "running cluster"
         return {**environment(self.directory or Path(tempfile.gettempdir())), "isolation": isolation}
 
     def of(self, plan: RunPlan, on_event: Callable[[dict[str, Any]], None]) -> Run:
         """Measure a combination in this process and return the median run; NotReady if a cluster does not start."""
         if self.cluster is not None:
             return median_run([self.cluster.measure(plan, on_event) for _ in range(self.repeat)])
-        measure = run.run_once if self.mode == "clients" else run.run_in_process
-        repeats = [measure(plan, on_event, self.directory) for _ in range(self.repeat)]
+        repeats = [run.run_once(plan, on_event, self.directory) for _ in range(self.repeat)]
         middle = median_run(repeats)
         failures = [event for each in repeats for event in each.events if event.kind == FAILED_SWAP]
         return msgspec.structs.replace(middle, events=[*dict.fromkeys([*middle.events, *failures])])

@@ -82,7 +82,6 @@ def test_a_pause_belongs_to_the_event_that_it_follows():
         ("--fault byzantine:n0:silent@1", "only in the simulator"),
         ("--fault kill:n0@1 --groups 1,2", "leave out --groups"),
         ("--fault kill:n0@1 --processes 2", "a process for each member"),
-        ("--link-ms 5 --mode in-process", "needs node processes"),
         ("--link-ms 5 --cluster .", "describes a new cluster"),
         ("--link-ms 5 --replicas 40", "up to 32 members"),
         ("--link-ms 5 --network five-regions", "describes all links"),

@@ -1,10 +1,9 @@
-"""The load generator, against a node process and against a cluster in its own process."""
+"""The load generator, against a node process."""
 
 import gc
 import json
 import time
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from functools import cache
 from pathlib import Path
 
 import anyio
@@ -12,10 +11,8 @@ import pytest
 
 from bftkit.admin.processes.cluster import LocalCluster
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.bench.load import generator as load
 from bftkit.bench.load.arrivals import sleep_until
 from bftkit.bench.load.generator import LoadConfig, LoadGenerator
-from bftkit.bench.load.in_process import InMemory, InProcessClient, in_process_client
 from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.load.tally import APPLICATION
 from bftkit.client.client import Client
@@ -64,28 +61,18 @@ def test_each_caller_has_a_client_of_its_own_with_one_command_in_flight(tmp_path
 START_S = 1.5
 
 
-@asynccontextmanager
-async def slow_to_start(wanted: InMemory) -> AsyncIterator[InProcessClient]:
-    """Run a cluster that does not reply at first."""
-    ready_at = time.monotonic() + START_S
-    async with in_process_client(wanted) as client:
-        submit_many = client.submit_many
+@pytest.mark.parametrize(("event", "how"), [("alone", {"alone_s": 0.5}), ("measured", {"rate": 1_000.0})])
+def test_the_start_of_a_cluster_is_not_measured(event, how, tmp_path, monkeypatch, capsys):
+    net, submit_many, ready_at = tmp_path / "net", Client.submit_many, cache(lambda: time.monotonic() + START_S)
 
-        async def submit_late(commands: Sequence[bytes]) -> object:
-            await sleep_until(ready_at)
-            return await submit_many(commands)
+    async def submit_late(client, commands):
+        await sleep_until(ready_at())
+        return await submit_many(client, commands)
 
-        client.submit_many = submit_late  # type: ignore[method-assign]  # the cluster is the real one, but late
-        yield client
-
-
-@pytest.mark.parametrize(("event", "how"), [("alone", {"alone_s": 0.2}), ("measured", {"rate": 1_000.0})])
-def test_the_start_of_a_cluster_is_not_measured(
-    event: str, how: dict[str, float], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(load, "in_process_client", slow_to_start)
-    config = LoadConfig(client=InMemory("raft", 1), outstanding=400, warm_up_s=0.0, seconds=0.2, **how)
-    anyio.run(LoadGenerator(config).run)
+    monkeypatch.setattr(Client, "submit_many", submit_late)
+    write_testnet(net, NewCluster(replicas=1, engine="raft", base_port=0, application=APPLICATION))
+    with LocalCluster(net):
+        anyio.run(LoadGenerator(LoadConfig(client=str(net), outstanding=400, warm_up_s=0.0, seconds=0.5, **how)).run)
     gc.unfreeze()
     events = {told["event"]: told for told in map(json.loads, capsys.readouterr().out.splitlines())}
     assert events[event]["commands"] > 0

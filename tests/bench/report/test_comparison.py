@@ -60,12 +60,12 @@ def test_equal_combinations_are_paired_and_the_rest_is_named():
 
 def test_only_equal_modes_and_numbers_of_processes_are_compared():
     clients = entry([10, 11, 12])
-    for other in ({"mode": "in-process", "processes": 1}, {"processes": 2}):
+    for other in ({"mode": "cluster", "processes": 1}, {"processes": 2}):
         with pytest.raises(ConfigurationError, match="nothing to compare"):
             compare(result(clients), result(entry([10, 11, 12], **other)))
     assert combination_words(clients) == "pbft, 4 replicas, 128 bytes, batch, 6,400 outstanding, 10 s"
-    shared = entry([1], replicas=16, mode="in-process")
-    assert combination_words(shared).startswith("in-process, pbft, 16 replicas")
+    shared = entry([1], replicas=16, mode="cluster")
+    assert combination_words(shared).startswith("cluster, pbft, 16 replicas")
     assert combination_words(shared).endswith("processes 4")
 
 

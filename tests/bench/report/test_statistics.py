@@ -45,5 +45,5 @@ def test_a_spread_keeps_every_repeat_and_the_median_is_one_of_them():
 
 
 def test_a_figure_missing_in_one_repeat_has_no_interval():
-    assert spread_of([made_up(limit_tx_s=1), made_up()]).figures["limit_tx_s"] is None
+    assert spread_of([made_up(link_delays=1), made_up()]).figures["link_delays"] is None
     assert spread_of([made_up(latency_ms={"p99": 1}), made_up()]).figures["latency_ms.p99"] is None

@@ -28,8 +28,6 @@ KEYS = {
     "tls",
     "fsync",
     "signature_scheme",
-    "limit_tx_s",
-    "share_of_limit",
     "outstanding",
     "rate",
 }
@@ -85,8 +83,8 @@ def test_blocks_of_groups_add_up_and_no_repeat_hides_a_group():
 
 def test_unknown_figures_are_none():
     run = run_figures(PLAN, events(cpu_s=None, after=[{"error": "gone"}, {"error": "gone"}]), tls=True, fsync=True)
-    names = ("cpu_s_per_1000_tx", "messages_per_block", "commands_per_block", "limit_tx_s", "share_of_limit")
-    assert [getattr(run, name) for name in names] == [None] * 5
+    names = ("cpu_s_per_1000_tx", "messages_per_block", "commands_per_block")
+    assert [getattr(run, name) for name in names] == [None] * 3
     assert run.fsyncs_per_block is None
 
 

@@ -107,7 +107,6 @@ def test_commands_without_a_key_are_written_only_to_a_named_group(tmp_path):
     [
         ("--groups 0", "at least 1"),
         ("--groups 257", "at most 256"),
-        ("--groups 2 --mode in-process", "own workers"),
         ("--groups 2 --processes 1", "own workers"),
         ("--groups 2 --cluster net", "describes a new cluster"),
         ("--group 2", "needs --cluster"),

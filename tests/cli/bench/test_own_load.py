@@ -95,30 +95,31 @@ def test_a_typed_class_alone_gets_generated_commands(capsys):
 
 
 @pytest.mark.processes
+@pytest.mark.network
 def test_refused_commands_are_counted_and_are_no_throughput_by_themselves(capsys):
     Path("commands.txt").write_text("deposit user{n} 5\n\ndeposit eve 0\n")
-    assert run(["bench", "run", *BANK, *ONE_NODE, "--mode", "in-process", "--commands", "commands.txt"]) == FINE
+    assert run(["bench", "run", *BANK, *ONE_NODE, "--commands", "commands.txt"]) == FINE
     shown = capsys.readouterr().out
     assert "(50.0%) were refused" in shown
     assert max(map(len, shown.splitlines())) <= 80
-    arguments = [*BANK, *ONE_NODE, "--mode", "in-process", "--command", "deposit eve 0"]
+    arguments = [*BANK, *ONE_NODE, "--command", "deposit eve 0"]
     assert "Most often: an amount is positive" in measure(capsys, *arguments, code=CHECK_FAILED)[0]["error"]
 
 
 @pytest.mark.processes
 @pytest.mark.network
-@pytest.mark.parametrize("mode", ["in-process", pytest.param("clients", marks=pytest.mark.slow)])
-def test_a_genesis_gets_its_arguments(capsys, mode):
+def test_a_genesis_gets_its_arguments(capsys):
     Path("own_bank.py").write_text(MODULE + FOUNDED)
-    mint = ["--application", "own_bank:Founded", "--command", "spend", *ONE_NODE, "--mode", mode]
+    mint = ["--application", "own_bank:Founded", "--command", "spend", *ONE_NODE]
     assert "needs the genesis argument `supply: int`" in measure(capsys, *mint, code=USAGE)[0]["error"]
     (found,) = measure(capsys, *mint, "--genesis-argument", "supply=1_000_000_000")[0]["runs"]
     assert (found["refused"], found["changed_state"]) == (0, True)
 
 
 @pytest.mark.processes
+@pytest.mark.network
 def test_commands_without_an_effect_are_reported(capsys):
-    assert run(["bench", "run", "--application", "own_bank:Deaf", *ONE_NODE, "--mode", "in-process"]) == FINE
+    assert run(["bench", "run", "--application", "own_bank:Deaf", *ONE_NODE]) == FINE
     assert "the state is as it was before the load" in capsys.readouterr().out
 
 
@@ -150,7 +151,7 @@ def test_a_running_cluster_keeps_its_state(capsys, monkeypatch):
     )
     (found,) = document["runs"]
     expected = {"mode": "cluster", "engine": "raft", "replicas": 3, "payload_bytes": 128, "tls": True, "refused": 0}
-    unknown = dict.fromkeys(("lost", "duplicated", "cpu_s_per_1000_tx", "fsync", "limit_tx_s", "share_of_limit"))
+    unknown = dict.fromkeys(("lost", "duplicated", "cpu_s_per_1000_tx", "fsync"))
     assert (expected | unknown).items() <= found.items()
     assert (found["committed"] > 0, found["changed_state"], found["equal_state"]) == (True, True, True)
 

@@ -23,15 +23,6 @@ MEASURED = {
     "unknown": 0,
     "equal_state": True,
 }
-IN_PROCESS = {
-    **MEASURED,
-    "mode": "in-process",
-    "engine": "pbft",
-    "replicas": 4,
-    "payload_bytes": 128,
-    "submit": "batch",
-    "outstanding": 6400,
-}
 PLANNED = ("engine", "replicas", "payload_bytes", "submit", "outstanding")
 
 
@@ -97,8 +88,6 @@ def test_a_report_is_written_beside_the_table(measured, tmp_path, capsys):
         (["--engine", "raft,nonsense"], "nonsense"),
         (["--outstanding", "0,6400"], "at least 1"),
         (["--html", "no/such/folder/report.html"], "there is no folder no/such/folder"),
-        (["--mode", "in-process", "--processes", "2"], "--mode clients"),
-        (["--mode", "in-process", "--callers", "2"], "--mode clients"),
         (["--callers", "1,0"], "at least 1"),
         (["--callers", "2", "--outstanding", "5"], "--outstanding does not apply with --callers"),
     ],
@@ -120,16 +109,6 @@ def test_replies_that_take_longer_than_the_measurement_are_reported(measured, mo
     monkeypatch.setitem(MEASURED, "latency_ms", {"p50": 10_001.0, "p99": 10_002.0, "p999": None})
     assert run(["bench", "run"]) == FINE
     assert "pbft with 4 nodes and 6,400 outstanding: replies took longer" in capsys.readouterr().out
-
-
-def test_in_process_figures_are_marked_as_such(monkeypatch, capsys):
-    monkeypatch.setattr(bench, "run_in_process", lambda plan, on_event, _: made_up(**IN_PROCESS))
-    assert run(["bench", "run", "--mode", "in-process"]) == FINE
-    assert "real clients see other figures" in capsys.readouterr().out
-    assert run(["bench", "run", "--mode", "in-process", "--json"]) == FINE
-    document = json.loads(capsys.readouterr().out)
-    assert [run["mode"] for run in document["runs"]] == ["in-process"]
-    assert document["environment"]["isolation"] == "one process"
 
 
 def test_how_many_commands_are_signed_together_is_the_callers_choice(monkeypatch, capsys):

@@ -7,19 +7,18 @@ So a stall counts for every command that it delayed, which avoids coordinated om
 
 import gc
 import json
-import os
 import signal
 import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from contextlib import AsyncExitStack
 from functools import partial
 from importlib.util import find_spec
 from itertools import chain, cycle
 from math import ceil, inf
 from pathlib import Path
-from typing import Any, Literal, Protocol
+from typing import Any, Literal
 
 import anyio
 import msgspec
@@ -28,10 +27,9 @@ from anyio.abc import TaskStatus
 from bftkit.admin.processes.cluster import cpu_seconds
 from bftkit.bench.experiment.traffic import read_counts
 from bftkit.bench.load.arrivals import DueTimes, sleep_until
-from bftkit.bench.load.in_process import InMemory, in_process_client
 from bftkit.bench.load.own_commands import OUTAGE_PAUSE_S, TIMEOUT_S, OwnCommands
 from bftkit.bench.load.timeline import Timeline
-from bftkit.bench.load.verdict import Replicas, compare_states, joint_verdict, judge
+from bftkit.bench.load.verdict import compare_states, joint_verdict, judge
 from bftkit.bench.load.workload import SHORTEST_PAYLOAD, Lane, make_lanes
 from bftkit.client.client import Client
 from bftkit.client.retry_policy import SessionPolicy
@@ -56,8 +54,8 @@ OPEN_S = 90.0
 class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The load, and what to measure."""
 
-    client: str | InMemory
-    """The folder of a client or a testnet, or a cluster to run in this process."""
+    client: str
+    """Directory of a client or a testnet."""
     address: str = ""
     """That of `Client.open`."""
     groups: tuple[int | None, ...] = (None,)
@@ -100,22 +98,6 @@ class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
     """How long the load continues after the measurement, unless `ENOUGH` arrives earlier."""
     parent: int = 0
     """This process ends when that one does; 0: none."""
-
-
-class Target(Replicas, Protocol):
-    """The methods that a `Client` and an `InProcessClient` share."""
-
-    async def submit(self, command: bytes, /) -> object:
-        """Execute a command."""
-        ...
-
-    async def submit_many(self, commands: Sequence[bytes], /, *, timeout: float = ...) -> object:
-        """Execute commands in order."""
-        ...
-
-    async def resubmit(self, command_id: Any, /) -> object:
-        """Execute commands of unknown outcome, unless they were executed."""
-        ...
 
 
 class Window:
@@ -183,11 +165,11 @@ class LoadGenerator:
     async def run(self) -> None:
         """Apply the load, measure it, check the replicas' state, and report all events."""
         config = self.config
-        if config.awaits_links and isinstance(config.client, str):
+        if config.awaits_links:
             await _await_start(config.client, config.status_s)
         async with AsyncExitStack() as stack:
             callers = [
-                [await stack.enter_async_context(self._target(group)) for group in config.groups]
+                [await stack.enter_async_context(self._client(group)) for group in config.groups]
                 for _ in range(config.callers or 1)
             ]
             clients = callers[0]
@@ -233,7 +215,7 @@ class LoadGenerator:
                 status=await _status(clients, config.status_s),
             )
 
-    async def _verdict(self, client: Target, lanes: Sequence[Lane]) -> dict[str, Any]:
+    async def _verdict(self, client: Client, lanes: Sequence[Lane]) -> dict[str, Any]:
         settle_s, unknown = self.config.settle_s, self.unknown & {lane.number for lane in lanes}
         if self._own is None:
             return msgspec.structs.asdict(await judge(client, lanes, unknown, settle_s))
@@ -241,10 +223,8 @@ class LoadGenerator:
         equal = await compare_states(client, settle_s)
         return {"lost": None, "duplicated": None, "equal_state": equal, "unknown": len(unknown) * self.envelope}
 
-    def _target(self, group: int | None) -> AbstractAsyncContextManager[Target]:
+    def _client(self, group: int | None) -> Client:
         config = self.config
-        if isinstance(config.client, InMemory):
-            return in_process_client(config.client)
         open_client = partial(Client.open, config.client, address=config.address, group=group, open_timeout_s=OPEN_S)
         if config.callers:
             return open_client(policy=config.policy)
@@ -285,9 +265,9 @@ class LoadGenerator:
         self._total = None
         self.report("alone", **alone.summary(time.monotonic()))
 
-    async def _measure(self, clients: Sequence[Target]) -> None:
+    async def _measure(self, clients: Sequence[Client]) -> None:
         status = await _status(clients, self.config.status_s)
-        cpu, own, sent = self._cpu(), time.process_time(), self._sent()
+        cpu, own, sent = self._cpu(), time.process_time(), read_counts(Path(self.config.client))
         total = self._total = Window()
         self._second, self._timeline = Window(), Timeline(total.began)
         reasons = Counter[str]() if self._own is None else self._own.reasons
@@ -300,7 +280,7 @@ class LoadGenerator:
             return {
                 "cpu_s": sum(used) if used and len(used) == len(cpu) else None,
                 "cpu_commands": total.commands,
-                "sent": [late - early for early, late in zip(sent, self._sent(), strict=True)],
+                "sent": [late - early for early, late in zip(sent, read_counts(Path(self.config.client)), strict=True)],
             }
 
         async def look() -> None:
@@ -335,7 +315,7 @@ class LoadGenerator:
         second, self._second = self._second, Window()
         self.report("progress", acknowledged=self.acknowledged, **second.summary(time.monotonic()))
 
-    async def _watch(self, clients: Sequence[Target]) -> None:
+    async def _watch(self, clients: Sequence[Client]) -> None:
         while True:
             self._check_status = anyio.Event()
             asked_at = time.monotonic()
@@ -345,15 +325,11 @@ class LoadGenerator:
                 await self._check_status.wait()
 
     def _cpu(self) -> list[float | None]:
-        own = (os.getpid(),) if isinstance(self.config.client, InMemory) else ()
-        return [cpu_seconds(pid) for pid in self.config.pids + own]
-
-    def _sent(self) -> list[int]:
-        return read_counts(Path(self.config.client)) if isinstance(self.config.client, str) else []
+        return [cpu_seconds(pid) for pid in self.config.pids]
 
     # -- lanes ------------------------------------------------------------------------------------
 
-    async def _drive(self, clients: Sequence[Target], sender: int) -> None:
+    async def _drive(self, clients: Sequence[Client], sender: int) -> None:
         """Submit one envelope after the other, each when it is due, until the load ends."""
         for lane in cycle(self.lanes[sender :: self._senders]):
             due = time.monotonic()
@@ -376,7 +352,7 @@ class LoadGenerator:
             for due, envelopes in chain(in_flight, self._due_times.missed(ended)):
                 window.latency_us.record(int((ended - due) * 1_000_000), envelopes * self.envelope)
 
-    async def _submit(self, clients: Sequence[Target], lane: Lane, due: float) -> None:
+    async def _submit(self, clients: Sequence[Client], lane: Lane, due: float) -> None:
         """Submit the lane's next envelope until there is a reply; `clients` has one for each group."""
         place = lane.number % self._groups
         client = clients[place]
@@ -451,7 +427,7 @@ async def _await_start(net: str, status_s: float) -> None:
             return
 
 
-async def _await_links(clients: Sequence[Target], status_s: float) -> None:
+async def _await_links(clients: Sequence[Client], status_s: float) -> None:
     """Wait until all members answer and are connected to each other; NotReady after `OPEN_S`."""
     with anyio.move_on_after(OPEN_S):
         while any(status.get("unconnected", True) for status in await _status(clients, status_s)):
@@ -460,7 +436,7 @@ async def _await_links(clients: Sequence[Target], status_s: float) -> None:
     raise NotReady(f"the members have not all connected to each other within {OPEN_S:g} s")
 
 
-async def _status(clients: Sequence[Target], timeout: float) -> list[dict[str, Any]]:
+async def _status(clients: Sequence[Client], timeout: float) -> list[dict[str, Any]]:
     """Return the status of all members of all groups; `client` is the place of the group's client."""
     found: list[list[dict[str, Any]]] = [[] for _ in clients]
 

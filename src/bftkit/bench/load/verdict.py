@@ -5,43 +5,18 @@ command.
 """
 
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Any
 
 import anyio
 import msgspec
 
 from bftkit.bench.load.workload import Lane, expected_root
+from bftkit.client.client import Client
 from bftkit.client.status.node_status import NodeStatus, SilentNode
 
 POLL_S = 0.1
 """Pause between two status requests while the replicas' states differ."""
 QUERIES_AT_ONCE = 64
-
-
-class StatusReader(Protocol):
-    """The methods of `ClientAdmin` that the check needs."""
-
-    @property
-    def names(self) -> tuple[str, ...]:
-        """The members' names, by index."""
-        ...
-
-    async def status(self, *, timeout: float = ...) -> Sequence[NodeStatus | SilentNode]:
-        """Return the status of each replica."""
-        ...
-
-
-class Replicas(Protocol):
-    """The methods of `Client` that the check needs."""
-
-    @property
-    def admin(self) -> StatusReader:
-        """Reads the replicas' status."""
-        ...
-
-    async def query(self, request: bytes, /, *, timeout: float) -> bytes:
-        """Return the result of a linearizable query."""
-        ...
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -59,7 +34,7 @@ class Verdict(msgspec.Struct, frozen=True):
     """How many members have the most common height and root."""
 
 
-async def judge(client: Replicas, lanes: Sequence[Lane], unknown: set[int], settle_s: float) -> Verdict:
+async def judge(client: Client, lanes: Sequence[Lane], unknown: set[int], settle_s: float) -> Verdict:
     """Check all replicas once their states are equal, or after `settle_s` seconds, which is also the query timeout.
 
     `unknown` are the lanes with an envelope of unknown outcome.
@@ -84,7 +59,7 @@ def joint_verdict(parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
     return sums | {"equal_state": next(each for each in (False, None, True) if each in equal)}
 
 
-async def compare_states(client: Replicas, settle_s: float) -> bool | None:
+async def compare_states(client: Client, settle_s: float) -> bool | None:
     """Return whether all replicas have the same state; None if that is not seen within `settle_s` seconds.
 
     It makes no demand on their progress: a replica may be down, and other clients may keep the cluster busy.
@@ -107,7 +82,7 @@ async def compare_states(client: Replicas, settle_s: float) -> bool | None:
     return None
 
 
-async def _settled(client: Replicas, settle_s: float) -> list[tuple[int, str] | None]:
+async def _settled(client: Client, settle_s: float) -> list[tuple[int, str] | None]:
     """Return each member's height and state root, once all are equal or after `settle_s` seconds."""
     states: list[tuple[int, str] | None] = []
     with anyio.move_on_after(settle_s):
@@ -123,7 +98,7 @@ def _state(status: NodeStatus | SilentNode) -> tuple[int, str] | None:
     return (status.applied, status.state_root) if isinstance(status, NodeStatus) else None
 
 
-async def _count(client: Replicas, lanes: Sequence[Lane], unknown: set[int], timeout: float) -> tuple[int, int]:
+async def _count(client: Client, lanes: Sequence[Lane], unknown: set[int], timeout: float) -> tuple[int, int]:
     """Return the lost and the duplicated commands, from the counts of each lane."""
     lost = duplicated = 0
     waiting = list(lanes)

@@ -72,8 +72,7 @@ COSTS = (
         "CPU time",
         "ms/command",
         "less",
-        "Processor time of all replicas together for one command. It includes the load generator only if that runs "
-        "in the same process.",
+        "Total CPU time of all replicas per command, excluding the load generator.",
         digits=4,
     ),
     Figure(
@@ -95,18 +94,6 @@ COSTS = (
         None,
         "Disk syncs for a block by all replicas together. One sync may serve several blocks.",
     ),
-)
-LIMITS = (
-    Figure(
-        "limit_tx_s",
-        "limit of the machine",
-        "commands/s",
-        None,
-        "How many such commands one process can send to the others in large batches and have hashed there, without "
-        "consensus, keys or disks. Measured just before the run.",
-        digits=0,
-    ),
-    Figure("share_of_limit", "share of that limit", "of 1", "more", "Throughput divided by that limit.", digits=2),
 )
 PAUSE = Figure("commit_gap_ms", "pause", "ms", "less", "The longest time without a reply around a fault or change.", 0)
 DELAYS = Figure("link_delays", "link delays", "per request", "less", "The median latency over the delay of one link.")
@@ -135,4 +122,4 @@ P999: Figure = LATENCIES[2]
 CPU: Figure = COSTS[0]
 COMMANDS: Figure = COSTS[1]
 ALL_MESSAGES: Figure = COSTS[2]
-FIGURES = (THROUGHPUT, *LATENCIES, PAUSE, DELAYS, *COSTS, *MESSAGES, *BYTES, *LIMITS)
+FIGURES = (THROUGHPUT, *LATENCIES, PAUSE, DELAYS, *COSTS, *MESSAGES, *BYTES)

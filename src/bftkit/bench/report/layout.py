@@ -238,12 +238,7 @@ def _place(result: Runs) -> list[str]:
     here = f"{machine.get('cpu')}, {machine.get('cores')} cores, {machine.get('python')}"
     if result.mode == "cluster":
         return [f"the load generator ran on {here}"]
-    shared = (
-        "nodes and load generator share one process, so real clients see other figures"
-        if result.mode == "in-process"
-        else "all processes and the load generator share one machine"
-    )
-    return [f"{here}, {machine.get('file_system')}", shared]
+    return [f"{here}, {machine.get('file_system')}", "all processes and the load generator share one machine"]
 
 
 def _saturation_line(result: Saturation) -> str:

@@ -105,7 +105,7 @@ def _plots_of_runs(runs: Sequence[Run], network: Topology | None) -> Iterator[Pl
         lower = "" if spread.repeats % 2 else " (the lower of the two middle repeats)"
         repeats = f"Values are medians{lower}. An error bar is the interval {meaning_of(spread)}."
     whole = " The faults are included." if runs[0].faults else ""
-    if runs[0].mode in ("clients", "in-process"):
+    if runs[0].mode == "clients":
         whole += " All members and the load generator share one machine."
     calm = " Counted before the first fault." if runs[0].faults else ""
     yield from _timelines([run for run in runs if run.timeline], network)

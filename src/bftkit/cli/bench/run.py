@@ -40,7 +40,6 @@ FOR_NEW_CLUSTERS = (
     "--engine",
     "--replicas",
     "--groups",
-    "--mode",
     "--processes",
     "--dir",
     "--dask",
@@ -102,13 +101,6 @@ FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
     help="Send so many commands per second, however slow the replies are (an open loop); with commas.",
 )
 @click.option(
-    "--mode",
-    type=click.Choice(["clients", "in-process"]),
-    default="clients",
-    show_default=True,
-    help="Clients that connect to node processes, or nodes inside the load generator's process.",
-)
-@click.option(
     "--processes",
     default=0,
     type=Integer(0),
@@ -139,7 +131,6 @@ def run(
     loads: list[int],
     callers: list[int],
     rates: list[float | None],
-    mode: Any,
     repeat: int,
     application: str | None,
     lines: tuple[str, ...],
@@ -166,7 +157,9 @@ def run(
     choice, running = LoadChoice(application, lines, file, keys, payloads, genesis_arguments), None
     shapes = load_shapes(loads, callers, rates)
     if cluster is None:
-        _check_new_cluster(mode, max(groups), settings["processes"], needs_processes=bool(directory or callers))
+        refuse_options(("--group",), "needs --cluster; use --groups to shard a new cluster")
+        if max(groups) > 1 and settings["processes"]:
+            raise click.UsageError("with --groups, each node starts its own workers; omit --processes")
         (kinds, left_out), own = possible_groups(engines.split(","), replicas), choice.for_new_cluster()
     else:
         refuse_options(FOR_NEW_CLUSTERS, "describes a new cluster, and does not apply with --cluster")
@@ -182,7 +175,7 @@ def run(
     ]
     if own:
         print_progress("\n".join(wrapped(_announcement(own[0], choice, cluster))))
-    measurement = Measurement(mode=mode, repeat=repeat, directory=directory, cluster=running)
+    measurement = Measurement(repeat=repeat, directory=directory, cluster=running)
     try:
         with ends_on_signals(), cluster_at(scheduler) as workers:
             machine = measurement.environment() if workers is None else environment_of_workers(measurement, workers)
@@ -204,16 +197,6 @@ def load_shapes(loads: list[int], callers: list[int], rates: list[float | None])
         refuse_options(FOR_ONE_CLIENT, "does not apply with --callers: each caller sends one command at a time")
         shapes = [{"outstanding": each, "callers": each, "submit": "single"} for each in callers]
     return [shape | {"rate": rate} for shape in shapes for rate in rates]
-
-
-def _check_new_cluster(mode: str, groups: int, processes: int, *, needs_processes: bool) -> None:
-    refuse_options(("--group",), "needs --cluster; the groups of a new cluster are --groups")
-    if mode == "in-process":
-        refuse_options(EXPERIMENT_OPTIONS, "needs node processes: use it with --mode clients")
-    if mode == "in-process" and (processes or needs_processes):
-        raise click.UsageError("--processes, --dir and --callers need node processes: use them with --mode clients")
-    if groups > 1 and (mode == "in-process" or processes):
-        raise click.UsageError("--groups runs each node's own workers: leave out --processes and --mode")
 
 
 def _announcement(load: "UserLoad", choice: LoadChoice, cluster: ClusterLocation | None) -> list[str]:
