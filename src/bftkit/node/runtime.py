@@ -43,7 +43,7 @@ from bftkit.node.frontend.admin_handler import AdminHandler, status_of
 from bftkit.node.frontend.client_frames import ClientFrames, Reply
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.frontend.gossip_frames import GossipFrames, gossip_performers
-from bftkit.node.frontend.local_client import LocalClient
+from bftkit.node.frontend.local_client import MemberClient
 from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.proofs import Prover
 from bftkit.node.health.monitor import HealthMonitor
@@ -113,6 +113,10 @@ class NodeTasks(ABC):
     @abstractmethod
     async def _run_on_disk(self, task_status: TaskStatus[None]) -> None:
         """Open the disk, run all tasks until the node stops, and close it."""
+
+    @abstractmethod
+    def stop(self) -> None:
+        """Begin a graceful shutdown."""
 
     @abstractmethod
     def _refuse_work(self, reason: str) -> None:
@@ -354,7 +358,7 @@ class NodeRuntime(NodeTasks):
             self.member.requests, driver.wake, self, self._start_task, self.traces
         )
         group = parts.first_genesis.config.group if parts.first_genesis.groups else None
-        self.local: LocalClient = LocalClient(
+        self.local: MemberClient = MemberClient(
             replica, self.clients, self.reads, self.member.health.activity, spans, group
         )
         self.on_frames: Callable[[str, list[Frame]], None] = driver.on_frames
@@ -497,7 +501,7 @@ class NodeRuntime(NodeTasks):
         if self._parts.addresses is not None:
             self._parts.addresses.book.peers = dict(peers)
 
-    def client_of(self, key: SigningKey) -> LocalClient:
+    def client_of(self, key: SigningKey) -> MemberClient:
         """Return a client in this process whose commands a key signs; raises NotReady unless the node runs."""
         return self.parts().local.signed_by(key, self._start_task)
 

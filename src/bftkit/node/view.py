@@ -13,7 +13,7 @@ from bftkit.host.network.transport import Transport
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.backup.server import BackupServer
 from bftkit.node.driver import MemberDriver
-from bftkit.node.frontend.local_client import LocalClient
+from bftkit.node.frontend.local_client import MemberClient
 from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.proofs import Prover
 from bftkit.node.health.monitor import HealthMonitor
@@ -35,7 +35,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     driver: MemberDriver
     apply_loop: ApplyLoop
     reads: LocalReads
-    local: LocalClient
+    local: MemberClient
     prover: Prover
     blocks: BlockServer
     watches: Watches

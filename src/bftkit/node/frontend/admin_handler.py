@@ -1,6 +1,7 @@
 """Administrative requests to one node: status, explanation, reads, proofs, changes, backups."""
 
 import weakref
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import anyio
@@ -16,8 +17,11 @@ from bftkit.errors import MalformedMessage, NotReady, Rejected
 from bftkit.node.frontend.client_frames import Reply
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.frontend.local_reads import REPLAYING, RemoteReader
+from bftkit.node.frontend.proofs import Prover
 from bftkit.node.health.monitor import CHECK_S
+from bftkit.node.history.block_server import BlockServer
 from bftkit.node.history.waiting import Waiter
+from bftkit.node.history.watches import Watches
 from bftkit.node.monitoring.metrics import counters_of
 from bftkit.node.monitoring.stages import stages_of
 from bftkit.node.monitoring.versions import own_versions
@@ -38,6 +42,41 @@ _ALWAYS_SERVED = (
 )
 """What a node still answers when it is frozen or stops."""
 
+HistoryOperation = (
+    admin_messages.Subscription | admin_messages.GetBodies | admin_messages.ProveBatch | admin_messages.ProveRow
+)
+"""Requests for blocks, watches and proofs, which both members and observers serve."""
+
+
+async def serve_history(
+    operation: HistoryOperation, waiter: Waiter, blocks: BlockServer, watches: Watches, prover: Prover
+) -> bytes | None:
+    """Return the response body, or None if the waiter receives it later. Raises Rejected or NotReady."""
+    match operation:
+        case admin_messages.AwaitChange():
+            waiter.weight += len(operation.query) // 1024
+            watches.add(operation, waiter)
+        case admin_messages.GetBlocks():
+            await blocks.list_after(operation.after, waiter)
+        case admin_messages.GetBodies():
+            return await blocks.bodies(operation)
+        case admin_messages.ProveBatch():
+            return admin_messages.PROOFS.encode(prover.prove(operation.height))
+        case admin_messages.ProveRow():
+            return admin_messages.ROW_ANSWERS.encode(await prover.prove_row(operation))
+    return None
+
+
+async def respond(number: int, reply: Reply, work: Awaitable[bytes | None], height: Callable[[], int]) -> None:
+    """Reply with the body that `work` returns, if any, or with a refusal if it raises."""
+    try:
+        if (body := await work) is not None:
+            reply(admin_messages.AdminResponse(number, body, height()))
+    except NotReady as error:
+        reply(admin_messages.AdminResponse(number, b"", height(), Reason.unavailable(str(error))))
+    except (MalformedMessage, Rejected) as error:
+        reply(admin_messages.AdminResponse(number, b"", height(), Reason.invalid(str(error))))
+
 
 class AdminHandler:
     """Answers the administrative requests to one node."""
@@ -53,32 +92,13 @@ class AdminHandler:
         operation = ask.operation
         if isinstance(operation, admin_messages.AnyQuery):
             self.read(ask.id, operation, reply, asker)
-        elif isinstance(operation, admin_messages.Subscription):
-            try:
-                await self._subscribe(operation, Waiter(ask.id, reply, b"" if asker is None else asker.holder))
-            except NotReady as error:
-                reply(admin_messages.AdminResponse(ask.id, refusal=Reason.unavailable(str(error))))
-            except Rejected as error:
-                reply(admin_messages.AdminResponse(ask.id, refusal=Reason.invalid(str(error))))
         elif isinstance(operation, admin_messages.GetConfirmations):
             if asker is not None:  # weakly: a relayed request must not keep the buffers of a closed connection
                 self._node.driver.handle(ConfirmationsWanted(0, operation.nonce, weakref.ref(asker), asker.holder))
         elif not isinstance(operation, admin_messages.Listen):
-            reply(await self._answer_now(ask.id, operation, asker))
-
-    async def _subscribe(self, operation: admin_messages.Subscription, waiter: Waiter) -> None:
-        node = self._node
-        if node.member.requests.closed:
-            raise NotReady(node.member.requests.closed)
-        if isinstance(operation, admin_messages.GetBlocks):
-            await node.blocks.list_after(operation.after, waiter)
-        elif node.apply_loop.is_replaying:
-            raise NotReady(REPLAYING)
-        elif len(operation.query) > node.replica.settings.limits.max_command_bytes:
-            raise NotReady("the query is longer than the limits of this member's epoch allow")
-        else:
-            waiter.weight += len(operation.query) // 1024
-            node.watches.add(operation, waiter)
+            waiter = Waiter(ask.id, reply, b"" if asker is None else asker.holder)
+            height = self._node.apply_loop.executor.height
+            await respond(ask.id, reply, self._perform(operation, waiter, asker, height), lambda: height)
 
     def read(
         self, number: int, operation: admin_messages.AnyQuery, reply: Reply, asker: ClientConnection | None
@@ -102,25 +122,24 @@ class AdminHandler:
             remote = None if asker is None else RemoteReader(notice, lambda: asker.is_backlogged)
             node.reads.read(query, lambda outcome: reply(outcome.answer(number)), read, remote)
 
-    async def _answer_now(
-        self, number: int, operation: admin_messages.NodeOperation, asker: ClientConnection | None
-    ) -> admin_messages.AdminResponse:
-        node = self._node
-        height = node.apply_loop.executor.height
-        try:
-            if node.member.requests.closed and not isinstance(operation, _ALWAYS_SERVED):
-                raise NotReady(node.member.requests.closed)
-            return admin_messages.AdminResponse(number, await self._perform(operation, asker, height), height)
-        except NotReady as error:
-            return admin_messages.AdminResponse(number, b"", height, Reason.unavailable(str(error)))
-        except (MalformedMessage, Rejected) as error:
-            return admin_messages.AdminResponse(number, b"", height, Reason.invalid(str(error)))
-
     async def _perform(
-        self, operation: admin_messages.NodeOperation, asker: ClientConnection | None, height: int
-    ) -> bytes:
-        """Return the body of the response; raises Rejected or NotReady."""
+        self,
+        operation: admin_messages.NodeOperation | admin_messages.Subscription,
+        waiter: Waiter,
+        asker: ClientConnection | None,
+        height: int,
+    ) -> bytes | None:
+        """Return the response body, or None if the waiter receives it later. Raises Rejected or NotReady."""
         node = self._node
+        if node.member.requests.closed and not isinstance(operation, _ALWAYS_SERVED):
+            raise NotReady(node.member.requests.closed)
+        if isinstance(operation, admin_messages.AwaitChange):
+            if node.apply_loop.is_replaying:
+                raise NotReady(REPLAYING)
+            if len(operation.query) > node.replica.settings.limits.max_command_bytes:
+                raise NotReady("the query is longer than the limits of this member's epoch allow")
+        if isinstance(operation, HistoryOperation):
+            return await serve_history(operation, waiter, node.blocks, node.watches, node.prover)
         match operation:
             case admin_messages.GetStatus():
                 return msgspec.json.encode(await status_of(node))
@@ -138,10 +157,6 @@ class AdminHandler:
                 return admin_messages.EPOCH_HISTORIES.encode(
                     epoch_history(node.changes, height, operation.after, operation.nonce)
                 )
-            case admin_messages.ProveBatch():
-                return admin_messages.PROOFS.encode(node.prover.prove(operation.height))
-            case admin_messages.ProveRow():
-                return admin_messages.ROW_ANSWERS.encode(await node.prover.prove_row(operation))
             case admin_messages.SubmitChange():
                 node.changes.order(operation.command, asker)
                 return b""
@@ -152,8 +167,6 @@ class AdminHandler:
                 return msgspec.json.encode(await dry_run(node.changes, node.apply_loop, delays, operation.change))
             case admin_messages.IsChangeClosed():
                 return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))
-            case admin_messages.GetBodies():
-                return await node.blocks.bodies(operation)
             case admin_messages.GetChangedHeight():
                 raise Rejected("only observers answer that: members order a barrier")
             case admin_messages.GetSnapshot():

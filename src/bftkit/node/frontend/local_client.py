@@ -16,6 +16,7 @@ from bftkit.client.connector import ClientSink
 from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.client.receipt import CommandId, HeightProofs, Receipt
 from bftkit.client.retry_policy import SessionPolicy
+from bftkit.core.epoch import Limits
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import Activity, NotReady, OutcomeUnknown
@@ -41,42 +42,25 @@ CLOSE_S = 0.25
 
 
 class LocalClient:
-    """Serves the program that the node runs in, with one client whose only replica is this node."""
+    """Submits the commands of the program that embeds a member or observer. The node is the client's only replica."""
 
     def __init__(
         self,
-        replica: Replica,
+        name: str,
+        holder: bytes,
         edge: ClientFrames,
-        reads: LocalReads,
-        activity: Callable[[], Activity | None],
-        spans: "Spans | None",
-        group: int | None = None,
+        limits: Callable[[], Limits],
+        group: int | None,
+        why_not_ready: Callable[[], str] = str,
     ) -> None:
-        self._group = group
-        self.spans: Spans | None = spans
-        """Records the program's calls; None without an SDK."""
-        self._activity = activity
-        self._replica = replica
-        self._edge = edge
-        self._requests = edge.requests
-        self._reads = reads
+        self._name, self._holder, self._limits, self._group = name, holder, limits, group
+        self._edge, self._requests, self._why_not_ready = edge, edge.requests, why_not_ready
         self._proofs = HeightProofs()
         self._client: Client | None = None
         self._connector: LocalConnector | None = None
         self._wanted, self._opened = anyio.Event(), anyio.Event()
         self._scope = anyio.CancelScope()
         self._key = SigningKey.generate()
-        self._further: dict[bytes, LocalClient] = {}
-
-    def signed_by(self, key: SigningKey, start: Callable[[Callable[[], Awaitable[None]]], None]) -> "LocalClient":
-        """Return the client whose commands a key signs; `start` runs a new one among the node's tasks."""
-        self._require_work()
-        if key.public_key not in self._further:
-            client = LocalClient(self._replica, self._edge, self._reads, self._activity, self.spans, self._group)
-            client._key, client._proofs = key, self._proofs
-            self._further[key.public_key] = client
-            start(client.run)
-        return self._further[key.public_key]
 
     async def submit(self, command: bytes, timeout: float) -> Receipt:
         """Submit one command; see `Node.submit`."""
@@ -95,6 +79,104 @@ class LocalClient:
         with self._explained():
             client, timeout = await self._open(timeout)
             return self._proofs.proven(await client.resubmit(command_id, timeout=timeout))
+
+    async def _open(self, timeout: float, spent: float = 0) -> tuple[Client, float]:
+        """Return the client, and the seconds that are left of the timeout; the first call opens the client.
+
+        Raises NotReady if the node refuses requests, or if the group opens no session in time. The client keeps trying
+        to open one, for the next caller.
+        """
+        self._require_writable()
+        self._wanted.set()
+        with anyio.move_on_after(timeout - spent) as scope:
+            await self._opened.wait()
+        self._require_writable()
+        if self._client is None or self._connector is None or self._connector.sink is None:
+            raise NotReady(f"timed out after {timeout:g} s opening a session; {self._why_not_ready()}".rstrip("; "))
+        if self._connector.sink.limits is not self._limits():
+            self._connector.sink.use_limits(self._limits())
+        return self._client, scope.deadline - anyio.current_time()
+
+    async def run(self) -> None:
+        """Run the client once it is needed, until cancelled."""
+        await self._wanted.wait()
+        key, holder, limits = self._key, self._holder, self._limits()
+        connector = self._connector = LocalConnector(key.public_key, self._edge, holder)
+        client = Client(
+            key,
+            self._requests.domain,
+            Quorum.of(FaultModel.CRASH, 1),
+            connector,
+            ClientSettings(
+                names=(self._name,),
+                limits=limits,
+                holder=holder,
+                policy=SessionPolicy().fitting(limits),
+                group=self._group,
+                open_timeout_s=math.inf,
+            ),
+        )
+        try:
+            with self._scope:
+                async with client:
+                    self._client = client
+                    self._opened.set()
+                    await anyio.sleep_forever()
+        finally:
+            # Also after a failure, or callers would wait for their whole timeout.
+            self._opened.set()
+
+    async def end_session(self) -> None:
+        """End the client's session, if it has one."""
+        if self._client is not None:
+            await self._client.close()
+
+    def end(self) -> None:
+        """Cancel the client and its pending calls, because the node will send no more replies."""
+        self._scope.cancel()
+
+    def _require_writable(self) -> None:
+        """Raise NotReady if the node does not accept commands."""
+        if self._requests.closed:
+            raise NotReady(self._requests.closed)
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        """Wrap every call, so that a subclass can add the node's state to errors."""
+        yield
+
+
+class MemberClient(LocalClient):
+    """The local client of a member. It adds linearizable reads, and certificates in receipts."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        edge: ClientFrames,
+        reads: LocalReads,
+        activity: Callable[[], Activity | None],
+        spans: "Spans | None",
+        group: int | None = None,
+    ) -> None:
+        name = replica.settings.name
+        holder = f"node {name}".encode()  # no certificate can have this name
+        super().__init__(name, holder, edge, lambda: replica.settings.limits, group)
+        self.spans: Spans | None = spans
+        """Records the program's calls; None without an SDK."""
+        self._activity = activity
+        self._replica = replica
+        self._reads = reads
+        self._further: dict[bytes, MemberClient] = {}
+
+    def signed_by(self, key: SigningKey, start: Callable[[Callable[[], Awaitable[None]]], None]) -> "MemberClient":
+        """Return the client whose commands a key signs; `start` runs a new one among the node's tasks."""
+        self._require_work()
+        if key.public_key not in self._further:
+            client = MemberClient(self._replica, self._edge, self._reads, self._activity, self.spans, self._group)
+            client._key, client._proofs = key, self._proofs
+            self._further[key.public_key] = client
+            start(client.run)
+        return self._further[key.public_key]
 
     async def query(self, request: bytes, timeout: float, *, stale_ok: bool) -> bytes:
         """Query the state machine; see `Node.query`."""
@@ -143,24 +225,6 @@ class LocalClient:
         for job in jobs:
             self._proofs.note(job)
 
-    async def _open(self, timeout: float, spent: float = 0) -> tuple[Client, float]:
-        """Return the client, and the seconds that are left of the timeout; the first call opens the client.
-
-        Raises NotReady if the node refuses requests, or if the group opens no session in time. The client keeps trying
-        to open one, for the next caller.
-        """
-        self._require_work()
-        self._require_vote()
-        self._wanted.set()
-        with anyio.move_on_after(timeout - spent) as scope:
-            await self._opened.wait()
-        self._require_work()
-        if self._client is None or self._connector is None or self._connector.sink is None:
-            raise NotReady(f"the group has opened no session within {timeout:g} s")
-        if self._connector.sink.limits is not self._replica.settings.limits:
-            self._connector.sink.use_limits(self._replica.settings.limits)
-        return self._client, scope.deadline - anyio.current_time()
-
     @contextmanager
     def _explained(self) -> Iterator[None]:
         """Add to errors what the node is doing, if it is not ready."""
@@ -190,8 +254,13 @@ class LocalClient:
 
     def end(self) -> None:
         """Cancel the client and all its callers: this node will send no more replies."""
-        for client in (self, *self._further.values()):
-            client._scope.cancel()
+        super().end()
+        for client in self._further.values():
+            client.end()
+
+    def _require_writable(self) -> None:
+        self._require_work()
+        self._require_vote()
 
     def _require_work(self) -> None:
         if self._requests.closed:
@@ -202,36 +271,6 @@ class LocalClient:
         problem = self._replica.checkpoints.divergence if self._replica.settings.has_vote else NO_VOTE.text
         if problem:
             raise NotReady(problem, self._activity())
-
-    async def run(self) -> None:
-        """Run the client once it is needed, until cancelled."""
-        await self._wanted.wait()
-        settings, key = self._replica.settings, self._key
-        config, holder = settings.genesis.config, f"node {settings.name}".encode()  # no certificate has such a name
-        connector = self._connector = LocalConnector(key.public_key, self._edge, holder)
-        client = Client(
-            key,
-            self._requests.domain,
-            Quorum.of(FaultModel.CRASH, 1),
-            connector,
-            ClientSettings(
-                names=(settings.name,),
-                limits=config.limits,
-                holder=holder,
-                policy=SessionPolicy().fitting(config.limits),
-                group=self._group,
-                open_timeout_s=math.inf,
-            ),
-        )
-        try:
-            with self._scope:
-                async with client:
-                    self._client = client
-                    self._opened.set()
-                    await anyio.sleep_forever()
-        finally:
-            # Also after a failure, or callers would wait for their whole timeout.
-            self._opened.set()
 
 
 class LocalChannel:

@@ -12,7 +12,7 @@ import anyio
 from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.app.execution.executor import Executor
-from bftkit.app.execution.requests import Reason
+from bftkit.app.execution.requests import OBSERVERS_HOLDER, Reason
 from bftkit.app.execution.state_machine import StateMachine
 from bftkit.client.admin_messages import AVAILABILITY, NOTIFICATION, AdminRequest, AdminResponse
 from bftkit.errors import ApplicationError, ConfigurationError, StateDiverged
@@ -28,6 +28,7 @@ from bftkit.node.driver import MachineDriver
 from bftkit.node.events import DiskDamaged, Started
 from bftkit.node.frontend.client_frames import ClientFrames, Reply
 from bftkit.node.frontend.gossip_frames import GossipFrames, gossip_performers
+from bftkit.node.frontend.local_client import LocalClient
 from bftkit.node.history.store import BlockStore
 from bftkit.node.monitoring.certificate_events import watch_certificate
 from bftkit.node.monitoring.failure_log import FailureLog
@@ -114,6 +115,10 @@ class ObserverRuntime(NodeTasks):
         self.driver: MachineDriver[ObserverMachine] = driver
         self.service: ObserverService = ObserverService(machine, loop, disk.bodies, history, driver.wake)
         self.clients: ClientFrames = ClientFrames(machine.requests, driver.wake, self.service, self._start_task, None)
+        group = parts.first.config.group if parts.first.groups else None
+        self.local: LocalClient = LocalClient(
+            self.name, OBSERVERS_HOLDER, self.clients, lambda: chain.newest.config.limits, group, self.why_not_ready
+        )
         self._links = SourceLinks(parts, machine.sources, driver.wake, self._report_refusal)
         driver.performers |= self.clients.performers() | gossip_performers(disk.bodies, self._report_fault)
         driver.performers[effects.RunChecks] = partial(self._start_task, driver.run_checks)
@@ -125,7 +130,7 @@ class ObserverRuntime(NodeTasks):
     async def _start(self, tasks: TaskGroup) -> None:
         """Execute the log again, and then open the port: no client or observer sees a state from before the stop."""
         parts, loop, service, served = self.parts, self.apply_loop, self.service, self.machine.observers
-        for part in (self.driver, service.prover, service.reads, service.blocks, service.watches):
+        for part in (self.driver, self.local, service.prover, service.reads, service.blocks, service.watches):
             self._start_task(part.run)
         for run in (loop.save_states, loop.keep_up, service.blocks.waiting.run, service.watches.waiting.run):
             self._start_task(run)
@@ -160,6 +165,7 @@ class ObserverRuntime(NodeTasks):
 
     def _refuse_work(self, reason: str) -> None:
         self.service.close(reason)
+        self.local.end()
 
     def why_not_ready(self) -> str:
         """Return why the observer does not answer, or may be far behind; empty if neither."""

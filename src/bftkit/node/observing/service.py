@@ -14,6 +14,7 @@ from bftkit.core.ids import canonical
 from bftkit.errors import NotReady, Rejected
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
+from bftkit.node.frontend.admin_handler import HistoryOperation, respond, serve_history
 from bftkit.node.frontend.client_frames import Reply
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.frontend.local_reads import REPLAYING, LocalReads, ReadOutcome, RemoteReader
@@ -139,15 +140,8 @@ class ObserverService:
 
     async def take_admin(self, ask: AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
         """Handle a request; the reply to a read or a subscription may come after this has returned."""
-        try:
-            body = await self._perform(ask.operation, Waiter(ask.id, reply, asker.holder if asker else b""))
-        except NotReady as error:
-            reply(AdminResponse(ask.id, refusal=Reason.unavailable(str(error))))
-        except Rejected as error:
-            reply(AdminResponse(ask.id, refusal=Reason.invalid(str(error))))
-        else:
-            if body is not None:
-                reply(AdminResponse(ask.id, body, self._executor.height))
+        waiter = Waiter(ask.id, reply, asker.holder if asker else b"")
+        await respond(ask.id, reply, self._perform(ask.operation, waiter), lambda: self._executor.height)
 
     async def _perform(self, operation: admin_messages.AdminOperation, waiter: Waiter) -> bytes | None:
         """Return the body of the response, or None if the waiter gets it; raises Rejected or NotReady."""
@@ -155,22 +149,10 @@ class ObserverService:
             return self.epochs_after(operation.after)
         if why := self.why_no_reads():
             raise NotReady(why)
-        match operation:
-            case admin_messages.GetChangedHeight():
-                return b"%d" % self._executor.sessions.last_height
-            case admin_messages.AwaitChange():
-                if problem := self._problem_of(operation):
-                    raise NotReady(problem.text)
-                waiter.weight += len(operation.query) // 1024
-                self.watches.add(operation, waiter)
-            case admin_messages.GetBlocks():
-                await self.blocks.list_after(operation.after, waiter)
-            case admin_messages.GetBodies():
-                return await self.blocks.bodies(operation)
-            case admin_messages.ProveBatch():
-                return admin_messages.PROOFS.encode(self.prover.prove(operation.height))
-            case admin_messages.ProveRow():
-                return admin_messages.ROW_ANSWERS.encode(await self.prover.prove_row(operation))
-            case _:
-                raise Rejected("this is an observer, and only members answer that")
-        return None
+        if isinstance(operation, admin_messages.GetChangedHeight):
+            return b"%d" % self._executor.sessions.last_height
+        if not isinstance(operation, HistoryOperation):
+            raise Rejected("this is an observer, and only members answer that")
+        if isinstance(operation, admin_messages.AwaitChange) and (problem := self._problem_of(operation)):
+            raise NotReady(problem.text)
+        return await serve_history(operation, waiter, self.blocks, self.watches, self.prover)
