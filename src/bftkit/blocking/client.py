@@ -36,7 +36,7 @@ class BlockingClient(LoopThread[Client]):
     @property
     def groups(self) -> Sequence[Self]:
         """What `group` returns for each number."""
-        return [self.group(each._number) for each in self._opened.groups]
+        return [self.group(each.group_number or 0) for each in self._opened.groups]
 
     def group(self, number: int) -> Self:
         """Return one group, as `bftkit.Client.group`. It shares this client's thread: closing either closes both."""

@@ -11,6 +11,7 @@ from bftkit.cli.main import FINE, UNREACHABLE
 from bftkit.cli.options import Integer, Number, WordsCommand, emit, json_option, to_query, to_text
 from bftkit.cli.signals import ends_on_signals, until_signal
 from bftkit.client.following.read_timeout import ReadTimeout
+from bftkit.client.internals import ClientInternals
 
 
 @click.command(cls=WordsCommand)
@@ -36,7 +37,9 @@ def watch(
         nonlocal count
         async with cluster.group_client(sessions=0) as client, aclosing(client.watch_query(request)) as stream:
             with anyio.move_on_after(seconds):
-                await ReadTimeout().repeat(partial(cluster.require_schema, client, request), client._feed)
+                await ReadTimeout().repeat(
+                    partial(cluster.require_schema, client, request), ClientInternals(client).feed
+                )
                 while count != events:
                     answer, count = await anext(stream), count + 1
                     text = to_text(application, answer, request)

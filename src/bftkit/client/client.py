@@ -304,8 +304,8 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             timeout = await self._runtime.await_group(timeout)
         return (await self._runtime.read(request, timeout, stale_ok)).answer
 
-    async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float, stale_ok: bool = False) -> None:
-        await self._schema.require(procedure, call, timeout, stale_ok=stale_ok)
+    async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
+        await self._schema.require(procedure, call, timeout)
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         self._runtime.require_open()

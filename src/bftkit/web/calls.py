@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from typing import Any, get_args, get_origin
 from urllib.parse import unquote
 
@@ -18,6 +18,7 @@ from bftkit.app.typed.machine import Interface
 from bftkit.app.typed.routing import in_all
 from bftkit.app.typed.samples import key_from_words
 from bftkit.client.client import Client
+from bftkit.client.internals import ClientInternals
 from bftkit.client.replies import value_of
 from bftkit.errors import ClientError, Rejected
 from bftkit.host.clock import SystemClock
@@ -89,7 +90,7 @@ class CallRoutes:
             )
         call = calls.from_body(await self._body(request))
         group = group_for_call(self._client, request, calls.procedure, call)
-        await group._require_schema(calls.procedure, call, self._settings.timeout_s)
+        await ClientInternals(group).schema_check.require(calls.procedure, call, self._settings.timeout_s)
         if keys:
             call = msgspec.msgpack.encode(KeyedCall(keys[0].encode(), milliseconds_of(SystemClock().wall_time()), call))
         require_fitting(call, group)
@@ -126,7 +127,7 @@ class CallRoutes:
 
     async def _answer(self, group: Client, calls: JsonCalls, call: bytes) -> dict[str, Any]:
         require_fitting(call, group)
-        await group._require_schema(calls.procedure, call, self._settings.timeout_s)
+        await ClientInternals(group).schema_check.require(calls.procedure, call, self._settings.timeout_s)
         found = await group.read(call, timeout=self._settings.timeout_s)
         return {"result": result_json(calls.procedure, found.answer)} | at_height(group, found.height)
 
@@ -138,14 +139,15 @@ class CallRoutes:
             raise HttpProblem(ProblemCode.MALFORMED, f"a block has a height from 1, not {text!r}")
         group = group_for(self._client, request)
         height = int(text)
-        group._feed().refuse_later_generation(height - 1)
+        ClientInternals(group).feed().refuse_later_generation(height - 1)
         if height > self._newest[group]:
             self._newest[group] = max(await group.newest_height(timeout=timeout), self._newest[group])
         if height > self._newest[group]:
             raise HttpProblem(ProblemCode.NOT_FOUND, f"the newest block has the height {self._newest[group]}")
         try:
             block = await group.block_at(height, timeout=timeout)
-            return json_response(self._documents.block(block, await group._schema.schema(timeout)))
+            schema = await ClientInternals(group).schema_check.schema(timeout)
+            return json_response(self._documents.block(block, schema))
         except ClientError as error:
             raise block_problem(error) from None
 
@@ -164,7 +166,7 @@ class CallRoutes:
             raise HttpProblem(ProblemCode.MALFORMED, str(error)) from None
         group = group_for(self._client, request, key)
         try:
-            evidence = await group._prove_row(row, self._settings.timeout_s)
+            evidence = await ClientInternals(group).prove_row(row, self._settings.timeout_s)
         except ClientError as error:
             raise block_problem(error) from None
         data, height = evidence.value(), evidence.checkpoint.checkpoint.height
@@ -179,8 +181,7 @@ class CallRoutes:
 
     def _traced(self, request: Request) -> AbstractContextManager[None]:
         """Return the scope in which a call continues the trace of its request, if the program records traces."""
-        spans = self._client._spans
-        return nullcontext() if spans is None else spans.continuing(request.headers)
+        return ClientInternals(self._client).continue_trace(request.headers)
 
     async def _body(self, request: Request) -> bytes:
         """Read a JSON body, within the limits of its length and its time."""

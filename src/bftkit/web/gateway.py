@@ -16,6 +16,7 @@ from bftkit.app.typed.machine import Interface, interface_of
 from bftkit.app.typed.replicated import Replicated
 from bftkit.client.client import Client
 from bftkit.client.config import cluster_of
+from bftkit.client.internals import ClientInternals
 from bftkit.errors import BftkitError, ConfigurationError, NotReady
 from bftkit.node.load_application import DEFAULT_APPLICATION, import_application
 from bftkit.web.calls import CallRoutes, json_response
@@ -114,7 +115,7 @@ class Gateway:
 
     async def _readiness(self, _: Request) -> Response:
         """It needs no token, so it names no member, and causes no request to one."""
-        if self._client.groups[0]._runtime.has_ready_observer:
+        if ClientInternals(self._client.groups[0]).has_ready_observer:
             return PlainTextResponse("ok\n")
         with suppress(NotReady):
             if any(each.can_decide for each in (await self._page.newest()).values()):

@@ -35,7 +35,7 @@ def group_for(client: Client, request: HTTPConnection, key: Any = None) -> Clien
 
 def group_for_call(client: Client, request: HTTPConnection, procedure: Procedure, call: bytes) -> Client:
     """Return the client of the group for an encoded call, as `group_for`."""
-    if client._count == 1:
+    if len(client.groups) == 1 and client.group_number is None:
         return client
     return group_for(client, request, procedure.key_in(call) if procedure.shard_by else None)
 

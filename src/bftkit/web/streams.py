@@ -12,6 +12,7 @@ from starlette.requests import HTTPConnection
 from starlette.types import Receive, Scope, Send
 
 from bftkit.client.client import Client
+from bftkit.client.internals import ClientInternals
 from bftkit.errors import BftkitError
 from bftkit.host.embedding.background import BackgroundTask
 from bftkit.web.calls import named_call, require_fitting
@@ -229,7 +230,7 @@ class StreamRoutes:
         reader = _Reader(request, visit, send, place or (0, WHOLE))
         reader.kinds = frozenset(request.query_params.getlist("kind"))
         group = group_for(self._client, request)
-        group._feed().refuse_later_generation(reader.place[0])
+        ClientInternals(group).feed().refuse_later_generation(reader.place[0])
         make = partial(BlockUpstream, group, self._documents, self._timeout_s)
         async with (
             self._reading(reader, request, receive),

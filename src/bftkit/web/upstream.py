@@ -18,6 +18,7 @@ from bftkit.app.typed.schema import Schema
 from bftkit.client.client import Client
 from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.client.following.subscriptions import FIRST_PAUSE_S, LONGEST_PAUSE_S, Block
+from bftkit.client.internals import ClientInternals
 from bftkit.errors import BftkitError, ClientError, HistoryTrimmed, NotReady
 from bftkit.host.embedding.background import BackgroundTask
 from bftkit.web.documents import BlockDocuments, result_json
@@ -198,10 +199,11 @@ class BlockUpstream(Upstream):
             if self._height:
                 # The members may deny this gateway their blocks: the first reader gets that as its status.
                 await self._probe()
-            self._schema = await self._client._schema.schema(self._timeout_s)
+            internals = ClientInternals(self._client)
+            self._schema = await internals.schema_check.schema(self._timeout_s)
             self._current.set()
             async for block in self._client.blocks(after=self._height):
-                self._schema = await ReadTimeout().repeat(self._client._schema.schema, self._client._feed)
+                self._schema = await ReadTimeout().repeat(internals.schema_check.schema, internals.feed)
                 self._height = block.height
                 if "block" in self.backlogs and not self.backlogs["block"].readers:
                     del self.backlogs["block"]  # the readers of events need not wait while every command is encoded
@@ -296,9 +298,11 @@ class WatchUpstream(Upstream):
 
     async def _read(self, last: bytes | None) -> bytes:
         """Return the present answer, and publish it if it is new."""
-        client = self._client
-        await self._timeout.repeat(partial(client._require_schema, self._procedure, self._query), client._feed)
-        found = await self._timeout.repeat(lambda seconds: client.read(self._query, timeout=seconds), client._feed)
+        client, internals = self._client, ClientInternals(self._client)
+        await self._timeout.repeat(
+            partial(internals.schema_check.require, self._procedure, self._query), internals.feed
+        )
+        found = await self._timeout.repeat(lambda seconds: client.read(self._query, timeout=seconds), internals.feed)
         if len(found.answer) > WATCH_BYTES:
             raise HttpProblem(ProblemCode.TOO_LARGE, f"a watched answer has at most {WATCH_BYTES:,} bytes")
         if found.answer != last:
@@ -313,7 +317,7 @@ class WatchUpstream(Upstream):
         with scope:
             await anyio.sleep(pause_s)
             try:
-                await self._client._feed().await_change(self._query, answer)
+                await ClientInternals(self._client).feed().await_change(self._query, answer)
             except NotReady as error:
                 _log.debug("a watch ends with its next read: %s", error)
             self._has_changed = True

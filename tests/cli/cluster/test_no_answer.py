@@ -31,7 +31,7 @@ def fail_with(error: Exception, monkeypatch) -> None:
     @asynccontextmanager
     async def connected(*_, **__):
         yield SimpleNamespace(
-            submit=fail, _require_schema=AsyncMock(), groups=[SimpleNamespace(read=fail, _require_schema=AsyncMock())]
+            submit=fail, _schema=AsyncMock(), groups=[SimpleNamespace(read=fail, _schema=AsyncMock())]
         )
 
     monkeypatch.setattr(Client, "open", connected)

@@ -111,7 +111,7 @@ def test_a_submit_without_an_answer_does_not_advise_to_submit_again(tmp_path, ca
 
     @asynccontextmanager
     async def connected(*_, **__):
-        yield SimpleNamespace(submit=unanswered, _require_schema=AsyncMock())
+        yield SimpleNamespace(submit=unanswered, _schema=AsyncMock())
 
     assert run(["testnet", "new", str(tmp_path / "net"), "--base-port", "0"]) == 0
     monkeypatch.setattr(Client, "open", connected)

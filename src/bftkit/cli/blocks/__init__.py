@@ -51,8 +51,10 @@ def blocks(*, after: int | None, follow: bool, cluster: ClusterLocation, timeout
 async def _read(
     client: "Client", after: int | None, last: int | None, timeout: float, show: Callable[["Block"], None]
 ) -> None:
+    from bftkit.client.internals import ClientInternals
+
     height = after or 0
-    client._feed().refuse_later_generation(height)
+    ClientInternals(client).feed().refuse_later_generation(height)
     stream = client.blocks(after=height)
     while last is None or height < last:
         try:

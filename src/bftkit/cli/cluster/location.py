@@ -78,8 +78,10 @@ class ClusterLocation:
 
     async def require_schema(self, client: "Client", call: bytes, timeout: float, *, stale_ok: bool = False) -> None:
         """Raise Rejected if the call that `for_call` has got means something else in the schema of a group."""
+        from bftkit.client.internals import ClientInternals
+
         if self.procedure is not None:
-            await client._require_schema(self.procedure, call, timeout, stale_ok)
+            await ClientInternals(client).schema_check.require(self.procedure, call, timeout, stale_ok=stale_ok)
 
     @asynccontextmanager
     async def group_client(self, **options: Any) -> "AsyncIterator[Client]":

@@ -14,6 +14,7 @@ from bftkit.client.client import Client
 from bftkit.client.config import ClientSettings
 from bftkit.client.connector import ClientSink
 from bftkit.client.following.read_timeout import ReadTimeout
+from bftkit.client.internals import ClientInternals
 from bftkit.client.receipt import CommandId, HeightProofs, Receipt
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.epoch import Limits
@@ -250,7 +251,7 @@ class MemberClient(LocalClient):
             return
         self._requests.is_stopping = True
         with anyio.move_on_after(CLOSE_S):
-            await self._client._runtime.end_sessions()
+            await ClientInternals(self._client).end_sessions()
 
     def end(self) -> None:
         """Cancel the client and all its callers: this node will send no more replies."""

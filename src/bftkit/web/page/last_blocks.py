@@ -8,6 +8,7 @@ import msgspec
 from bftkit.app.typed.schema import Schema
 from bftkit.client.client import Client
 from bftkit.client.following.subscriptions import Block
+from bftkit.client.internals import ClientInternals
 from bftkit.errors import BftkitError, HistoryTrimmed
 from bftkit.protocol.wire.sanitize import printable
 from bftkit.web.documents import BlockDocuments, CommandDocument, EventDocument
@@ -45,7 +46,7 @@ class LastBlocks:
         """Fetch the blocks up to a height that are not here yet."""
         known, excerpts = {each.height: each for each in self.excerpts}, []
         try:
-            schema = await self._source._schema.schema(timeout=5.0)
+            schema = await ClientInternals(self._source).schema_check.schema(timeout=5.0)
             for each in range(height, max(0, height - BLOCKS_SHOWN), -1):
                 excerpts.append(
                     known.get(each) or excerpt_of(await self._source.block_at(each), self._documents, schema)

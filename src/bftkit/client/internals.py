@@ -1,0 +1,46 @@
+"""The interface of a `Client` for other packages of bftkit. It is not part of the public API."""
+
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
+
+from bftkit.app.typed.row_proof import RowEvidence
+from bftkit.client.client import Client
+from bftkit.client.following.feed import Feed
+from bftkit.client.schema_check import SchemaCheck
+
+
+class ClientInternals:
+    """The low-level client operations that the gateway, the command line and the node need.
+
+    Except for `continue_trace`, they require the client of a single group.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    @property
+    def schema_check(self) -> SchemaCheck:
+        """The component that fetches the group's schema and checks calls against it."""
+        return self._client._schema
+
+    @property
+    def has_ready_observer(self) -> bool:
+        """Whether the client is connected to an observer that can serve requests."""
+        return self._client._runtime.has_ready_observer
+
+    def feed(self) -> Feed:
+        """Return the source of blocks and change notifications; raise NotReady unless the client is open."""
+        return self._client._feed()
+
+    async def prove_row(self, row: bytes, timeout: float) -> RowEvidence:
+        """Return verified evidence for an encoded row key; raise NotReady after `timeout` seconds."""
+        return await self._client._prove_row(row, timeout)
+
+    async def end_sessions(self) -> None:
+        """Ask the group to close the client's sessions, while the connections stay open."""
+        await self._client._runtime.end_sessions()
+
+    def continue_trace(self, headers: Mapping[str, str]) -> AbstractContextManager[None]:
+        """Return a context in which calls continue the trace of an HTTP request, if tracing is enabled."""
+        spans = self._client._spans
+        return nullcontext() if spans is None else spans.continuing(headers)
