@@ -4,17 +4,28 @@ from bftkit import Replicated, command, query
 
 
 class Counter(Replicated):
-    """A sum that starts at 0."""
+    """A replicated counter that starts at 0."""
 
     total: int = 0
 
     @command
     def add(self, number: int) -> int:
-        """Add a number; return the new sum."""
+        """Add a number to the counter.
+
+        Args:
+            number: The amount to add, which may be negative.
+
+        Returns:
+            The new total.
+        """
         self.total += number
         return self.total
 
     @query
     def value(self) -> int:
-        """Return the sum."""
+        """Read the counter.
+
+        Returns:
+            The current total.
+        """
         return self.total

@@ -1,4 +1,4 @@
-"""A dictionary of texts, with prefix reads, compare-and-set and a time to live."""
+"""A replicated string dictionary with prefix scans, compare-and-set and expiring keys."""
 
 from datetime import datetime
 from itertools import islice
@@ -9,7 +9,7 @@ from bftkit import Rejected, Replicated, Table, TypedCalls, command, now, query,
 from bftkit.batteries.ttl import end_of
 
 LONGEST_SCAN = 10_000
-"""Most keys in one answer."""
+"""Maximum number of keys returned by one scan."""
 
 
 class Expiring(msgspec.Struct, frozen=True):
@@ -18,22 +18,39 @@ class Expiring(msgspec.Struct, frozen=True):
     value: str
     until: datetime
     timer: int
-    """The scheduled command that removes it."""
+    """Number of the timer that removes the key."""
 
 
 class Dict(Replicated):
-    """Values by key. A key whose time to live has ended is missing."""
+    """A replicated mapping from strings to strings. Expired keys are treated as absent."""
 
     entries: Table[str, str | Expiring]
 
     @command(shard_by="key")
     def put(self, key: str, value: str) -> None:
-        """Set the value of a key, without a time to live."""
+        """Set the value of a key, without a time to live.
+
+        Args:
+            key: The key to set.
+            value: The new value.
+        """
         self.entries[key] = value
 
     @command(shard_by="key")
     def put_for(self, key: str, value: str, ttl: float) -> datetime:
-        """Set the value of a key for `ttl` seconds; return when it ends."""
+        """Set the value of a key, with a time to live.
+
+        Args:
+            key: The key to set.
+            value: The new value.
+            ttl: The time to live, in seconds.
+
+        Returns:
+            The expiry time.
+
+        Raises:
+            Rejected: `ttl` is out of range.
+        """
         until = end_of(ttl)
         self.delete(key)
         self.entries[key] = Expiring(value, until, schedule(until, Dict.expire_key, key))
@@ -41,7 +58,14 @@ class Dict(Replicated):
 
     @command(shard_by="key")
     def delete(self, key: str) -> str | None:
-        """Remove a key; return its value, or None if there is none."""
+        """Remove a key.
+
+        Args:
+            key: The key to remove.
+
+        Returns:
+            The previous value, or None if the key was absent.
+        """
         row = self.entries.pop(key, None)
         if isinstance(row, Expiring):
             unschedule(row.timer)
@@ -49,9 +73,15 @@ class Dict(Replicated):
 
     @command(shard_by="key")
     def swap(self, key: str, expected: str | None, value: str) -> str | None:
-        """Compare and set: `put` a value if the key has the expected one, None for a missing key.
+        """Set a key only if it has the expected value (compare-and-set).
 
-        Return the value from before. The key has changed if that equals the expected value.
+        Args:
+            key: The key to set.
+            expected: The required current value, or None to require that the key is absent.
+            value: The new value, which has no time to live.
+
+        Returns:
+            The previous value. The swap succeeded if this equals `expected`.
         """
         present = _value_in(self.entries.get(key))
         if present == expected:
@@ -60,18 +90,41 @@ class Dict(Replicated):
 
     @command(internal=True, shard_by="key")
     def expire_key(self, key: str) -> None:
-        """Remove a key whose time has ended. It may have got another value since this was scheduled."""
+        """Remove an expired key, unless it was overwritten after this command was scheduled.
+
+        Args:
+            key: The key whose timer fired.
+        """
         if _value_in(self.entries.get(key)) is None:
             self.entries.pop(key, None)
 
     @query(shard_by="key")
     def get(self, key: str) -> str | None:
-        """Return the value of a key, or None."""
+        """Read the value of a key.
+
+        Args:
+            key: The key to look up.
+
+        Returns:
+            The value, or None if the key is absent.
+        """
         return _value_in(self.entries.get(key))
 
     @query
     def scan(self, prefix: str = "", limit: int = 100, after: str | None = None) -> dict[str, str]:
-        """Return up to `limit` keys with a prefix, in order, and their values. For more, pass the last as `after`."""
+        """List entries in key order.
+
+        Args:
+            prefix: The prefix that keys must have.
+            limit: The maximum number of entries, up to 10,000.
+            after: The last key of the previous page, if any.
+
+        Returns:
+            The matching keys and their values.
+
+        Raises:
+            Rejected: `limit` is out of range.
+        """
         if not 0 <= limit <= LONGEST_SCAN:
             raise Rejected(f"the limit of a scan is 0 to {LONGEST_SCAN}")
         rows = self.entries.items(prefix=prefix, start=None if after is None else after + "\0")
@@ -79,18 +132,32 @@ class Dict(Replicated):
 
     @query
     def size(self) -> int:
-        """Return the number of keys. If many expire at once, it counts some of them for a few more blocks."""
+        """Count the keys.
+
+        Returns:
+            The number of keys. If many keys expire together, some are still counted for a few blocks.
+        """
         return len(self.entries)
 
 
 async def scan(client: TypedCalls, prefix: str = "", limit: int = 100, after: str | None = None) -> dict[str, str]:
-    """Return what `Dict.scan` does, from all groups of a cluster; raises as `query_all`."""
+    """Run `Dict.scan` on all groups and merge the results. See `query_all` for the errors.
+
+    Args:
+        client: A client, node or cluster.
+        prefix: The prefix that keys must have.
+        limit: The maximum number of entries, up to 10,000.
+        after: The last key of the previous page, if any.
+
+    Returns:
+        The matching keys and their values, in key order.
+    """
     parts = await client.query_all(Dict.scan, prefix, limit, after)
     return dict(sorted(item for part in parts for item in part.items())[:limit])
 
 
 def _value_in(row: str | Expiring | None) -> str | None:
     if isinstance(row, Expiring):
-        # A block runs a bounded number of scheduled commands, so a row may outlast its time.
+        # A block runs a bounded number of scheduled commands, so a row may remain after it expires.
         return row.value if now() < row.until else None
     return row

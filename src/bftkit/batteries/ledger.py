@@ -1,4 +1,4 @@
-"""A ledger: accounts that several keys own together, and transfers that enough of them have signed."""
+"""A ledger with multi-signature accounts."""
 
 import msgspec
 
@@ -7,39 +7,43 @@ from bftkit.core.public_key import public_key_problem
 from bftkit.protocol.wire.auth import verify
 
 MOST_OWNERS = 16
-"""Most keys of an account: each signature takes time on every replica."""
+"""Maximum number of owners per account. This bounds the signature verification work per transfer."""
 MOST_MONEY = 1 << 53
-"""Largest total, so that every balance fits into a JSON number."""
+"""Maximum money supply, chosen so that every balance is exactly representable as a JSON number."""
 
 
 class Account(msgspec.Struct):
-    """Money that `threshold` of the owners may spend together."""
+    """A balance that can be spent with the signatures of `threshold` owners."""
 
     owners: list[bytes]
     """Public keys: 32 bytes each, raw Ed25519."""
     threshold: int
     balance: int = 0
     nonce: int = 0
-    """Number of transfers from this account. Each order names it, so that it is executed only once."""
+    """Number of transfers made from this account. Each order includes the nonce to prevent replays."""
 
 
 class Transfer(msgspec.Struct, frozen=True):
-    """An order to move money, as the owners of its source sign it."""
+    """A transfer order, to be signed by the owners of the source account."""
 
     issuer: bytes
-    """The issuer of the ledger: the order is of no use in the ledger of another one."""
+    """The public key of the ledger's issuer, which prevents replay on a ledger with a different issuer."""
     source: str
     target: str
     amount: int
     nonce: int
 
     def statement(self) -> bytes:
-        """Return the bytes to sign."""
+        """Encode the order for signing.
+
+        Returns:
+            The bytes that each owner signs.
+        """
         return b"bftkit/transfer\x00" + msgspec.msgpack.encode(self)
 
 
 class Ledger(Replicated):
-    """Accounts by name.
+    """A replicated ledger of named multi-signature accounts.
 
     ::
 
@@ -55,14 +59,30 @@ class Ledger(Replicated):
 
     @genesis
     def name_issuer(self, issuer: bytes = b"") -> None:
-        """Take the issuer's public key from the genesis file. Without one, it is the first client that issues."""
+        """Set the issuer from the genesis file.
+
+        Args:
+            issuer: The issuer's public key. If empty, the first client to issue money becomes the issuer.
+
+        Raises:
+            Rejected: The public key is invalid.
+        """
         if issuer and (problem := public_key_problem(issuer)):
             raise Rejected(problem)
         self.issuer = issuer
 
     @command
     def open(self, name: str, owners: list[bytes], threshold: int = 1) -> None:
-        """Open an account that belongs to some public keys."""
+        """Open an account.
+
+        Args:
+            name: The account name.
+            owners: Up to 16 distinct public keys.
+            threshold: The number of owners that must sign each transfer.
+
+        Raises:
+            Rejected: The account already exists, or the owners or threshold are invalid.
+        """
         if name in self.accounts:
             raise Rejected(f"there is an account {name}")
         if len(set(owners)) < len(owners) or not 1 <= threshold <= len(owners) <= MOST_OWNERS:
@@ -74,7 +94,18 @@ class Ledger(Replicated):
 
     @command
     def issue(self, name: str, amount: int) -> int:
-        """Create money on an account; return its balance."""
+        """Create money in an account.
+
+        Args:
+            name: The account name.
+            amount: The positive amount to create.
+
+        Returns:
+            The new balance.
+
+        Raises:
+            Rejected: The caller is not the issuer, the account does not exist, or the amount is out of range.
+        """
         account = self._account(name)
         if self.issuer not in (b"", caller()):
             raise Rejected("only the issuer may create money")
@@ -87,7 +118,18 @@ class Ledger(Replicated):
 
     @command
     def transfer(self, order: Transfer, signatures: dict[bytes, bytes]) -> int:
-        """Execute an order with the owners' signatures by public key; return the balance that is left."""
+        """Execute a signed transfer order.
+
+        Args:
+            order: The order, usually from `draft`.
+            signatures: The owners' signatures of `order.statement()`, by public key.
+
+        Returns:
+            The remaining balance of the source account.
+
+        Raises:
+            Rejected: An account does not exist, the issuer, nonce or amount is invalid, or too few owners signed.
+        """
         source, target = self._account(order.source), self._account(order.target)
         if order.issuer != self.issuer:
             raise Rejected("the order is for another ledger")
@@ -106,12 +148,31 @@ class Ledger(Replicated):
 
     @query
     def draft(self, source: str, target: str, amount: int) -> Transfer:
-        """Return the next order of an account, for its owners to sign."""
+        """Prepare an account's next transfer order.
+
+        Args:
+            source: The account to debit.
+            target: The account to credit.
+            amount: The amount to transfer.
+
+        Returns:
+            The order for the owners to sign.
+
+        Raises:
+            Rejected: The source account does not exist.
+        """
         return Transfer(self.issuer, source, target, amount, self._account(source).nonce)
 
     @query
     def account(self, name: str) -> Account | None:
-        """Return an account, or None."""
+        """Look up an account.
+
+        Args:
+            name: The account name.
+
+        Returns:
+            The account, or None if it does not exist.
+        """
         return self.accounts.get(name)
 
     def _account(self, name: str) -> Account:

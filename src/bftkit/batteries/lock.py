@@ -13,18 +13,18 @@ from bftkit.batteries.locks import Lease, Locks
 from bftkit.batteries.ttl import LONGEST_TTL_S
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.02, 0.5
-"""Between two attempts to get a lock."""
-LONGEST_PATIENCE_S = 8.0
-"""How long a lease that is too short is kept at most, before it is given back."""
+"""Initial and maximum backoff between attempts to acquire a lock, in seconds."""
+MAX_EXPIRY_WAIT_S = 8.0
+"""Maximum time to wait for an unusably short lease to expire before releasing it, in seconds."""
 RELEASE_S = 2.0
-"""How long the end of a block waits for its release. Without one, the lease ends by itself."""
+"""Timeout for releasing a lock, in seconds. If the release fails, the lease expires on its own."""
 
-_PASSING = (NotReady, OutcomeUnknown, Overloaded)
+_TRANSIENT_ERRORS = (NotReady, OutcomeUnknown, Overloaded)
 _log = logging.getLogger("bftkit")
 
 
 class LockLost(BftkitError):
-    """The lease of a `Lock` has ended before its block of code, which was cancelled."""
+    """The lease of a `Lock` was lost before the protected block finished."""
 
 
 class Lock:
@@ -35,18 +35,30 @@ class Lock:
         async with Lock(client, "leader", ttl=10) as lease:
             await write_the_report(fence=lease.token)
 
-    Entering waits without a limit until the cluster answers and the lock is free; cancel it to give up. The lease lasts
+    Entering waits indefinitely until the cluster answers and the lock is free; cancel it to give up. The lease lasts
     `ttl` seconds, and is renewed while the block runs. If that fails, the block is cancelled `margin` seconds before
     the end of the lease, and `LockLost` is raised.
 
     No two blocks overlap if this machine's clock is less than `margin` behind the members' clocks, and the block ends
-    when it is cancelled. A process that is suspended cannot know that: pass `lease.token` to what the block changes.
+    when it is cancelled. A suspended process cannot notice that its lease has expired, so pass `lease.token` to the
+    protected resource as a fencing token.
     """
 
     def __init__(
         self, client: TypedCalls, name: str, *, ttl: float = 10.0, margin: float = 0.5, clock: Clock | None = None
     ) -> None:
-        """Take a client, a node or a cluster; raise ValueError unless `ttl` is at least twice the margin."""
+        """Create the lock without acquiring it.
+
+        Args:
+            client: A client, node or cluster.
+            name: The lock name.
+            ttl: The lease duration, in seconds.
+            margin: How many seconds before the lease expires to cancel the block.
+            clock: The source of wall-clock time. Defaults to the system clock.
+
+        Raises:
+            ValueError: `ttl` is out of range or less than twice `margin`, or `margin` is negative.
+        """
         if not (0 < ttl <= LONGEST_TTL_S and 0 <= 2 * margin <= ttl):
             raise ValueError(f"a lock needs a positive ttl of at least twice its margin, not {ttl} and {margin}")
         self._client = client
@@ -91,7 +103,7 @@ class Lock:
         except BaseExceptionGroup as group:
             if len(group.exceptions) > 1:
                 raise
-            failure = group.exceptions[0]  # the caller has started no task group, and expects it as it was raised
+            failure = group.exceptions[0]  # unwrap: the caller does not expect an exception group
         finally:
             await self._release(lease.token)
         if failure is not None:
@@ -101,9 +113,9 @@ class Lock:
 
     async def _acquire(self) -> tuple[Lease, float]:
         """Return a lease that is long enough to be renewed, and its deadline."""
-        # A new holder gets a new token, so a release that is still under way cannot end its lease.
+        # A new holder gets a new token, so a release that is still in flight cannot end its lease.
         holder, pause = secrets.token_hex(16), FIRST_PAUSE_S
-        level, patience = logging.WARNING, LONGEST_PAUSE_S
+        level, timeout = logging.WARNING, LONGEST_PAUSE_S
         while True:
             try:
                 lease = await self._look(holder)
@@ -117,10 +129,10 @@ class Lock:
                         _log.warning(
                             "the lease of %r ends too soon, at %s: compare the clocks", self._name, lease.until
                         )
-                        await self._give_back(lease, patience)
+                        await self._give_back(lease, timeout)
                         holder, pause = secrets.token_hex(16), FIRST_PAUSE_S
-                        patience = min(2 * patience, LONGEST_PATIENCE_S)
-            except _PASSING as error:
+                        timeout = min(2 * timeout, MAX_EXPIRY_WAIT_S)
+            except _TRANSIENT_ERRORS as error:
                 if isinstance(error, NotReady) and error.is_final:
                     raise
                 _log.log(level, "the lock %r is not acquired yet: %s", self._name, error)
@@ -128,19 +140,19 @@ class Lock:
             await anyio.sleep(pause)
             pause = min(2 * pause, LONGEST_PAUSE_S)
 
-    async def _give_back(self, lease: Lease, patience: float) -> None:
-        """Wait `patience` seconds for the end of a lease that is too short; release it only if that does not come."""
-        # If it was granted at an old time, its timer makes another member advance the time. A release cancels that.
-        with anyio.move_on_after(patience):
-            while await self._client.call(Locks.lease, self._name) == lease:  # no event tells it
-                await anyio.sleep(patience / 16)
+    async def _give_back(self, lease: Lease, timeout: float) -> None:
+        """Wait up to `timeout` seconds for an unusably short lease to expire, and release it if it does not."""
+        # If the agreed time is stale, the lease's timer makes a member advance it. Releasing would cancel the timer.
+        with anyio.move_on_after(timeout):
+            while await self._client.call(Locks.lease, self._name) == lease:  # no event signals expiry
+                await anyio.sleep(timeout / 16)
             return
         # This machine's clock seems to be ahead, so other holders need their turn.
         await self._release(lease.token)
-        await anyio.sleep(patience)
+        await anyio.sleep(timeout)
 
     async def _look(self, holder: str) -> Lease | None:
-        """Return the present lease; if the client can watch it, not before no other holder has it."""
+        """Return the current lease. If the client supports watches, first wait until no other holder has the lock."""
         if not isinstance(self._client, Subscriptions):
             return await self._client.call(Locks.lease, self._name)
         async with aclosing(self._client.watch(Locks.lease, self._name)) as leases:
@@ -149,7 +161,7 @@ class Lock:
         return lease
 
     async def _renew(self, token: int, block: anyio.CancelScope) -> None:
-        """Move the deadline of a block whenever a third of its time has passed; cancel it if the lease has ended."""
+        """Renew the lease after each third of its remaining time, and cancel `block` if the lease is lost."""
         while True:
             await anyio.sleep(max(FIRST_PAUSE_S, (block.deadline - anyio.current_time()) / 3))
             if block.cancel_called:
@@ -157,7 +169,7 @@ class Lock:
             sent = anyio.current_time()
             try:
                 lease = await self._client.call(Locks.renew, self._name, token, self._ttl)
-            except _PASSING as error:
+            except _TRANSIENT_ERRORS as error:
                 _log.debug("the lock %r is not renewed yet: %s", self._name, error)
                 continue
             if lease is None:
@@ -166,15 +178,15 @@ class Lock:
                 block.deadline = self._deadline(lease, sent)
 
     def _deadline(self, lease: Lease, sent: float) -> float:
-        """Return until when a lease may be used, in the time of the event loop; `sent` is when it was requested."""
-        # The agreed time is never early, but may be old: a lease can have ended before it arrives.
+        """Return the event loop time until which a lease is safe to use. `sent` is when it was requested."""
+        # The agreed time may lag behind real time, so a lease may already have expired when it arrives.
         by_date = anyio.current_time() + (lease.until - self._clock.wall_time()).total_seconds()
-        # A clock that is far behind must not stretch it either.
+        # A slow local clock must not extend the lease either.
         return min(by_date, sent + self._ttl) - self._margin
 
     async def _release(self, token: int) -> None:
         with anyio.move_on_after(RELEASE_S, shield=True):
             try:
                 await self._client.call(Locks.release, self._name, token)
-            except _PASSING as error:
+            except _TRANSIENT_ERRORS as error:
                 _log.debug("the lock %r is not released, and ends with its lease: %s", self._name, error)

@@ -9,26 +9,41 @@ from bftkit.batteries.ttl import end_of
 
 
 class Lease(msgspec.Struct, frozen=True):
-    """The right to a lock for some time."""
+    """Time-limited ownership of a lock."""
 
     holder: str
     token: int
     """The fencing token: higher than that of every earlier lease of its lock. A renewal keeps it."""
     until: datetime
-    """Its end, in the agreed time. Judge a lease by this: `now()` may have been old when the lease was granted."""
+    """The expiry, in agreed time.
+
+    Rely on this rather than the TTL: `now()` may have lagged at the time of the grant.
+    """
 
 
 class Locks(Replicated):
-    """Locks by name. The clients trust each other: each may renew or release any lease."""
+    """Named locks for clients that trust each other: any client may renew or release any lease."""
 
     leases: Table[str, Lease]
     timers: Table[str, int]
-    """The scheduled command that removes each lease."""
+    """The number of each lease's expiry timer, by lock name."""
     last_token: int = 0
 
     @command(shard_by="name")
     def acquire(self, name: str, holder: str, ttl: float) -> Lease | None:
-        """Take a lock for `ttl` seconds; return None if another holder has it. The same holder renews its lease."""
+        """Acquire a lock, or renew the lease if `holder` already owns it.
+
+        Args:
+            name: The lock name.
+            holder: A string that uniquely identifies the owner.
+            ttl: The lease duration, in seconds.
+
+        Returns:
+            The lease, or None if another holder owns the lock.
+
+        Raises:
+            Rejected: `ttl` is out of range.
+        """
         until, lease = end_of(ttl), self.lease(name)
         if lease is not None:
             return self.renew(name, lease.token, ttl) if lease.holder == holder else None
@@ -37,16 +52,36 @@ class Locks(Replicated):
 
     @command(shard_by="name")
     def renew(self, name: str, token: int, ttl: float) -> Lease | None:
-        """Make the lease with a token last at least `ttl` seconds from now; return None if it has ended."""
+        """Extend a lease.
+
+        Args:
+            name: The lock name.
+            token: The lease's fencing token.
+            ttl: The minimum remaining duration, in seconds.
+
+        Returns:
+            The renewed lease, or None if it has expired or was released.
+
+        Raises:
+            Rejected: `ttl` is out of range.
+        """
         until, lease = end_of(ttl), self.lease(name)
         if lease is None or lease.token != token:
             return None
-        # The holder relies on each end that it was told.
+        # Never shorten a lease: the holder may rely on any expiry time that it has received.
         return self._grant(name, Lease(lease.holder, token, max(lease.until, until)))
 
     @command(shard_by="name")
     def release(self, name: str, token: int) -> bool:
-        """End the lease with a token; return False if it has ended already."""
+        """Release a lock.
+
+        Args:
+            name: The lock name.
+            token: The lease's fencing token.
+
+        Returns:
+            True if the lease was released, or False if it had already ended.
+        """
         lease = self.lease(name)
         if lease is None or lease.token != token:
             return False
@@ -55,16 +90,27 @@ class Locks(Replicated):
 
     @command(internal=True, shard_by="name")
     def expire_lease(self, name: str) -> None:
-        """Remove the lease of a lock. In an idle cluster, this is also what moves the time that queries see."""
+        """Remove a lock's lease. In an idle cluster, this timer also advances the time that queries see.
+
+        Args:
+            name: The lock name.
+        """
         if name in self.leases:
             del self.leases[name]
             unschedule(self.timers.pop(name))
 
     @query(shard_by="name")
     def lease(self, name: str) -> Lease | None:
-        """Return the lease of a lock, or None if it is free."""
+        """Look up a lock's current lease.
+
+        Args:
+            name: The lock name.
+
+        Returns:
+            The lease, or None if the lock is free.
+        """
         lease = self.leases.get(name)
-        # A block runs a bounded number of scheduled commands, so a row may outlast its time.
+        # A block runs a bounded number of scheduled commands, so a row may remain after it expires.
         return lease if lease is not None and now() < lease.until else None
 
     def _grant(self, name: str, lease: Lease) -> Lease:

@@ -1,4 +1,4 @@
-"""Queues of jobs, each of which is delivered again and again until a worker acknowledges it."""
+"""Job queues with at-least-once delivery: a job is redelivered until a worker acknowledges it."""
 
 import logging
 from contextlib import aclosing
@@ -28,43 +28,62 @@ if TYPE_CHECKING:
     import bftkit
 
 AGAIN_S = 0.5
-"""Pause of `pop` after a command that the cluster has not answered."""
+"""Seconds that `pop` waits before retrying after a transient error."""
 
 
 class Job(msgspec.Struct, frozen=True):
-    """A piece of work that is not acknowledged yet."""
+    """A unit of work that has not been acknowledged yet."""
 
     number: int
-    """Unique among all queues. A worker may get a job that another one has done, and can tell so by this."""
+    """The job's identifier, unique across all queues. Workers can use it to detect duplicate deliveries."""
     queue: str
     payload: str
     due: datetime
-    """From when on it is delivered: when it was pushed, or when the time of its last worker ends."""
+    """When the job becomes available: the time it was pushed, or the end of its last visibility timeout."""
     deliveries: int = 0
 
 
 class Queue(Replicated):
-    """Queues by name. Each delivers the job that has been due the longest."""
+    """Named job queues. Each queue delivers the job that has been due the longest."""
 
     jobs: Table[int, Job]
     order: Table[tuple[str, int, int], int]
-    """The number of each job, by queue, time and number. The time is 0 until the first delivery."""
+    """Index of job numbers by (queue, due time, number). The time is 0 until the first delivery."""
     timers: Table[int, int]
-    """The scheduled command at the end of each worker's time, by the number of its job."""
+    """The timer for each taken job's visibility timeout, by job number."""
     last_number: int = 0
 
     @command(shard_by="queue")
     def push(self, queue: str, payload: str) -> int:
-        """Add a job to a queue; return its number."""
+        """Add a job to a queue.
+
+        Args:
+            queue: The queue name.
+            payload: The job's content.
+
+        Returns:
+            The job number.
+        """
         self.last_number = next_number(self.last_number)
-        # Only numbers of this group: `ack` finds the job by its number, and no other group gives the same one.
+        # Use only numbers that this group owns, so that they are unique and `ack` is routed to this group.
         while not shard().owns(self.last_number):
             self.last_number += 1
         return self._store(Job(self.last_number, queue, payload, now())).number
 
     @command(shard_by="queue")
     def take(self, queue: str, ttl: float) -> Job | None:
-        """Return the next job, or None if none is due. Without an `ack`, it is due again after `ttl` seconds."""
+        """Take the next due job from a queue.
+
+        Args:
+            queue: The queue name.
+            ttl: The visibility timeout: seconds until the job is redelivered unless it is acknowledged.
+
+        Returns:
+            The job, or None if no job is due.
+
+        Raises:
+            Rejected: `ttl` is out of range.
+        """
         until, job = end_of(ttl), self.peek(queue)
         if job is None or now() < job.due:
             return None
@@ -74,7 +93,14 @@ class Queue(Replicated):
 
     @command(shard_by="number")
     def ack(self, number: int) -> bool:
-        """Remove a job that is done, also after its worker's time has ended; return False if it is gone already."""
+        """Acknowledge and remove a finished job, even if its visibility timeout has passed.
+
+        Args:
+            number: The job number.
+
+        Returns:
+            True if the job was removed, or False if it does not exist.
+        """
         job = self.jobs.pop(number, None)
         if job is not None:
             self._unlist(job)
@@ -82,18 +108,36 @@ class Queue(Replicated):
 
     @command(internal=True, shard_by="number")
     def expire_job(self, number: int) -> None:
-        """End the time of a job's worker. In an idle cluster, this is what moves the time that `due_job` sees."""
+        """End a job's visibility timeout. In an idle cluster, this timer advances the time that `due_job` sees.
+
+        Args:
+            number: The job number.
+        """
         del self.timers[number]
 
     @query(shard_by="queue")
     def due_job(self, queue: str) -> Job | None:
-        """Return the job that `take` would deliver now."""
+        """Return the job that `take` would deliver now.
+
+        Args:
+            queue: The queue name.
+
+        Returns:
+            The job, or None if no job is due.
+        """
         job = self.peek(queue)
         return job if job is not None and job.due <= now() else None
 
     @query(shard_by="queue")
     def peek(self, queue: str) -> Job | None:
-        """Return the job that a queue delivers next, which may not be due yet; None if all are acknowledged."""
+        """Return the next job in a queue, even if it is not due yet.
+
+        Args:
+            queue: The queue name.
+
+        Returns:
+            The job, or None if all jobs have been acknowledged.
+        """
         new = [self.jobs[number] for number in self.order.values(prefix=(queue, 0), limit=1)]
         taken = [self.jobs[number] for number in self.order.values(prefix=(queue,), start=(queue, 1, 0), limit=1)]
         # A new job is always due, even if a restore has reset the agreed time to before its push.
@@ -102,7 +146,11 @@ class Queue(Replicated):
 
     @query
     def unfinished(self) -> int:
-        """Return the number of jobs in all queues, with those that workers have taken."""
+        """Count the unacknowledged jobs.
+
+        Returns:
+            The number of jobs in all queues, including jobs that workers have taken.
+        """
         return len(self.jobs)
 
     def _unlist(self, job: Job) -> None:
@@ -117,9 +165,21 @@ class Queue(Replicated):
 
 
 async def pop(client: "bftkit.Client | bftkit.Node | bftkit.Cluster", queue: str, *, ttl: float) -> Job:
-    """Wait without a limit until a job is due, and take it as `Queue.take` does. Waiting causes no command.
+    """Wait indefinitely for a due job and take it. No commands are submitted while waiting.
 
-    If this is cancelled just when it takes a job, that one is due again after `ttl` seconds.
+    If the call is cancelled while taking a job, the job is redelivered after `ttl` seconds.
+
+    Args:
+        client: A client, node or cluster.
+        queue: The queue name.
+        ttl: The visibility timeout, in seconds; see `Queue.take`.
+
+    Returns:
+        The job. Acknowledge it with `Queue.ack`.
+
+    Raises:
+        NotReady: The client is closed.
+        Rejected: `ttl` is out of range.
     """
     while True:
         async with aclosing(client.watch(Queue.due_job, queue)) as jobs:

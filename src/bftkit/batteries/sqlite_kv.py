@@ -1,4 +1,4 @@
-"""Numbers by key in SQLite: an example of a state machine with a database of its own.
+"""Named counters in SQLite: an example of a state machine with its own database.
 
 It shows only how to commit to such a database. To store data, use a `bftkit.Table`.
 """
@@ -22,7 +22,11 @@ CREATE TABLE IF NOT EXISTS notes (name TEXT PRIMARY KEY, note BLOB NOT NULL);
 
 
 class SqliteKeyValue:
-    """The command ``alice 5`` adds 5 to the value of ``alice`` and returns the sum; the query ``alice`` reads it."""
+    """The command ``alice 5`` adds 5 to the value of ``alice`` and returns the sum; the query ``alice`` reads it.
+
+    Args:
+        path: The database file. Defaults to an in-memory database.
+    """
 
     def __init__(self, path: str | Path = ":memory:") -> None:
         # The node calls from several threads, one at a time.
@@ -33,11 +37,25 @@ class SqliteKeyValue:
 
     @classmethod
     def in_folder(cls, folder: Path) -> Self:
-        """Open the database in the data folder of a node."""
+        """Open the database in a node's data directory.
+
+        Args:
+            folder: The data directory.
+
+        Returns:
+            A state machine backed by `state.sqlite` in that directory.
+        """
         return cls(folder / "state.sqlite")
 
     def apply(self, command: bytes) -> bytes:
-        """Add to a value; return the sum."""
+        """Add a number to a key's value.
+
+        Args:
+            command: The key and the number, separated by whitespace.
+
+        Returns:
+            The new value, in decimal digits.
+        """
         key, number = command.decode().split()
         with self._writing():
             total = self.value(key) + int(number)
@@ -45,16 +63,35 @@ class SqliteKeyValue:
         return b"%d" % total
 
     def query(self, request: bytes) -> bytes:
-        """Return a value."""
+        """Answer a query for a key's value.
+
+        Args:
+            request: The key, in UTF-8.
+
+        Returns:
+            The value, in decimal digits.
+        """
         return b"%d" % self.value(request.decode())
 
     def value(self, key: str) -> int:
-        """Return a value, 0 for a missing key."""
+        """Read a value from the database.
+
+        Args:
+            key: The key to look up.
+
+        Returns:
+            The value, or 0 if the key is absent.
+        """
         found = self.database.execute("SELECT value FROM entries WHERE key = ?", (key,)).fetchone()
         return found[0] if found else 0
 
     def commit(self, height: int, notes: Mapping[str, bytes | None]) -> None:
-        """Commit all changes and the notes of the node in one transaction."""
+        """Commit all changes and the node's notes in one transaction.
+
+        Args:
+            height: The height of the last applied batch (unused).
+            notes: The notes to store, by name. None deletes a note.
+        """
         with self._writing():
             for name, note in notes.items():
                 if note is None:
@@ -65,17 +102,29 @@ class SqliteKeyValue:
             self.database.execute("BEGIN")
 
     def last_commit(self) -> Mapping[str, bytes]:
-        """Undo all changes since the last commit; return its notes."""
+        """Roll back to the last commit.
+
+        Returns:
+            The stored notes, by name.
+        """
         self.database.execute("ROLLBACK")
         self.database.execute("BEGIN")
         return dict(self.database.execute("SELECT name, note FROM notes"))
 
     def snapshot(self) -> bytes:
-        """Return all entries, sorted by key."""
+        """Encode the whole state.
+
+        Returns:
+            All entries as JSON, sorted by key.
+        """
         return msgspec.json.encode(self.database.execute("SELECT * FROM entries ORDER BY key").fetchall())
 
     def restore(self, data: bytes) -> None:
-        """Replace all entries."""
+        """Replace all entries.
+
+        Args:
+            data: The bytes returned by `snapshot`.
+        """
         entries = msgspec.json.decode(data, type=list[tuple[str, int]])
         with self._writing():
             self.database.execute("DELETE FROM entries")
@@ -83,10 +132,13 @@ class SqliteKeyValue:
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
-        """Stop this node if the database fails. Other exceptions than OSError would be results, on this node alone."""
+        """Convert database errors to OSError, which stops the node.
+
+        Any other exception would become a command result on this node only, and make it diverge.
+        """
         try:
             yield
         except sqlite3.Error as error:
-            # SQLite may have ended the transaction, and would then commit every later change at once.
+            # SQLite may have ended the transaction, and would then commit every later change immediately.
             self.database.close()
             raise OSError(errno.EIO, f"the database has failed: {error}") from error

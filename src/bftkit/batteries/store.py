@@ -1,4 +1,4 @@
-"""Keys, locks and queues together: the application of a new cluster without one of its own."""
+"""The default application for a new cluster: a dictionary, locks and queues."""
 
 from bftkit.batteries.dictionary import Dict
 from bftkit.batteries.locks import Locks

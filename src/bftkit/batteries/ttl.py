@@ -1,4 +1,4 @@
-"""The end of a time to live, in the agreed time of the cluster."""
+"""Convert a time to live into an expiry in the cluster's agreed time."""
 
 from datetime import datetime, timedelta
 from math import ceil
@@ -9,7 +9,17 @@ LONGEST_TTL_S = 10 * 365 * 86_400
 
 
 def end_of(ttl: float) -> datetime:
-    """Return the time `ttl` seconds after `now()`, rounded up to a millisecond; Rejected if it is out of range."""
+    """Compute an expiry time.
+
+    Args:
+        ttl: The time to live, in seconds. It must be positive and at most ten years.
+
+    Returns:
+        `now()` plus `ttl`, rounded up to a millisecond.
+
+    Raises:
+        Rejected: `ttl` is out of range.
+    """
     if not 0 < ttl <= LONGEST_TTL_S:
         raise Rejected(f"a time to live is above 0 and at most {LONGEST_TTL_S} seconds")
     return now() + timedelta(milliseconds=ceil(ttl * 1_000))

@@ -8,7 +8,7 @@
         receipt = client.submit(b"...", timeout=5)
 
 The methods are those of `bftkit.Client` and `bftkit.Node`, and raise the same exceptions. Any number of threads may
-call them at the same time. Each object has an event loop in a thread of its own.
+call them at the same time. Each object runs an event loop in a background thread; start reading at `loop_thread.py`.
 """
 
 from bftkit.blocking.client import BlockingClient as Client

@@ -21,10 +21,18 @@ class BlockingClient(LoopThread[Client]):
 
     @classmethod
     def open(cls, where: str | Path, **options: Any) -> Self:
-        """Connect to the cluster that a folder written by `testnet new` (or its `client` folder) describes.
+        """Connect to a cluster.
 
-        `options` override fields of `ClientSettings`. Raises `ConfigurationError` if the files cannot be used, and
-        `NotReady` if the cluster is not reached in time.
+        Args:
+            where: A directory written by `testnet new`, or its `client` subdirectory.
+            **options: Overrides for fields of `ClientSettings`.
+
+        Returns:
+            The connected client.
+
+        Raises:
+            ConfigurationError: The files are missing or invalid.
+            NotReady: The cluster could not be reached in time.
         """
         return cls("this client", partial(Client.open, where, **options))
 
@@ -35,52 +43,125 @@ class BlockingClient(LoopThread[Client]):
 
     @property
     def groups(self) -> Sequence[Self]:
-        """What `group` returns for each number."""
+        """One client per group, in group order."""
         return [self.group(each.group_number or 0) for each in self._opened.groups]
 
     def group(self, number: int) -> Self:
-        """Return one group, as `bftkit.Client.group`. It shares this client's thread: closing either closes both."""
+        """Select one group, like `bftkit.Client.group`.
+
+        Args:
+            number: The zero-based group number.
+
+        Returns:
+            A client for the group. It shares this client's thread, so closing either closes both.
+
+        Raises:
+            ConfigurationError: There is no such group.
+        """
         one = copy(self)
         one._opened = self._opened.group(number)
         return one
 
     def group_of(self, key: ShardKey) -> int:
-        """Return the number of a key's group."""
+        """Find the group that owns a key.
+
+        Args:
+            key: The shard key.
+
+        Returns:
+            The zero-based group number.
+        """
         return self._opened.group_of(key)
 
     def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
-        """Submit one command, and return its result once enough replicas have sent it.
+        """Submit one command and wait until enough replicas agree on its result.
+
+        Args:
+            command: The encoded command.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The command's receipt.
 
         Raises:
-            Rejected: the state machine or the replicas refuse the command, for the reason in words; see there.
-            CommandFailed: the state machine has raised another exception.
-            Overloaded: the command was not accepted; try again after `retry_after` seconds.
-            OutcomeUnknown: there was no result within `timeout` seconds; `resubmit` continues to wait for it.
+            Rejected: The state machine or the replicas rejected a command.
+            CommandFailed: The state machine raised an exception other than `Rejected`.
+            Overloaded: A command was not accepted. Retry after `retry_after` seconds.
+            OutcomeUnknown: No result arrived in time. Call `resubmit` to keep waiting.
         """
         return self._call(lambda: self._opened.submit(command, timeout=timeout))
 
     def submit_many(self, commands: Sequence[bytes], *, timeout: float = 10.0) -> list[Receipt]:
-        """Submit commands and return their results, both in order; much faster than one call for each.
+        """Submit several commands in order. This is much faster than calling `submit` for each.
 
-        Raises as `submit` does, for the first command that failed, after all others have their outcome too.
+        If any command fails, the first failure is raised once all commands have an outcome.
+
+        Args:
+            commands: The encoded commands.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            One receipt per command, in order.
+
+        Raises:
+            Rejected: The state machine or the replicas rejected a command.
+            CommandFailed: The state machine raised an exception other than `Rejected`.
+            Overloaded: A command was not accepted. Retry after `retry_after` seconds.
+            OutcomeUnknown: No result arrived in time. Call `resubmit` to keep waiting.
         """
         return self._call(lambda: self._opened.submit_many(commands, timeout=timeout))
 
     def resubmit(self, command_id: CommandId, *, timeout: float = 10.0) -> Receipt:
         """Continue to wait for a command that timed out; it is still executed at most once.
 
-        Raises as `submit` does; an `OutcomeUnknown` with `is_final` if the result can no longer be obtained.
+        This can raise the same errors as `submit`.
+
+        Args:
+            command_id: The identifier from the `OutcomeUnknown` error.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The command's receipt.
+
+        Raises:
+            OutcomeUnknown: There is still no result. If `is_final` is set, it can no longer be obtained.
         """
         return self._call(lambda: self._opened.resubmit(command_id, timeout=timeout))
 
     def query(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> bytes:
         """Query the state machine; the answer reflects every command acknowledged before the call (linearizable).
 
-        With `stale_ok` it may be arbitrarily old. Raises `Rejected`, `CommandFailed`, `Overloaded`, and `NotReady` if
-        there was no answer within `timeout` seconds.
+        Args:
+            request: The encoded query.
+            timeout: Maximum time to wait, in seconds.
+            stale_ok: Whether to accept an answer from a state that may be out of date.
+
+        Returns:
+            The encoded answer.
+
+        Raises:
+            Rejected: The state machine rejected the query.
+            CommandFailed: The query raised an exception other than `Rejected`.
+            NotReady: No answer arrived in time.
+            Overloaded: The replicas are too busy to accept the query.
         """
         return self._call(lambda: self._opened.query(request, timeout=timeout, stale_ok=stale_ok))
 
     def read(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> QueryResult:
-        """Query the state machine as `query` does; return the answer with the height of the state."""
+        """Query the state machine like `query`, and also report the height that was read.
+
+        Args:
+            request: The encoded query.
+            timeout: Maximum time to wait, in seconds.
+            stale_ok: Whether to accept an answer from a state that may be out of date.
+
+        Returns:
+            The answer and the height of the state.
+
+        Raises:
+            Rejected: The state machine rejected the query.
+            CommandFailed: The query raised an exception other than `Rejected`.
+            NotReady: No answer arrived in time.
+            Overloaded: The replicas are too busy to accept the query.
+        """
         return self._call(lambda: self._opened.read(request, timeout=timeout, stale_ok=stale_ok))

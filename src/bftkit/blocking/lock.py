@@ -18,7 +18,7 @@ from bftkit.host.clock import Clock
 
 
 class BlockingLock:
-    """Holds a lock around a block of code, as `bftkit.batteries.lock.Lock` does. Make one for each thread.
+    """Holds a lock around a block of code, as `bftkit.batteries.lock.Lock` does. Create one per thread.
 
     ::
 
@@ -27,8 +27,8 @@ class BlockingLock:
             while not lock.lost.wait(1):
                 write_the_report(fence=lease.token)
 
-    A thread cannot be cancelled. In place of that, `lost` is set `margin` seconds before a lease ends that could not be
-    renewed. The block must end within that time; leaving it raises `LockLost`.
+    A thread cannot be cancelled. Instead, if renewal fails, `lost` is set `margin` seconds before the lease expires.
+    The block must end within that time; leaving it raises `LockLost`.
     """
 
     def __init__(
@@ -40,7 +40,18 @@ class BlockingLock:
         margin: float = 0.5,
         clock: Clock | None = None,
     ) -> None:
-        """Raise ValueError unless `ttl` is at least twice the margin."""
+        """Create the lock without acquiring it.
+
+        Args:
+            client: A blocking client or node.
+            name: The lock name.
+            ttl: The lease duration, in seconds.
+            margin: How many seconds before the lease expires to set `lost`.
+            clock: The source of wall-clock time. Defaults to the system clock.
+
+        Raises:
+            ValueError: `ttl` is out of range or less than twice `margin`, or `margin` is negative.
+        """
         self._client = client
         self._name = name
         self._lock = Lock(client._opened, name, ttl=ttl, margin=margin, clock=clock)
@@ -49,7 +60,7 @@ class BlockingLock:
         """Set when the block must stop: its lease could not be renewed, or its client was closed."""
 
     def __enter__(self) -> Lease:
-        """Wait for the lock, and return its lease; Ctrl-C gives up. Raises as the async `Lock`."""
+        """Wait for the lock and return its lease. Ctrl-C cancels the wait. See the async `Lock` for the errors."""
         if self._held is not None:
             raise RuntimeError("this Lock is in use: make one for each `with`")
         self.lost.clear()
@@ -85,7 +96,7 @@ class BlockingLock:
                 raise
 
     def _leave(self, left: anyio.Event) -> bool:
-        """Tell the task that the block has ended; return False if the client is closed, which does that too."""
+        """Signal the lock task that the block has ended; return False if the client is already closed."""
 
         async def tell() -> None:
             left.set()
@@ -105,7 +116,7 @@ class BlockingLock:
                 finally:
                     if not left.is_set() or self._client._closing.is_set():
                         self.lost.set()
-                    # The thread goes on for a while, and a release would let the next holder begin at once.
+                    # The thread may still be in the block, so do not release the lock to the next holder yet.
                     with anyio.CancelScope(shield=True):
                         await left.wait()
         finally:

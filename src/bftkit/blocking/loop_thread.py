@@ -1,4 +1,4 @@
-"""Run an object that needs an event loop in a thread of its own, and call it from other threads."""
+"""Run an async client or node in a background thread, and call it from other threads."""
 
 import os
 import threading
@@ -31,19 +31,19 @@ K = TypeVar("K")
 
 
 class LoopThread(Generic[T]):
-    """An open client or node, with an event loop in a thread of its own.
+    """An open client or node whose event loop runs in a background thread.
 
     It closes at the end of a ``with`` block, by `close`, or else at the end of the program.
     """
 
     def __init__(self, name: str, make: Callable[[], AbstractAsyncContextManager[T]]) -> None:
-        """Start the event loop, and open there what `make` returns; `name` names the object in messages."""
+        """Start the event loop and enter the context returned by `make`. `name` identifies the object in errors."""
         self._home = Home(name)
         self._closed = f"{name} is closed"
         self._closing = threading.Event()
         self._lock = threading.Lock()
         self._set_at_close: set[anyio.Event] = set()
-        """What lasting tasks wait for; the event loop ends only after its tasks. Only that loop uses this."""
+        """Events to set on close, so that long-running tasks end and the loop can stop. Used only on the loop."""
 
         async def create() -> AbstractAsyncContextManager[T]:
             # Async, because a portal awaits what a plain function returns, and nodes and clients open when awaited.
@@ -70,52 +70,125 @@ class LoopThread(Generic[T]):
             self._stack.__exit__(kind, error, traceback)
 
     def close(self) -> None:
-        """Close it, and end its event loop; to close it again does nothing. Raises the error if it has failed."""
+        """Close the client or node and stop its event loop.
+
+        This method is idempotent. If the client or node has failed, the first call raises its error.
+        """
         self.__exit__(None, None, None)
 
     def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call a command or query of a `Replicated` class, and return its result.
+        """Call a command or query of a `Replicated` class: ``client.call(Bank.deposit, "eve", 5)``.
 
-        For example ``client.call(Bank.deposit, "eve", 5)``.
+        Args:
+            method: The command or query.
+            *args: Positional arguments of the method.
+            **kwargs: Keyword arguments of the method.
+
+        Returns:
+            The method's return value.
 
         Raises:
-            TypeError: the arguments do not fit the method; nothing was sent.
-            Rejected: the method has refused the call, with its reason.
-            CommandFailed: the method has raised another exception.
-            OutcomeUnknown, Overloaded, NotReady: as `submit` and `query`.
+            TypeError: The arguments do not match the method's signature. Nothing was sent.
+            Rejected: The method rejected the call.
+            CommandFailed: The method raised an exception other than `Rejected`.
+            OutcomeUnknown, Overloaded, NotReady: See `submit` and `query`.
         """
         return self._call(lambda: self._opened.call(method, *args, **kwargs))
 
     def query_all(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> list[R]:
-        """Ask all groups, and return their answers by number; see `bftkit.Client.query_all`, also for the errors."""
+        """Query all groups. See `bftkit.Client.query_all` for details and errors.
+
+        Args:
+            method: A query without `shard_by`.
+            *args: Positional arguments of the method.
+            **kwargs: Keyword arguments of the method.
+
+        Returns:
+            The answers, indexed by group number.
+        """
         return self._call(lambda: self._opened.query_all(method, *args, **kwargs))
 
     def prove(self, table: Table[K, R], key: K, *, timeout: float = 10.0) -> RowProof[R]:
-        """Return a proof of the row of a key, or of its absence; see `bftkit.Client.prove`, also for the errors."""
+        """Fetch a proof of a row's value or absence. See `bftkit.Client.prove` for details and errors.
+
+        Args:
+            table: The table, such as `Bank.accounts`.
+            key: The key of the row.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            A proof that can be verified offline.
+        """
         return self._call(lambda: self._opened.prove(table, key, timeout=timeout))
 
     def newest_height(self, *, timeout: float = 5.0) -> int:
-        """Return a height that covers every command acknowledged before; see `bftkit.Client.newest_height`."""
+        """Fetch the current height. See `bftkit.Client.newest_height` for details and errors.
+
+        Args:
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            A height that covers every command acknowledged before the call.
+        """
         return self._call(lambda: self._opened.newest_height(timeout=timeout))
 
     def block_at(self, height: int, *, timeout: float = 5.0) -> "Block":
-        """Return one block; see `bftkit.Client.block_at`, also for the errors."""
+        """Fetch one block. See `bftkit.Client.block_at` for details and errors.
+
+        Args:
+            height: The block's height.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The block at that height.
+        """
         return self._call(lambda: self._opened.block_at(height, timeout=timeout))
 
     def blocks(self, *, after: int = 0) -> "Iterator[Block]":
-        """Yield every block after a height, and wait for further ones; see `bftkit.Client.blocks`."""
+        """Follow the chain of blocks. See `bftkit.Client.blocks` for details and errors.
+
+        Args:
+            after: The height after which to start.
+
+        Returns:
+            An endless iterator that waits for each new block.
+        """
         return self._iterate(self._opened.blocks(after=after))
 
     def emitted(self, kind: type[R], *, after: int = 0) -> Iterator[R]:
-        """Yield the events of a class in the blocks after a height; see `bftkit.Client.emitted`."""
+        """Follow the events of one class. See `bftkit.Client.emitted` for details and errors.
+
+        Args:
+            kind: The event class, or `bytes`.
+            after: The height after which to start.
+
+        Returns:
+            An endless iterator over the events, in order.
+        """
         return self._iterate(self._opened.emitted(kind, after=after))
 
     def watch(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
-        """Yield the answer of a query now, and whenever it has changed; see `bftkit.Client.watch`."""
+        """Watch a query for changes. See `bftkit.Client.watch` for details and errors.
+
+        Args:
+            method: The query to watch.
+            *args: Positional arguments of the method.
+            **kwargs: Keyword arguments of the method.
+
+        Returns:
+            An endless iterator that yields the current answer, and a new answer whenever it changes.
+        """
         return self._iterate(self._opened.watch(method, *args, **kwargs))
 
     def watch_query(self, request: bytes) -> Iterator[bytes]:
-        """Yield the answers to a query of bytes, as `watch` does."""
+        """Watch a raw query for changes, like `watch`.
+
+        Args:
+            request: The encoded query.
+
+        Returns:
+            An endless iterator over the encoded answers.
+        """
         return self._iterate(self._opened.watch_query(request))
 
     def _iterate(self, endless: AsyncIterator[R]) -> Iterator[R]:
@@ -126,11 +199,18 @@ class LoopThread(Generic[T]):
             yield self._call(take)
 
     def within(self, seconds: float) -> "CallsWithin":
-        """Return an object whose `call` has another timeout: ``client.within(2).call(Bank.deposit, "eve", 5)``."""
+        """Override the timeout for calls: ``client.within(2).call(Bank.deposit, "eve", 5)``.
+
+        Args:
+            seconds: The timeout, in seconds.
+
+        Returns:
+            An object whose `call` and `query_all` use the timeout.
+        """
         return CallsWithin(self, seconds)
 
     def _begin_closing(self) -> bool:
-        """Refuse further calls; return whether the caller is the first one."""
+        """Start refusing new calls; return False if closing had already begun."""
         with self._lock:
             is_first = not self._closing.is_set()
             self._closing.set()
@@ -144,13 +224,13 @@ class LoopThread(Generic[T]):
     def _start(self, function: Callable[[], Awaitable[R]]) -> Future[R]:
         """Start an async function in the event loop; raise NotReady after `close`, and in a forked child."""
         self._home.require_process()
-        with self._lock:  # The event loop would never begin a call that comes while it ends.
+        with self._lock:  # A call submitted while the event loop shuts down would never start.
             if self._closing.is_set():
                 raise NotReady(self._closed, is_final=True)
             return self._portal.start_task_soon(function)
 
     def _call(self, function: Callable[[], Awaitable[R]]) -> R:
-        """Call an async function in the event loop, and return its result; Ctrl-C cancels it. Raises as `_start`."""
+        """Run an async function with `_start` and wait for its result. Ctrl-C cancels the function."""
         future = self._start(function)
         try:
             return future.result()
@@ -160,29 +240,52 @@ class LoopThread(Generic[T]):
 
 
 class CallsWithin:
-    """Calls with a timeout of their own."""
+    """A view of a blocking client or node with a different timeout, as returned by `within`.
+
+    Args:
+        target: The client or node.
+        seconds: The timeout, in seconds.
+    """
 
     def __init__(self, target: LoopThread[Any], seconds: float) -> None:
         self._target = target
         self._seconds = seconds
 
     def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call a method as `LoopThread.call` does."""
+        """Call a command or query like `Client.call`, with this view's timeout.
+
+        Args:
+            method: The command or query.
+            *args: Positional arguments of the method.
+            **kwargs: Keyword arguments of the method.
+
+        Returns:
+            The method's return value.
+        """
         result: R = self._target._call(lambda: self._target._opened.within(self._seconds).call(method, *args, **kwargs))
         return result
 
     def query_all(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> list[R]:
-        """Ask all groups as `LoopThread.query_all` does."""
+        """Query all groups like `Client.query_all`, with this view's timeout.
+
+        Args:
+            method: A query without `shard_by`.
+            *args: Positional arguments of the method.
+            **kwargs: Keyword arguments of the method.
+
+        Returns:
+            The answers, indexed by group number.
+        """
         calls: TypedCalls = self._target._opened.within(self._seconds)
         return self._target._call(lambda: calls.query_all(method, *args, **kwargs))
 
 
 _open: set[LoopThread[Any]] = set()
-"""Those that are not closed."""
+"""The clients and nodes that are still open."""
 
 
 def _close_at_end() -> None:
-    """Close what is open once the program has ended, which is when no thread of its own is left."""
+    """Wait for the program's own threads to finish, then close all open clients and nodes."""
     threading.main_thread().join()
     while others := [thread for thread in threading.enumerate() if _belongs_to_program(thread)]:
         others[0].join()
@@ -198,8 +301,8 @@ def _belongs_to_program(thread: threading.Thread) -> bool:
 
 @cache
 def _watch_end(process: int) -> None:
-    """Start the thread that closes what is open in the end, once in each process.
+    """Start the thread that closes open clients and nodes at exit, once per process.
 
-    `atexit` would come too late: Python waits for all threads before that, those of a node included.
+    `atexit` would run too late: Python first waits for all non-daemon threads, including the node's.
     """
     threading.Thread(target=_close_at_end, name="bftkit: closes at the end").start()

@@ -35,42 +35,104 @@ class BlockingNode(LoopThread[Node]):
         adapt: CustomizeComponents | None = None,
         clock: Clock | None = None,
     ) -> Self:
-        """Start the node that a configuration file describes, and return once it has executed its log.
+        """Start a node and wait until it has replayed its log.
 
-        `adapt` and `clock` are those of `bftkit.Node.open`. Raises `ConfigurationError` with every problem of the file,
-        its genesis and its keys, or why the node cannot start.
+        Args:
+            path: The node's configuration file.
+            application: The application to replicate.
+            adapt: Customizes the node's components; see `bftkit.Node.open`.
+            clock: The node's clock. Defaults to the system clock.
+
+        Returns:
+            The running node.
+
+        Raises:
+            ConfigurationError: The configuration, genesis or keys are invalid, or the node cannot start.
         """
         return cls("this node", partial(Node.open, path, application, adapt=adapt, clock=clock))
 
     def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
         """Submit one command, and return once the group has decided it and this node has executed it.
 
-        Raises `Rejected`, `CommandFailed`, `Overloaded`, `OutcomeUnknown` after `timeout` seconds, and `NotReady` if
-        the group has decided nothing for this node in that time.
+        Args:
+            command: The encoded command.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The command's receipt.
+
+        Raises:
+            Rejected: The state machine or the replicas rejected a command.
+            CommandFailed: The state machine raised an exception other than `Rejected`.
+            Overloaded: A command was not accepted. Retry after `retry_after` seconds.
+            OutcomeUnknown: No result arrived in time. Call `resubmit` to keep waiting.
+            NotReady: The group decided nothing for this node within the timeout.
         """
         return self._call(lambda: self._opened.submit(command, timeout=timeout))
 
     def submit_many(self, commands: Sequence[bytes], *, timeout: float = 10.0) -> list[Receipt]:
-        """Submit commands in order, and return once all are executed; raises the errors of `submit`."""
+        """Submit several commands in order and wait until all are executed.
+
+        Args:
+            commands: The encoded commands.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            One receipt per command, in order.
+
+        Raises:
+            Rejected: The state machine or the replicas rejected a command.
+            CommandFailed: The state machine raised an exception other than `Rejected`.
+            Overloaded: A command was not accepted. Retry after `retry_after` seconds.
+            OutcomeUnknown: No result arrived in time. Call `resubmit` to keep waiting.
+            NotReady: The group decided nothing for this node within the timeout.
+        """
         return self._call(lambda: self._opened.submit_many(commands, timeout=timeout))
 
     def resubmit(self, command_id: CommandId, *, timeout: float = 10.0) -> Receipt:
         """Continue to wait for a command that timed out; it is still executed at most once.
 
-        Raises the errors of `submit`; an `OutcomeUnknown` with `is_final` if the result can no longer be obtained.
+        This can raise the same errors as `submit`.
+
+        Args:
+            command_id: The identifier from the `OutcomeUnknown` error.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The command's receipt.
+
+        Raises:
+            OutcomeUnknown: There is still no result. If `is_final` is set, it can no longer be obtained.
         """
         return self._call(lambda: self._opened.resubmit(command_id, timeout=timeout))
 
     def query(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> bytes:
         """Query the state machine; the answer reflects every command acknowledged before the call (linearizable).
 
-        With `stale_ok` this node answers from its present state, which may be old. Raises `Rejected`, `CommandFailed`,
-        and `NotReady` if there is no answer within `timeout` seconds.
+        Args:
+            request: The encoded query.
+            timeout: Maximum time to wait, in seconds.
+            stale_ok: Whether to accept an answer from a state that may be out of date.
+
+        Returns:
+            The encoded answer.
+
+        Raises:
+            Rejected: The state machine rejected the query.
+            CommandFailed: The query raised an exception other than `Rejected`.
+            NotReady: No answer arrived in time.
         """
         return self._call(lambda: self._opened.query(request, timeout=timeout, stale_ok=stale_ok))
 
     def ready(self, *, timeout: float = math.inf) -> None:
-        """Wait until the next read succeeds; raises `NotReady` if the node stops, or after `timeout` seconds."""
+        """Wait until the node can serve reads.
+
+        Args:
+            timeout: Maximum time to wait, in seconds.
+
+        Raises:
+            NotReady: The node stopped, or the timeout expired.
+        """
 
         async def wait() -> None:
             with anyio.move_on_after(timeout):
@@ -81,11 +143,19 @@ class BlockingNode(LoopThread[Node]):
         self._call(wait)
 
     def status(self) -> NodeStatus:
-        """Return the state of this node as plain values; `mode` is "frozen" for a frozen one."""
+        """Report this node's status.
+
+        Returns:
+            The status as plain values. `mode` is "frozen" if the node is frozen.
+        """
         return self._call(self._opened.status)
 
     def export_metrics(self, registry: "CollectorRegistry | None" = None) -> None:
-        """Show this node's metrics in a registry of `prometheus_client`; see `bftkit.Node.export_metrics`."""
+        """Export this node's metrics through `prometheus_client`; see `bftkit.Node.export_metrics`.
+
+        Args:
+            registry: The registry to use. Defaults to the global registry.
+        """
 
         async def export() -> None:
             self._opened.export_metrics(registry)
@@ -93,5 +163,5 @@ class BlockingNode(LoopThread[Node]):
         self._call(export)
 
     def run_until_stopped(self) -> None:
-        """Wait until the node has stopped; raises why it has failed, if it has. Ctrl-C ends the wait."""
+        """Wait until the node stops, and raise its error if it failed. Ctrl-C cancels the wait."""
         self._call(self._opened.run_until_stopped)

@@ -1,4 +1,4 @@
-"""The waiting `pop` for programs without an event loop."""
+"""A blocking `pop` for programs without an event loop."""
 
 from bftkit.batteries import queue as jobs
 from bftkit.blocking.client import BlockingClient
@@ -6,8 +6,18 @@ from bftkit.blocking.node import BlockingNode
 
 
 def pop(client: BlockingClient | BlockingNode, queue: str, *, ttl: float) -> jobs.Job:
-    """Wait until a job of a `Queue` is due, and take it for `ttl` seconds, as `bftkit.batteries.queue.pop` does.
+    """Wait for a due job and take it, like `bftkit.batteries.queue.pop`. Ctrl-C cancels the wait.
 
-    Ctrl-C gives up. Raises NotReady once the client is closed, and Rejected if `ttl` is out of range.
+    Args:
+        client: A blocking client or node.
+        queue: The queue name.
+        ttl: The visibility timeout, in seconds; see `Queue.take`.
+
+    Returns:
+        The job. Acknowledge it with `Queue.ack`.
+
+    Raises:
+        NotReady: The client is closed.
+        Rejected: `ttl` is out of range.
     """
     return client._call(lambda: jobs.pop(client._opened, queue, ttl=ttl))

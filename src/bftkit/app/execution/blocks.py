@@ -1,4 +1,4 @@
-"""Blocks: each height is one, with an agreed time, and a hash that covers all blocks up to it (decision 0074)."""
+"""Blocks: one per height, each with an agreed time and a hash that chains it to its parent (decision 0074)."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -25,14 +25,14 @@ _ENTRIES = Meta(max_length=1 << 24)  # more than the limits on batches and event
 
 
 class BlockHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """What is known of a block before its commands are executed. It is equal on all replicas."""
+    """Block metadata that is known before execution and is identical on all replicas."""
 
     height: Number = 0
-    """Number of the block, from 1 and through all epochs; 0 stands for the state before the first block."""
+    """Block number, starting at 1 and continuing across epochs. Height 0 is the state before the first block."""
     time_ms: TimeMs = 0
     """The agreed time in milliseconds since 1970."""
     parent: OptionalDigest = b""
-    """Hash of the block before, 32 bytes; the first block has the digest of the genesis."""
+    """32-byte hash of the previous block, or the genesis digest for the first block."""
     origin: Name = ""
     """Name of the member that made the block's batch."""
 
@@ -43,7 +43,14 @@ class BlockHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
     @classmethod
     def of(cls, batch: CommittedBatch) -> Self:
-        """Return the header of the block that has these commands."""
+        """Build the block header for a committed batch.
+
+        Args:
+            batch: The committed batch.
+
+        Returns:
+            A header with the batch's height, time, parent and origin.
+        """
         return cls(batch.height, batch.time_ms, batch.parent, batch.origin)
 
 
@@ -55,14 +62,18 @@ class LastBlock(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 class BlockBody(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """What has happened in a block."""
+    """The commands of an executed block, with their results and events."""
 
     clients: Annotated[Sequence[tuple[PublicKey, Number]], _ENTRIES]
-    """Public key of each client, with the number of its successive commands."""
+    """Each client's public key, paired with the number of consecutive commands from that client."""
     commands: Annotated[Sequence[Payload], _ENTRIES]
     results: Annotated[Sequence[Result], _ENTRIES]
     hook_failures: Annotated[Sequence[CommandFailure], _ENTRIES]
-    """A hook that succeeds leaves no trace here, so a new program may add one that waits for its version."""
+    """Failures of the block's hooks.
+
+    Successful hooks are not recorded, so a newer program can add a hook that does nothing until its version is active
+    without changing block hashes.
+    """
     events: Annotated[Sequence[BlockEvent], _ENTRIES]
 
 
@@ -81,22 +92,22 @@ class BlockSummary(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 class BlockKeeper(Protocol):
-    """Keeps the executed blocks for readers."""
+    """Storage for executed blocks, from which subscribers read."""
 
     def append(self, summary: BlockSummary, body: bytes) -> None:
-        """Keep a block with its encoded body; is called on the thread that executes commands."""
+        """Store a block and its encoded body. Called on the execution thread."""
 
     def discard_after(self, height: int) -> None:
-        """Durably remove the blocks above a height; is called on the thread that executes commands."""
+        """Durably remove the blocks above `height`. Called on the execution thread."""
 
     def sync(self) -> None:
-        """Make the blocks so far durable, if they are kept on a disk; any thread may call this."""
+        """Flush all appended blocks to disk, if the store is persistent. Thread-safe."""
 
 
 def block_body(
     batch: CommittedBatch, results: Sequence[Result], failures: Sequence[CommandFailure], events: Sequence[BlockEvent]
 ) -> bytes:
-    """Return the encoded body of an executed block; `failures` are those of its hooks."""
+    """Return the encoded body of an executed block. `failures` lists the hook failures."""
     return canonical(BlockBody(batch.clients, batch.commands, results, failures, events))
 
 
@@ -107,25 +118,25 @@ def block_hash(header: BlockHeader, body_digest: bytes) -> bytes:
 
 
 def milliseconds_of(moment: datetime) -> int:
-    """Return the first millisecond since 1970 that is not before a moment; raise TypeError without a time zone."""
+    """Convert a datetime to Unix milliseconds, rounding up; raise TypeError if it has no time zone."""
     if getattr(moment, "tzinfo", None) is None:
         raise TypeError("a time must be a datetime with a time zone, such as now() + timedelta(seconds=5)")
     return min(max(0, -((UNIX_EPOCH - moment) // _MILLISECOND)), MAX_TIME_MS)
 
 
 class BlockUse:
-    """Records whether a query has read something that is no row: then each block may change its answer."""
+    """Records whether a query read something other than rows, in which case any block may change its answer."""
 
     is_used: bool = False
 
 
 current_block: ContextVar[tuple[BlockHeader, Any, Limits] | None] = ContextVar("bftkit_block", default=None)
-"""The block that is executed or read, the timers of a typed application or a `BlockUse`, and the limits in force."""
+"""The current block header, the application's timers (or a query's `BlockUse`), and the active limits."""
 
 
 @contextmanager
 def after_block(header: BlockHeader, limits: Limits, use: BlockUse | None = None) -> Iterator[None]:
-    """Let the queries that run inside see a block as the last one."""
+    """Make `header` the latest block for queries that run in this context."""
     token = current_block.set((header, use, limits))
     try:
         yield
@@ -134,27 +145,31 @@ def after_block(header: BlockHeader, limits: Limits, use: BlockUse | None = None
 
 
 def block() -> BlockHeader:
-    """Return height, time, parent and origin of the block that is executed; in a query, those of the last block.
+    """Return the header of the block being executed or, in a query, of the latest block.
 
-    Raises RuntimeError in code that no node has called.
+    Returns:
+        The block's height, time, parent hash and origin.
+
+    Raises:
+        RuntimeError: The calling code is not being run by a node.
     """
     return _current()[0]
 
 
 def generation() -> int:
-    """Return the generation of the cluster, which rises with each restore from a backup.
+    """Return the generation of the cluster, which increases with each restore from a backup.
 
     Returns:
         0 in a cluster that was not restored. All groups of a sharded cluster have the same generation.
 
     Raises:
-        RuntimeError: no node has called this code.
+        RuntimeError: The calling code is not being run by a node.
     """
     return generation_of(block().height)
 
 
 def next_number(last: int) -> int:
-    """Advance a counter so that a restored cluster repeats no number.
+    """Advance a counter so that a restored cluster never reuses a number.
 
     Call it in a command or a hook: ``self.last = next_number(self.last)``.
 
@@ -165,13 +180,13 @@ def next_number(last: int) -> int:
         ``last + 1``, or ``generation() * 10**12 + 1`` if that is greater.
 
     Raises:
-        RuntimeError: no node has called this code.
+        RuntimeError: The calling code is not being run by a node.
     """
     return max(last, generation() * GENERATION_SPAN) + 1
 
 
 def note_block_use() -> None:
-    """Record that the answer of a query which is watched may change with each block."""
+    """Record that the answer to the running watched query may change with every block."""
     current = current_block.get()
     if current is not None and type(current[1]) is BlockUse:
         current[1].is_used = True
@@ -192,11 +207,17 @@ def require_time(limits: Limits) -> None:
 
 
 def now() -> datetime:
-    """Return the agreed time of the block, in UTC; in a query, that of the last block.
+    """Return the agreed time of the block being executed or, in a query, of the latest block.
 
-    It is equal on all replicas and in every replay, and never goes back. It is never ahead of the good clocks of the
-    members, but may be behind them: see `docs/explanation/agreed-time.md`. Raises RuntimeError as `block` does, and
-    Rejected if the limit `clock_ms` is 0.
+    The time is identical on all replicas and in every replay, and never decreases. It is never ahead of the members'
+    correct clocks, but may lag behind them; see `docs/explanation/agreed-time.md`.
+
+    Returns:
+        The time, in UTC.
+
+    Raises:
+        Rejected: Agreed time is disabled because the limit `clock_ms` is 0.
+        RuntimeError: The calling code is not being run by a node.
     """
     header, _, limits = _current()
     require_time(limits)

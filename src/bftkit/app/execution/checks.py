@@ -1,4 +1,4 @@
-"""Run the checks of an application on requests that are not ordered yet. They read the state, as queries do."""
+"""Run the application's checks on requests before they are ordered. Like queries, checks only read the state."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -22,7 +22,7 @@ def state_check_of(application: object) -> Callable[[bytes], None] | None:
 
 
 def check_requests(executor: Executor, requests: Sequence[bytes]) -> list[Reason | None]:
-    """Return for each well-formed request why a check refuses it, or None; raises only errors of the database."""
+    """Check well-formed requests and return a refusal reason or None for each. Only database errors propagate."""
     return [_refusal(executor, request) for request in requests]
 
 
@@ -31,7 +31,8 @@ def _refusal(executor: Executor, data: bytes) -> Reason | None:
     if check is None or not isinstance(request, SignedCommands):
         return None
     session = sessions.get(request.session)
-    # The log answers these without executing them. A repeated payment must get its result, although its money is gone.
+    # Skip requests that will be answered without execution. A retried payment must get its original result even though
+    # the money has been spent.
     if session is None or sessions.admit(session, request.first, request.count, request.acknowledged) is not None:
         return None
     context = CommandContext(session.public_key, executor.application_version, executor.limits)

@@ -1,12 +1,12 @@
 """Proof that a client's command is in the log, verifiable with nothing but the first genesis of the cluster.
 
-Verification takes three steps: follow the signed epoch transitions from the first genesis to the members of an epoch,
-verify their signatures under a checkpoint that covers the batch, and verify the client's signature under its command in
-that batch. It needs no node and no engine.
+Verification needs neither a node nor an engine. It follows the signed epoch transitions from the first genesis to the
+members of an epoch, verifies their signatures on a checkpoint that covers the batch, and verifies the client's
+signature on the command in that batch.
 
-The proof shows that the group ordered the command, not what effect it had. A repeated command stands in the log more
-than once and executes once at most, a deferred one executes at a later height or never, and a client
-may sign commands for a session that is not its own.
+The proof shows that the group ordered the command, not what effect it had. A retried command appears in the log several
+times but executes at most once, a deferred command executes later or never, and a client may sign commands for a
+session that it does not own.
 """
 
 from collections.abc import Iterator
@@ -40,7 +40,7 @@ class CommandProof(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     genesis: Genesis
     """Genesis of the first epoch. The verifier must compare it with the one that it trusts."""
     links: WholeChain
-    """Every epoch transition since then, at least up to the epoch whose members certified the batch."""
+    """The epoch transitions after `genesis`, at least up to the epoch whose members certified the batch."""
     batch: InclusionProof
 
 
@@ -49,10 +49,20 @@ class NotProved(ValueError):
 
 
 def verify_command_proof(proof: CommandProof, verify: VerifySignature, anchor: TrustAnchor | None = None) -> int:
-    """Verify a proof; return the index of the command among those of its batch, from 0. The batch proves the height.
+    """Verify that a client's command is in the log.
 
-    Raise NotProved if any part of the proof is not valid. The caller must still compare the digest of `proof.genesis`
-    with the genesis that it trusts. `anchor` is the newest epoch that the caller knows, by default that genesis.
+    The caller must also compare the digest of `proof.genesis` with that of a trusted genesis.
+
+    Args:
+        proof: The proof to verify.
+        verify: The signature verification function.
+        anchor: The newest epoch that the caller trusts. Defaults to `proof.genesis`.
+
+    Returns:
+        The zero-based index of the command in its batch.
+
+    Raises:
+        NotProved: Some part of the proof is invalid.
     """
     problem = proof.genesis.first_epoch_problem()
     if problem is not None:
@@ -71,17 +81,17 @@ def verify_command_proof(proof: CommandProof, verify: VerifySignature, anchor: T
 
 
 def place_in_batch(batch: InclusionProof, wanted: ClientCommand, domain: bytes, verify: VerifySignature) -> int:
-    """Return the index of a client's command in a batch whose inclusion is proved; raise NotProved if it is not there.
+    """Return the index of a client's command in a verified batch; raise NotProved if the command is absent.
 
-    `domain` is that of `client_domain`.
+    `domain` is the result of `client_domain`.
     """
     problem = "the batch does not hold the command"
     for place, envelope, commands in _envelopes_in(batch):
         offset = wanted.sequence - envelope.first
         if envelope.session != wanted.session or not 0 <= offset < len(commands):
             continue
-        # The search continues after a mismatch. A batch may hold several envelopes for one place of a session, for
-        # example a forged one before the right one.
+        # The search continues after a mismatch. A batch may hold several envelopes for the same sequence number, for
+        # example a forged one before the genuine one.
         if commands[offset] != wanted.command:
             problem = "another command stands at this place of the session"
         elif not verify(wanted.client, request_statement(domain, envelope), envelope.signature):

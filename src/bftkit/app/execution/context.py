@@ -1,4 +1,4 @@
-"""What a state machine may ask about the command that it executes."""
+"""The context of the running command: its caller, the application version and the limits."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -10,10 +10,10 @@ from bftkit.core.epoch import Limits
 
 
 class CommandContext(msgspec.Struct, frozen=True, gc=False):
-    """The client that submitted a command, and the version of the application and the limits in force."""
+    """The client that submitted a command, with the active application version and limits."""
 
     client: bytes | None
-    """None in a hook."""
+    """The client's public key, or None in a hook."""
     application_version: int
     limits: Limits = Limits()
 
@@ -22,10 +22,15 @@ _current: ContextVar[CommandContext | None] = ContextVar("bftkit_command", defau
 
 
 def caller() -> bytes:
-    """Return the public key of the client that signed the command which is executed now: 32 bytes, raw Ed25519.
+    """Identify the client that signed the running command.
 
-    Call it in a command or in its check to decide what its client may do. Every replica gets the same key. Raises
-    RuntimeError elsewhere, in queries and hooks too.
+    Call this in a command or its check to authorize the client. Every replica sees the same key.
+
+    Returns:
+        The client's raw Ed25519 public key (32 bytes).
+
+    Raises:
+        RuntimeError: There is no caller, for example in a query or a hook.
     """
     client = command_context().client
     if client is None:
@@ -34,17 +39,21 @@ def caller() -> bytes:
 
 
 current_context: Callable[[], CommandContext | None] = _current.get
-"""Returns the context of the command that is executed now; None outside a command."""
+"""Return the context of the running command, or None outside a command."""
 
 
 def application_version() -> int | None:
-    """Return the version of the application that is in force for the current command; None outside a command."""
+    """Return the application version under which the current command runs.
+
+    Returns:
+        The active version, or None outside a command.
+    """
     context = _current.get()
     return None if context is None else context.application_version
 
 
 def command_context() -> CommandContext:
-    """Return the context of the command that is executed now; RuntimeError outside a command."""
+    """Return the context of the running command; raise RuntimeError outside a command."""
     context = _current.get()
     if context is None:
         raise RuntimeError("no command is being executed: only commands have a caller")
@@ -52,13 +61,13 @@ def command_context() -> CommandContext:
 
 
 def set_context(context: CommandContext) -> None:
-    """Replace the context inside of `executing`, which restores the earlier one at its end."""
+    """Replace the command context. Call this inside `executing`, which restores the previous context on exit."""
     _current.set(context)
 
 
 @contextmanager
 def executing(client: bytes, application_version: int = 1) -> Iterator[None]:
-    """Set the context of the commands that are executed inside."""
+    """Set the command context for the duration of a `with` block."""
     token = _current.set(CommandContext(client, application_version))
     try:
         yield

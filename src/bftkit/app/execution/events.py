@@ -1,4 +1,4 @@
-"""The events of the block that is executed. They are part of its hash, and no part of the state."""
+"""Events emitted during block execution. The block hash covers them, but they are not stored in the state."""
 
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
@@ -11,18 +11,19 @@ from bftkit.core.bounds import Integer
 from bftkit.errors import Rejected
 
 CALL_EVENT_BYTES = 1024 * 1024
-"""Most bytes of events that one command or hook may emit."""
+"""Maximum total size of the events that one command or hook may emit."""
 BLOCK_EVENT_BYTES = 16 * 1024 * 1024
-"""Most bytes of events in a block for its clients' commands, and for starting a further scheduled command.
+"""Maximum total size of a block's events.
 
-It refuses no hook or scheduled command: those are not repeated, and clients must not be able to make them fail.
+At this limit, client commands that emit are rejected and remaining scheduled commands wait for the next block. A
+running hook or scheduled command is exempt: it is never retried, so clients must not be able to make it fail.
 """
 EVENT_OVERHEAD_BYTES = 32
-"""What each event counts in addition to its kind, data and shape."""
+"""Bytes charged for each event in addition to its kind, data and shape."""
 
 
 class BlockEvent(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """What a command or hook has passed to `emit`."""
+    """An encoded event that a command or hook passed to `emit`."""
 
     command: Integer
     """Index of the command in its block; hooks and scheduled commands count from -1 downwards."""
@@ -53,11 +54,11 @@ class BlockEvents:
 
     @property
     def is_full(self) -> bool:
-        """Return whether further scheduled commands must wait for the next block."""
+        """Return whether the remaining scheduled commands must wait for the next block."""
         return self._bytes >= BLOCK_EVENT_BYTES
 
     def add(self, kind: str, data: bytes, shape: bytes = b"") -> None:
-        """Append an event of the running call; raise Rejected beyond a limit."""
+        """Append an event for the running call; raise Rejected if it would exceed a size limit."""
         event = BlockEvent(self._running(), kind, data, b"" if kind in self._described else shape)
         if event.command != self._call:
             self._call, self._bytes_before_call = event.command, self._bytes
@@ -71,9 +72,9 @@ class BlockEvents:
         self._bytes = total
 
     def undo(self, index: int) -> None:
-        """Remove the events of the last call, which has raised."""
+        """Discard the events of the failed call at `index`."""
         events = self.events
-        # `apply_batch` may raise behind its last result, which then counts for the command before.
+        # If `apply_batch` raises after yielding its last result, the failure is attributed to its last command.
         while events and (events[-1].command == index or events[-1].command > index >= 0):
             self._bytes -= _size_of(event := events.pop())
             if event.shape:
@@ -86,4 +87,4 @@ def _size_of(event: BlockEvent) -> int:
 
 
 current_events: ContextVar[BlockEvents | None] = ContextVar("bftkit_events", default=None)
-"""Where `emit` puts events; None unless a block is executed."""
+"""The collector that `emit` appends to, or None outside block execution."""

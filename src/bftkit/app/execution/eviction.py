@@ -1,4 +1,7 @@
-"""Which session leaves a full table. Shares count for each holder, the name in a certificate: keys cost nothing."""
+"""The eviction policy for a full session table.
+
+Fair shares apply per holder (the name in a client certificate) rather than per key, because keys are free to create.
+"""
 
 from collections.abc import Iterable
 from heapq import heappop, heappush, heapreplace
@@ -7,30 +10,31 @@ from typing import Generic, Protocol, TypeVar
 from bftkit.app.execution.requests import SessionId
 
 SHARES = 16
-"""A table has room for this many shares, of two sessions at least."""
+"""Number of fair shares into which the table is divided. A share is at least two sessions."""
 
 
 class Evictable(Protocol):
-    """What the order needs to know of a session."""
+    """The session attributes that determine the eviction order."""
 
     id: SessionId
     holder: bytes
     last_height: int
-    """It may rise at any time, and never falls."""
+    """Height at which the session was last used. It may increase at any time, but never decreases."""
 
 
 S = TypeVar("S", bound=Evictable)
 
 _Heap = list[tuple[int, SessionId]]
-"""Sessions by the height of their last use. An entry may have an earlier height, or name a session that is gone."""
+"""A min-heap of sessions by last use. Entries may have a stale height or refer to a removed session."""
 
 
 class EvictionOrder(Generic[S]):
-    """Chooses the session to evict: the least recently used one of the largest holder beyond its share, or else of all.
+    """Chooses which session to evict.
 
-    So a holder may fill a table that has room, but cannot push out the sessions of smaller ones, not even by leaving no
-    room for new ones. The order follows from the sessions alone, so no snapshot contains it. Each call costs O(log n),
-    amortized.
+    If any holders exceed their share, the largest loses its least recently used session. Otherwise the least recently
+    used session overall is evicted. A holder can therefore use spare capacity, but cannot crowd out smaller holders.
+
+    The order is derived from the sessions, so snapshots do not store it. Each call takes amortized O(log n) time.
     """
 
     def __init__(self, capacity: int, sessions: Iterable[S] = ()) -> None:
@@ -43,7 +47,7 @@ class EvictionOrder(Generic[S]):
         self._by_holder: dict[bytes, _Heap] = {}
         self._counts: dict[bytes, int] = {}
         self._large: dict[bytes, int] = {}
-        """The counts of the few holders that exceed their share."""
+        """Session counts of the holders that exceed their share."""
         self._removed = 0
         for session in sessions:
             self.add(session)
@@ -60,7 +64,7 @@ class EvictionOrder(Generic[S]):
         del self._sessions[session.id]
         self._count(session.holder, -1)
         self._removed += 1
-        if self._removed > len(self._sessions):  # which bounds the entries of sessions that are gone
+        if self._removed > len(self._sessions):  # bounds the number of stale heap entries
             self._build(self._sessions.values())
 
     def _count(self, holder: bytes, more: int) -> None:
@@ -71,7 +75,7 @@ class EvictionOrder(Generic[S]):
             self._large.pop(holder, None)
 
     def first(self) -> S:
-        """Return the session to evict; there must be one."""
+        """Return the session to evict next. The table must not be empty."""
         if not self._large:
             return self._least_recent(self._all)
         most = max(self._large.values())
@@ -79,7 +83,7 @@ class EvictionOrder(Generic[S]):
         return min(map(self._least_recent, largest), key=lambda session: (session.last_height, session.id))
 
     def _least_recent(self, heap: _Heap) -> S:
-        # An outdated entry is too far in front, never too far behind. So the first one that is up to date is the least.
+        # A stale entry sorts too early, never too late, so the first up-to-date entry is the true minimum.
         while True:
             last_height, session_id = heap[0]
             session = self._sessions.get(session_id)

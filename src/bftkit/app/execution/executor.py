@@ -1,7 +1,7 @@
 """Execute committed batches: decode them, verify the clients' signatures, apply the commands, and keep the results.
 
-The executor runs in the application stage of a node, beside the consensus loop. It depends on the log alone, so all
-correct replicas return the same results and reach the same state roots.
+The executor runs in the application stage of a node, concurrently with the consensus loop. It depends on the log alone,
+so all correct replicas return the same results and reach the same state roots.
 """
 
 from bisect import bisect_right, insort
@@ -70,7 +70,7 @@ from bftkit.protocol.state.rows import Rows
 from bftkit.protocol.state.stream import Trees
 
 READY_QUERY = b"\xc1bftkit/ready"
-"""The query that shows whether a node can read; the application does not see it. No msgpack or UTF-8 begins so."""
+"""Readiness probe that never reaches the application. Valid msgpack and UTF-8 cannot start with 0xC1."""
 
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
@@ -79,14 +79,14 @@ class Answer(msgspec.Struct, frozen=True, gc=False):
     public_key: bytes
     reply: AnyReply
     tag: bytes = b""
-    """The end of the nonce of its session or read, which tells apart the clients that have this key."""
+    """Suffix of the session or read nonce, which distinguishes clients that share a key."""
 
 
 class Observer(Protocol):
-    """Is informed of what an executor does; for checks in the simulator."""
+    """Receives each executed batch, for the simulator's checkers."""
 
     def executed(self, batch: CommittedBatch, results: list[Result]) -> None:
-        """Handle the commands of one height, which may have none, and their results."""
+        """Handle an executed batch, which may be empty, and its results."""
         ...
 
 
@@ -104,7 +104,7 @@ class _CurrentBatch(msgspec.Struct):
 
     height: int
     accepted_runs: dict[SessionId, list[tuple[int, int]]] = {}
-    """For each session the accepted runs of sequences, as (first, last): disjoint and ascending."""
+    """Accepted sequence ranges per session, as disjoint (first, last) pairs in ascending order."""
     repeated: set[tuple[SessionId, int, int]] = set()
     """Session, first sequence and count of the envelopes that were answered without being executed."""
 
@@ -128,19 +128,20 @@ class Executor:
         observer: Observer | None = None,
         history: BlockKeeper | None = None,
     ) -> None:
-        """`skip` and `report` are those of `CommandRunner`; `skip` may also name batches, see `bftkit.core.skip`.
+        """Create an executor at height 0.
 
-        `first` is the genesis of the group's first epoch, to which clients' signatures are bound; None if `genesis` is
-        that one.
+        `skip` and `report` are passed to `CommandRunner`; `skip` may also name whole batches (see `bftkit.core.skip`).
+        `first` is the genesis of the group's first epoch, to which client signatures are bound. It defaults to
+        `genesis`.
         """
         self.application = application
         """The user's state machine. No other part of the node calls it during `execute`."""
-        # The application's changes derive from it, and genesis files may list the members in any order.
+        # Sort the members: requested reconfigurations derive from this value, and genesis files may use any order.
         self._first_config = (first or genesis).config.in_order()
         self._first_limits = (first or genesis).config.limits
         self._first_names = (first or genesis).config.names()
         self._limits = genesis.config.limits
-        """Those of the batch that was executed last, which `sessions` has too."""
+        """The limits that applied to the last executed batch. `sessions` uses the same limits."""
         self.shard: Shard = Shard.of(first or genesis)
         self.runner: CommandRunner = CommandRunner(application, skip, report, self._governed_config, self.shard)
         """Executes the commands."""
@@ -148,7 +149,7 @@ class Executor:
         self._observer = observer
         self._history = history
         self.domain: bytes = client_domain(first or genesis)
-        """What the signatures of clients are bound to."""
+        """Domain separator that binds client signatures to this cluster and group."""
         self._verify = verify
         self.invalid_height: int = 0
         """Height of the last batch that was malformed or had an invalid signature: its origin is faulty."""
@@ -159,18 +160,20 @@ class Executor:
         self.height: int = 0
         """Height of the last executed batch."""
         self.last_block: LastBlock = LastBlock(hash=(first or genesis).digest())
-        """Time and hash of the block at that height."""
+        """Header and hash of the last executed block."""
         self.applied: int = 0
-        """Commands that the application has executed since the start. A batch may claim more."""
+        """Number of commands executed since startup. Commands that were ordered but not executed are excluded."""
         self.is_unverified = False
-        """True while a snapshot from a peer is being verified. Its sessions may be made up, so no client may be told
-        of them."""
+        """True while a peer's snapshot is being verified.
+
+        Its sessions may be forged and must not be exposed to clients.
+        """
         self.durable: DurableState | None = (
             DurableState(self, application, genesis.digest()) if isinstance(application, DurableStateMachine) else None
         )
         """The executor's own data in the application's database, if the application is a `DurableStateMachine`."""
         self.rows: Rows | None = getattr(application, "__bftkit_rows__", None)
-        """The rows of a typed application, which the executor's own data joins."""
+        """The rows of a typed application, which also store the executor's own data; None for other applications."""
         if self.rows is not None:
             self.sessions.watch()
         self.certifies_snapshots: bool = self.durable is None and getattr(application, "state_root", None) is None
@@ -186,22 +189,22 @@ class Executor:
 
     @property
     def limits(self) -> Limits:
-        """Return the limits for the next batch and for queries. They follow from the log, as the version does."""
+        """Return the limits for the next batch and for queries, as determined by the log."""
         return self.changes.state.limits or self._first_limits
 
     @property
     def time_ms(self) -> int:
-        """Return the agreed time: the latest one of all executed batches, in milliseconds since 1970."""
+        """Return the agreed time, the latest timestamp of any executed batch, in milliseconds since 1970."""
         return self.last_block.header.time_ms
 
     @property
     def next_due_ms(self) -> int | None:
-        """Return the time of the application's first timer, or None. If it has passed, one more block is needed."""
+        """Return when the earliest timer is due, or None. A time in the past means that another block is needed."""
         return self.runner.next_due_ms()
 
     @property
     def agenda(self) -> Agenda | None:
-        """Return what the state needs of the replica; None if the application neither governs nor takes evidence."""
+        """Return the replica's pending governance work; None if the application neither governs nor takes evidence."""
         if not (self._first_config.is_governed or self.runner.takes_evidence):
             return None
         state = self.changes.state
@@ -212,7 +215,7 @@ class Executor:
         return (self.changes.state.governance.config or first) if first.is_governed else None
 
     def require_version(self, changes: ChangeState) -> None:
-        """Raise ConfigurationError if a state, given by its pending reconfigurations, needs a later version."""
+        """Raise ConfigurationError if `changes` requires a newer application version than this program supports."""
         needed, supported = changes.application_version, supported_version(self.application)
         if supported < needed:
             name = application_name(self.application)
@@ -235,14 +238,12 @@ class Executor:
     ) -> list[Answer]:
         """Execute one batch at its height; return the replies to clients.
 
-        With one invalid signature of a client in it, its block has no commands: a correct member does not make such a
-        batch. `is_verified` says that the member that made the batch is trusted to have verified the signatures.
+        If any client signature is invalid, the batch yields an empty block, because only a faulty member creates such a
+        batch. Pass `is_verified` if the batch's origin is trusted to have verified the signatures.
 
-        `height` must follow the last executed one. Raise ApplicationError if it does not, or if an exception of the
-        state machine must stop this node.
+        Raise ApplicationError if `height` is not the next height, or if the state machine raises a fatal exception.
         """
-        # After a batch that was left out or executed twice, this replica would differ from all others without noticing
-        # it.
+        # Skipping or repeating a batch would make this replica diverge silently.
         if height != self.height + 1:
             raise ApplicationError(f"height {height} does not follow {self.height}")
         # The batch comes before the reconfiguration state: if the epoch ends with this height, the batch still belongs
@@ -271,7 +272,7 @@ class Executor:
         return request_claims(decode_batch(blob), self.domain, self.sessions.owner_of)
 
     def read(self, ref: BatchRef, blob: bytes | memoryview, *, is_verified: bool = False) -> list[Answer] | None:
-        """Answer a batch of reads from the present state; return None if it is invalid, as in `execute`."""
+        """Answer a batch of reads from the current state; return None if it is malformed or has a bad signature."""
         requests = [] if (self.height, READS) in self.runner.skip else self._open(ref, blob, is_verified=is_verified)
         if requests is None:
             return None
@@ -285,7 +286,7 @@ class Executor:
     ) -> list[tuple[AnyRequest, list[bytes]]] | None:
         """Return the requests of a batch as `open_batch` does; None if it is malformed or has an invalid signature."""
         requests = open_batch(blob, ref.count, reads=ref.reads)
-        # All signatures come before the first command. Those of sessions that are not open cannot be verified.
+        # Verify all signatures before running any command. Signatures for unknown sessions cannot be verified.
         claims = (
             () if is_verified else request_claims([one for one, _ in requests], self.domain, self.sessions.owner_of)
         )
@@ -301,8 +302,7 @@ class Executor:
         requests = [] if is_empty else self._open(ref, blob, is_verified=is_verified)
         if requests is None:
             self.invalid_height, requests = height, []
-        # One place for each request, so that the replies have the order of the requests although they are known at
-        # different times.
+        # One slot per request keeps the replies in request order, although they are produced at different times.
         answers: list[Answer | None] = [None] * len(requests)
         accepted: list[tuple[int, _Accepted]] = []
         openings: list[tuple[int, OpenSession | CloseSession]] = []
@@ -334,7 +334,7 @@ class Executor:
         return Answer(key, SessionOpened(nonce, session.id), nonce[-TAG_BYTES:])
 
     def _refuse_evicted(self, envelope: SignedCommands) -> Answer | None:
-        """Answer an envelope from the tombstone of its session; without that there is no client to answer."""
+        """Refuse an envelope of an evicted session; return None if there is no tombstone to identify the client."""
         tombstone = self.sessions.tombstone(envelope.session)
         if tombstone is None:
             return None
@@ -427,7 +427,10 @@ class Executor:
             self._observer.executed(batch, results)
 
     def sync_blocks(self) -> None:
-        """Make the history durable. Call this before the state is, because its blocks are then not executed again."""
+        """Flush the block history to disk.
+
+        Call this before persisting the state, because blocks up to a persisted state are never replayed.
+        """
         if self._history is not None:
             self._history.sync()
 
@@ -459,12 +462,12 @@ class Executor:
         return self.rows
 
     def flush(self) -> Trees:
-        """Hash what has changed in a typed state, the executor's own part included; return its trees."""
+        """Hash the changed rows of a typed state, including the executor's own rows, and return the updated trees."""
         own = library_changes(self.height, self.changes.state, self.sessions.take_changed(), self.last_block)
         return self._typed_rows().flush(own)
 
     def read_library(self, trees: Trees) -> None:
-        """Take height, sessions and pending reconfigurations from a version of a typed state; raises as `restore`."""
+        """Load the height, sessions and pending reconfigurations from `trees`. Raises the same errors as `restore`."""
         nodes = self._typed_rows().nodes
         library = LibraryRows.read(nodes, trees.library)
         if (schema := schema_of(self.application)) is not None:
@@ -478,7 +481,7 @@ class Executor:
     def snapshot(self) -> Iterable[bytes]:
         """Return the state at the current height, as a stream.
 
-        That of a state machine of bytes may be read while later batches are executed, and more than once.
+        For a bytes state machine, the stream may be read repeatedly, even while later batches execute.
         """
         if self.rows is not None:
             self.flush()
@@ -487,7 +490,7 @@ class Executor:
         return SnapshotStream(header, _parts_of(self.application, self.height))
 
     def restore(self, stream: Iterable[bytes | memoryview]) -> None:
-        """Replace the state by a snapshot, which may be cut into chunks anywhere. A typed state goes into memory.
+        """Replace the state with a snapshot, given in arbitrary chunks. A typed state is restored into memory.
 
         Raise StorageError if the stream is malformed, ApplicationError if the state machine rejects its part, and
         ConfigurationError if the state has a later version of the application, or another schema.
@@ -510,7 +513,7 @@ class Executor:
                 application.restore(b"".join(_noting(parts, unreadable)))
         except BaseException as error:
             if error in unreadable:
-                # The state machine reads the parts from the disk while it restores them: not an error of its own.
+                # Reading the snapshot failed, which is not the state machine's fault.
                 raise
             raise ApplicationError(f"the state machine cannot restore a snapshot: {error!r}") from error
         self.last_block = header.last_block
@@ -519,13 +522,13 @@ class Executor:
         self.changes = ChangeStateMachine(header.changes)
 
     def query(self, request: bytes) -> Result:
-        """Return the application's answer about its current state, or what its query raised."""
+        """Run a query against the current state and return its answer or failure."""
         with after_block(self.last_block.header, self.limits):
             return b"" if request == READY_QUERY else self.runner.query(request, self.height)
 
 
 def _noting(parts: Iterable[bytes], errors: list[BaseException]) -> Iterator[bytes]:
-    """Yield the parts; note an error that reading them raises."""
+    """Yield the parts, appending any read error to `errors` before re-raising it."""
     try:
         yield from parts
     except BaseException as error:
@@ -557,7 +560,7 @@ def _digest_of(application: StateMachine, parts: Iterable[bytes]) -> bytes:
     digest, is_large = sha256(b"bftkit/state\x00"), isinstance(application, LargeStateMachine)
     for part in parts:
         if is_large:
-            digest.update(len(part).to_bytes(8, "big"))  # replicas fetch part by part, so the cuts must be equal too
+            digest.update(len(part).to_bytes(8, "big"))  # part boundaries must match across replicas too
         digest.update(part)
     return digest.digest()
 
@@ -579,6 +582,6 @@ def _parts_of(application: StateMachine, height: int) -> Iterable[bytes]:
 
 
 def _overlaps(runs: list[tuple[int, int]], first: int, last: int) -> bool:
-    """Return whether a run of sequences overlaps an accepted one. Since those are sorted, only two neighbours can."""
+    """Return whether the range from `first` to `last` overlaps any of the sorted, disjoint `runs`."""
     place = bisect_right(runs, (first, last))
     return (place > 0 and runs[place - 1][1] >= first) or (place < len(runs) and runs[place][0] <= last)

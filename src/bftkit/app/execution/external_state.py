@@ -1,8 +1,8 @@
-"""Library data that an application with its own database commits beside its state.
+"""Library data that an application with its own database commits together with its state.
 
-A replica always starts from its newest snapshot and reads the log behind it. An application with a database has most of
-that log behind it already. So the executor continues from the application's last commit, and stored checkpoint roots
-answer the replica's questions about the heights in between.
+A replica always starts from its newest snapshot and replays the log after it, but such an application has already
+applied most of that log. The executor therefore resumes from the application's last commit, and uses stored roots for
+the checkpoints in between.
 """
 
 from typing import TYPE_CHECKING
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from bftkit.app.execution.executor import Executor
 
 _PLACE, _ROOTS, _SESSION = "place", "landmark/", "session/"
-"""Names of the notes, or their prefixes. Databases hold them, so they never change."""
+"""Note names and prefixes. They are stored in users' databases and must never change."""
 
 
 class _Place(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -59,9 +59,9 @@ class DurableState:
         """The last commit of the previous run, from `load_commit` until `resume`."""
         self._sessions: list[bytes] = []
         self._roots: dict[int, CheckpointRoots] = {}
-        """By position."""
+        """Checkpoint roots by log position."""
         self._notes: dict[str, bytes | None] = {}
-        """Notes for the next commit, beside place and sessions."""
+        """Notes to write with the next commit, in addition to the commit point and the sessions."""
         self._committed = 0
         """Height of the last commit."""
         executor.sessions.watch()
@@ -95,11 +95,11 @@ class DurableState:
 
     @property
     def has_commit(self) -> bool:
-        """Return whether `load_commit` has found a commit; ask before `resume`."""
+        """Return whether `load_commit` found a commit. Only valid before `resume`."""
         return self._last_commit is not None
 
     def assume_checkpoint(self, checkpoint: Checkpoint) -> bool:
-        """Set the executor to a snapshot's height if the application had exactly that state; return whether it had.
+        """Move the executor to a checkpoint if the application passed through that state; return whether it did.
 
         The replica is built for this height. `resume` then moves the executor to the application's real height.
         """
@@ -113,8 +113,8 @@ class DurableState:
     def resume(self, logged: int) -> None:
         """Continue from the application's last commit, unless another state was restored since `load_commit`.
 
-        `logged` is the last height in the log. Raise ConfigurationError if the commit is beyond it: then database and
-        log are of different nodes, or one of them was restored from a backup.
+        `logged` is the last height in the log. Raise ConfigurationError if the commit is beyond it: either the database
+        and the log belong to different nodes, or one of them was restored from a backup.
         """
         commit, self._last_commit = self._last_commit, None
         if commit is not None:
@@ -145,13 +145,13 @@ class DurableState:
         return self._committed != self._executor.height or bool(self._notes)
 
     def commit(self) -> None:
-        """Let the application commit its changes with all notes; raise ApplicationError if that fails."""
+        """Commit the application's changes and the pending notes; raise ApplicationError on failure."""
         executor, notes = self._executor, self._notes
-        # Only the changed sessions: a commit costs as much as its batches, and not as much as all open sessions.
+        # Write only changed sessions, so that the cost of a commit does not grow with the number of open sessions.
         for key, data in executor.sessions.take_changed().items():
             notes[_SESSION + "/".join(map(str, key))] = data
-        # Place and sessions are committed in one transaction with the state. If they were of another moment, a command
-        # could be executed twice after a crash (decision 0031).
+        # Commit the height and the sessions atomically with the state. Otherwise a command could execute twice after a
+        # crash (decision 0031).
         notes[_PLACE] = canonical(_Place(self._genesis, executor.height, executor.changes.state, executor.last_block))
         self._notes, self._committed = {}, executor.height
         call(f"the state machine cannot commit height {executor.height}", self._machine.commit, executor.height, notes)
@@ -164,7 +164,7 @@ class DurableState:
         self._notes[f"{_ROOTS}{position}"] = canonical(roots)
 
     def restored(self, checkpoint: Checkpoint) -> None:
-        """Start again from a checkpoint whose state the executor has restored."""
+        """Reset the stored roots after the executor has restored the state at `checkpoint`."""
         self._last_commit, self._sessions = None, []
         # The stored roots belong to the state that was replaced, so all of them are deleted.
         self.forget(below=max(self._roots, default=0) + 1)

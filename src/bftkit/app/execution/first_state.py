@@ -1,4 +1,4 @@
-"""The state before the first block: what the application's `genesis` makes of the arguments in the genesis file."""
+"""Build the initial state by calling the application's `genesis` with the arguments from the genesis file."""
 
 from bftkit.app.execution.context import CommandContext
 from bftkit.app.execution.governing import in_group
@@ -12,7 +12,7 @@ from bftkit.errors import ConfigurationError, Rejected
 
 
 def begin(machine: StateMachine, genesis: Genesis) -> None:
-    """Give a new state machine the state that an epoch starts from, if that is the first one; raises as `run_genesis`.
+    """Initialize a new state machine with `run_genesis` if the epoch starts from an empty state.
 
     A later epoch and a restored cluster start from a snapshot.
     """
@@ -30,9 +30,9 @@ def run_genesis(
     limits: Limits,
     governed: EpochConfig | None = None,
 ) -> None:
-    """Call the `genesis` of a new state machine, if it has one; `governed` is what `members` reads in it.
+    """Call the state machine's `genesis` method, if any. `governed` is the configuration that `members` sees.
 
-    Raises ConfigurationError if it does not take these arguments, or raises anything.
+    Raises ConfigurationError if the method does not accept the arguments or raises an exception.
     """
     hook, name = getattr(machine, "genesis", None), application_name(machine)
     values = decode_arguments(arguments)

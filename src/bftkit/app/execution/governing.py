@@ -1,4 +1,4 @@
-"""What an application may ask of its group in a block, and what it learns there (decision 0076)."""
+"""Let an application inspect its group and request reconfigurations (decision 0076)."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -27,10 +27,10 @@ from bftkit.protocol.reconfig.governance import (
 )
 
 LASTS = 100_000
-"""Heights after which a step of a request lapses, unless the request names another number."""
+"""Default number of heights after which a step of a reconfiguration request expires."""
 
 LONGEST_LASTS = 10**12
-"""The highest such number."""
+"""Maximum value of a request's `lasts`."""
 
 NOT_GOVERNED = (
     "the application may not govern this group: that takes application_governs = true in the section [cluster] of the "
@@ -39,10 +39,10 @@ NOT_GOVERNED = (
 
 
 class Evidence(msgspec.Struct, frozen=True):
-    """A member has signed two contradicting votes. Both signatures are verified, and stand in the log."""
+    """Evidence that a member signed two conflicting votes. Both signatures are verified and recorded in the log."""
 
     member: str
-    """Its name."""
+    """Name of the member that equivocated."""
     public_key: bytes
     epoch: int
     kind: str
@@ -57,14 +57,14 @@ class GroupView(msgspec.Struct, frozen=True):
     config: EpochConfig | None
     """The configuration that orders the next block; None if the application does not govern."""
     requests: tuple[RequestedChange, ...] = ()
-    """Those that wait."""
+    """Pending reconfiguration requests."""
     outcomes: tuple[ChangeOutcome, ...] = ()
-    """Those that end with this block."""
+    """Outcomes of the requests that finish in this block."""
     evidence: Evidence | None = None
 
 
 class GroupCalls:
-    """The requests of the commands and hooks of one block."""
+    """Collects the reconfiguration requests made by one block's commands and hooks."""
 
     def __init__(self, view: GroupView, height: int) -> None:
         self.view = view
@@ -74,11 +74,11 @@ class GroupCalls:
 
     @property
     def requests(self) -> tuple[RequestedChange, ...]:
-        """Return the requests in their order."""
+        """Return the requests in the order in which they were made."""
         return tuple(request for _, request in self.made)
 
     def add(self, index: int, config: EpochConfig, request: RequestedChange) -> None:
-        """Add a request; raise Rejected if it could not be carried out after those that wait."""
+        """Queue a request; raise Rejected if the queue is full or the request is invalid after the pending ones."""
         waiting = self.view.requests + self.requests
         if len(waiting) >= MAX_REQUESTS:
             raise Rejected(f"{MAX_REQUESTS} changes of the group wait already")
@@ -89,12 +89,12 @@ class GroupCalls:
 
     def undo(self, index: int) -> None:
         """Drop the requests of a command or hook that has failed."""
-        # `apply_batch` may raise behind its last result, with the index of a command that does not exist.
+        # `apply_batch` may raise after its last result, with the index of a command that does not exist.
         self.made = [(at, each) for at, each in self.made if at != index and not 0 <= index < at]
 
 
 class BlockRunner(Protocol):
-    """What a request needs of `CommandRunner`."""
+    """The part of `CommandRunner` that reconfiguration requests use."""
 
     group_calls: GroupCalls | None
 
@@ -105,15 +105,15 @@ class BlockRunner(Protocol):
 
 
 current_config: ContextVar[EpochConfig | None] = ContextVar("bftkit_config", default=None)
-"""What `members` reads."""
+"""The configuration that `members` reads, or None if the application does not govern the group."""
 
 current_runner: ContextVar[BlockRunner | None] = ContextVar("bftkit_block_runner", default=None)
-"""What executes the present block of a governed group."""
+"""The runner that is executing the current block of a governed group."""
 
 
 @contextmanager
 def in_group(config: EpochConfig | None, runner: BlockRunner | None = None) -> Iterator[None]:
-    """Let the code inside read the members, and with the runner of a block also request changes."""
+    """Enable `members` in this context and, if `runner` is given, reconfiguration requests as well."""
     tokens = current_config.set(config), current_runner.set(runner)
     try:
         yield
@@ -123,24 +123,35 @@ def in_group(config: EpochConfig | None, runner: BlockRunner | None = None) -> I
 
 
 def members() -> tuple[Member, ...]:
-    """Return the voting members in the order of their names: those that order the next block.
+    """Return the voting members that will order the next block.
 
-    Commands, hooks, checks, queries and the genesis may call it. Raises Rejected unless the genesis file lets the
-    application govern.
+    Available in commands, hooks, checks, queries and the genesis method.
+
+    Returns:
+        The members, sorted by name.
+
+    Raises:
+        Rejected: The genesis file does not allow the application to govern the group.
     """
     note_block_use()
     return sorted_by_name(_config().members)
 
 
 def change_members(*, add: Iterable[Member] = (), remove: Iterable[str] = (), lasts: int = LASTS) -> None:
-    """Request, in a command or hook, that members join the group and that others, given by name, leave it.
+    """Request a membership change from a command or hook.
 
-    The request is undone if the command raises. Otherwise it is carried out after earlier requests, and `@on_change`
-    gets its outcome. New members become learners first; the whole request takes effect once they have the state. It
-    fails if one of these steps takes more than `lasts` heights.
+    The request is discarded if the command raises. Otherwise it runs after earlier requests, and `@on_change` receives
+    its outcome. New members join as learners, and the whole change takes effect once they have caught up.
 
-    Raises Rejected unless the genesis file lets the application govern, if the group must not make the change, or if 16
-    requests wait; TypeError for arguments of other types; RuntimeError outside a command or hook.
+    Args:
+        add: The members to add.
+        remove: The names of the members to remove.
+        lasts: The number of heights that each step may take before the request fails.
+
+    Raises:
+        Rejected: The application may not govern the group, the change is invalid, or 16 requests are pending.
+        TypeError: An argument has the wrong type.
+        RuntimeError: No command or hook is running.
     """
     if isinstance(remove, str):
         raise TypeError(f"remove takes a list of names: write remove=[{remove!r}]")
@@ -148,10 +159,19 @@ def change_members(*, add: Iterable[Member] = (), remove: Iterable[str] = (), la
 
 
 def change_engine(engine: EngineChoice, *, allow_downgrade: bool = False, lasts: int = LASTS) -> None:
-    """Request, in a command or hook, that the group continues with another engine, or with other options.
+    """Request a hot swap to another engine, or to other engine options, from a command or hook.
 
-    An engine that tolerates only crashes may follow a Byzantine fault-tolerant one only with `allow_downgrade`. The
-    request lapses if more than f members cannot run the engine. All else is as in `change_members`.
+    The request is processed as described for `change_members`. It expires if more than f members cannot run the engine.
+
+    Args:
+        engine: The new engine and its options.
+        allow_downgrade: Whether a crash-tolerant engine may replace a Byzantine fault-tolerant one.
+        lasts: The number of heights after which the request expires.
+
+    Raises:
+        Rejected: The application may not govern the group, the change is invalid, or 16 requests are pending.
+        TypeError: An argument has the wrong type.
+        RuntimeError: No command or hook is running.
     """
     if not isinstance(engine, EngineChoice):
         raise TypeError('change_engine takes an EngineChoice, such as EngineChoice.of(load_engine("raft"))')
@@ -172,7 +192,7 @@ def _request(request: RequestedChange) -> None:
     if problem := bounds_problem(request):
         raise Rejected(problem)
     try:
-        # A Struct takes values of any type. In the state, they would make its snapshots unreadable.
+        # Struct constructors do not validate types, and an ill-typed value would make snapshots undecodable.
         request = msgspec.msgpack.decode(canonical(request), type=RequestedChange)
     except (msgspec.MsgspecError, OverflowError, UnicodeError) as error:
         raise TypeError(f"a request to change the group is malformed: {error}") from error
@@ -183,7 +203,7 @@ def _request(request: RequestedChange) -> None:
 
 
 class GovernedBlock:
-    """Takes `Governance` through one height: first what the log has decided, then what the application requests."""
+    """Advances `Governance` by one height, applying the log's decisions before the application's new requests."""
 
     def __init__(self, first: EpochConfig, before: ChangeState, height: int, command: AnyControl | None) -> None:
         """`first` is the configuration of the first epoch, `before` the state after the previous height."""
@@ -218,7 +238,7 @@ class GovernedBlock:
         self._change, self._accused = None, ()
 
     def _follow(self, change: Change, before: ChangeState, log: ChangeStateMachine, command: AnyControl | None) -> None:
-        """Give up the present step once it can never begin, so that no signature for it has an effect afterwards."""
+        """Abandon the current step once it can no longer start, so that late signatures for it have no effect."""
         if log.open is not None and log.open.change == change:
             return
         if self._height >= change.expires:
@@ -241,9 +261,9 @@ class GovernedBlock:
                 self._finish(refusal.reason)
 
     def finish(self, after: ChangeState, calls: GroupCalls | None) -> ChangeState:
-        """Return the state after the height, given the state that the log alone leads to, and the new requests."""
+        """Return the state after this height, combining the log-derived state `after` with the new requests."""
         if calls is not None and calls.made:
-            # If none waited, the first of them was checked against the present configuration, and cannot fail here.
+            # If the queue was empty, the first request was validated against this configuration and cannot fail.
             self._requests += calls.requests
             self._begin_step()
         config = self._config if after.epoch else None

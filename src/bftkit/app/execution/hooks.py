@@ -1,4 +1,4 @@
-"""The calls of a block that no client has sent: due timers before its commands, and hooks after them."""
+"""Calls that the node itself makes in a block: due timers before the commands, and hooks after them."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
@@ -10,15 +10,15 @@ from bftkit.app.execution.governing import Evidence, GroupView
 from bftkit.protocol.reconfig.governance import ChangeOutcome
 
 RETRY_MS = 1_000
-"""Pause before the next block for a state machine whose timer has failed: it may fail in every block."""
+"""Delay before requesting another block after a timer fails, so that a broken timer cannot cause a busy loop."""
 
 
 class Hook(NamedTuple):
-    """One such call."""
+    """A hook or scheduled command that is ready to run."""
 
     call: Callable[[], object]
     client: bytes | None = None
-    """What `caller()` returns in it."""
+    """The key that `caller()` returns during the call, or None if there is no caller."""
 
 
 class BlockHooks(Protocol):
@@ -26,35 +26,35 @@ class BlockHooks(Protocol):
 
     @property
     def timers(self) -> object:
-        """What `schedule` writes to; None unless the application is typed."""
+        """The timer table used by `schedule`, or None if the application is not typed."""
         ...
 
     @property
     def at_end(self) -> Sequence[Hook]:
-        """The calls after the commands of each block."""
+        """The hooks to run after each block's commands."""
         ...
 
     @property
     def on_change(self) -> Sequence[Callable[[ChangeOutcome], object]]:
-        """What is called with the outcome of each request to change the group."""
+        """The callbacks that receive the outcome of each reconfiguration request."""
         ...
 
     @property
     def on_evidence(self) -> Sequence[Callable[[Evidence], object]]:
-        """What is called with evidence."""
+        """The callbacks that receive evidence of equivocation."""
         ...
 
     def next_due_ms(self) -> int | None:
-        """Return the time for which the state machine wants a block, or None."""
+        """Return when the state machine next needs a block, in Unix milliseconds, or None."""
         ...
 
     def due(self, time_ms: int) -> Iterable[Hook]:
-        """Return the calls before the commands of a block with this time; each runs before the next is taken."""
+        """Return the timer calls that are due at `time_ms`. Run each call before advancing the iterator."""
         ...
 
 
 def group_hooks(hooks: BlockHooks, group: GroupView) -> Iterator[Hook]:
-    """Yield the first calls of a block: those with outcomes of requests, and those with evidence."""
+    """Yield the `on_change` and `on_evidence` calls, which run first in a block."""
     for outcome in group.outcomes:
         yield from (Hook(partial(call, outcome)) for call in hooks.on_change)
     if group.evidence is not None:
@@ -73,10 +73,13 @@ class BytesHooks:
         self.on_change: Sequence[Callable[[ChangeOutcome], object]] = _methods(machine, "on_change")
         self.on_evidence: Sequence[Callable[[Evidence], object]] = _methods(machine, "on_evidence")
         self._not_before_ms = 0
-        """Only this replica's wish for a block waits for that. Each block calls a timer that is due."""
+        """Earliest time at which this replica requests a block after a timer failure.
+
+        Any block that is created sooner still runs the timer.
+        """
 
     def next_due_ms(self) -> int | None:
-        """Return the time for which the state machine wants a block, or None."""
+        """Return when the state machine next needs a block, in Unix milliseconds, or None."""
         try:
             due_ms = self._due_ms()
         except Exception:  # `due` raises it again in the next block, where the node logs it
@@ -88,7 +91,7 @@ class BytesHooks:
         return None if due is None else milliseconds_of(due)
 
     def due(self, time_ms: int) -> Iterable[Hook]:
-        """Return the one call that runs `on_time` if `next_due` has come."""
+        """Return a hook that calls `on_time` if the time from `next_due` has been reached."""
         return () if self._next_due is None else (Hook(lambda: self._fire(time_ms)),)
 
     def _fire(self, time_ms: int) -> None:

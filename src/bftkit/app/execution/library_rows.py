@@ -1,7 +1,7 @@
 """The executor's own part of a typed state: last block, pending reconfigurations and sessions, as rows of a tree.
 
-They are committed together with the application's rows, so no command is executed twice after a crash. And the sessions
-root covers them in the same way, so that a peer cannot make up any byte of a snapshot.
+They are committed together with the application's rows, so no command is executed twice after a crash. The sessions
+root authenticates them, so a peer cannot forge any part of a snapshot.
 """
 
 from collections.abc import Iterable, Mapping
@@ -34,7 +34,7 @@ def library_changes(
 
 
 class LibraryRows(NamedTuple):
-    """The library's rows of one state."""
+    """The decoded rows that the library keeps in a typed state."""
 
     height: int
     changes: ChangeState
@@ -44,7 +44,7 @@ class LibraryRows(NamedTuple):
 
     @classmethod
     def read(cls, nodes: NodeStore, root: Ref) -> "LibraryRows":
-        """Read them from their tree. Raises StateDamaged."""
+        """Read the library's rows from the tree at `root`; raise StateDamaged if they are invalid."""
         rows = {key: tree.read(nodes, root, key) or b"" for key in tree.keys_in(nodes, root)}
         try:
             height, changes = msgspec.msgpack.decode(rows.pop(_PLACE, b""), type=tuple[Number, ChangeState])
@@ -55,12 +55,12 @@ class LibraryRows(NamedTuple):
 
     @classmethod
     def from_stream(cls, stream: Iterable[bytes], checkpoint: Checkpoint) -> "LibraryRows":
-        """Read them from the beginning of a stream; raise StateDamaged if that is not of the checkpoint."""
+        """Read the library's rows from a snapshot stream; raise StateDamaged if it does not match `checkpoint`."""
         reader = StreamReader(stream)
         loader = Loader(MemoryDatabase(), reader)
         return cls.read(loader.nodes, loader.tree(reader.top(checkpoint).library, is_indexed=False))
 
     def sessions_root(self) -> bytes:
-        """Return their root."""
+        """Return the Merkle root of these rows."""
         place = library_changes(self.height, self.changes, {}, self.last_block)
         return Rows().flush({**self.sessions, **place}).roots[1]

@@ -1,4 +1,4 @@
-"""Check a state machine before it is replicated: mistakes should show at the start, not at the first checkpoint."""
+"""Validate a state machine at startup, so that mistakes surface before the first checkpoint."""
 
 import inspect
 import sys
@@ -13,7 +13,7 @@ _SYNCHRONOUS = (*_REQUIRED, "query", "check", "genesis", "on_change", "on_eviden
 
 
 def require_machine(machine: Any) -> None:
-    """Raise ConfigurationError, with one clear sentence, if an object cannot be replicated."""
+    """Raise ConfigurationError if `machine` cannot be replicated."""
     if isinstance(machine, type):
         name = machine.__name__
         raise ConfigurationError(f"a node needs an object of {name}, not the class itself: write {name}()")
@@ -35,7 +35,7 @@ def require_machine(machine: Any) -> None:
     batch = getattr(machine, "apply_batch", None)
     if batch is not None and not inspect.isgeneratorfunction(batch):
         raise ConfigurationError(f"{name}.apply_batch must be a generator: yield the result of each command")
-    # Large states and databases are not read for a check.
+    # Skip the trial snapshot where it could be expensive.
     if not isinstance(machine, LargeStateMachine | DurableStateMachine):
         try:
             state = machine.snapshot()

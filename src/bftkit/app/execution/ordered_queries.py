@@ -1,8 +1,8 @@
 """Reads that are ordered through the log, and answered from the state after their position.
 
-Such a read is linearizable: the place of its batch in the log lies between the client's call and the answer. The client
-accepts an answer that enough replicas return in equal bytes. So every answer here depends on the log alone, and
-contains no text of an exception.
+These reads are linearizable, because their batch is ordered between the client's call and the answer. A client accepts
+an answer once enough replicas return identical bytes. Answers must therefore depend only on the log, and never include
+exception messages.
 """
 
 from collections import OrderedDict
@@ -14,13 +14,13 @@ from bftkit.core.epoch import Limits
 from bftkit.core.limits import excess
 
 MAX_ANSWERS_BYTES = 4 * 1024 * 1024
-"""Length of the answers for one batch from which on its other reads do not run; it may hold hundreds."""
+"""Answer budget for one batch of reads. Once it is used up, the remaining reads are refused."""
 
 RECENT_READS, RECENT_BYTES = 16_384, 32 * 1024 * 1024
-"""Replies that are kept for reads that are ordered again, and the length of their answers."""
+"""Maximum entry count and total answer size of the cache for retried reads."""
 
 CROWDED = Reason(RefusalCode.OVERLOADED, "the other reads of this batch took all the room for answers")
-"""The one refusal after which the client may try again, with another nonce."""
+"""Refusal of a read that exceeds the batch's answer budget. The client may retry with a new nonce."""
 
 
 def answer_problem(answer: Result, limits: Limits) -> Reason | None:
@@ -31,21 +31,21 @@ def answer_problem(answer: Result, limits: Limits) -> Reason | None:
 
 
 class OrderedQueries:
-    """Answers the ordered reads of one replica. A read that is ordered again gets its first answer, and does not run.
+    """Answers ordered reads, serving a retried read from a cache instead of running it again.
 
-    That answer is still linearizable: its place in the log lies after the client's call, too.
+    The cached answer is still linearizable, because the first attempt was also ordered after the client's call.
     """
 
     def __init__(self, runner: CommandRunner) -> None:
         self._runner = runner
         self._recent: OrderedDict[tuple[bytes, bytes], tuple[ReadReply, int]] = OrderedDict()
-        """The latest replies by key and nonce, with the room that they took. They are not replicated."""
+        """Recent replies and their budget cost, by client key and nonce. This cache is not replicated."""
         self._recent_bytes = 0
 
     def answer(
         self, reads: Iterable[ReadRequest], height: int, changed_at: int, limits: Limits
     ) -> Iterator[tuple[bytes, ReadReply]]:
-        """Yield the client's key and the reply for each read of one batch; raise only errors of the database.
+        """Yield the client's key and the reply for each read of one batch. Only database errors propagate.
 
         `changed_at` is the last height at which a command may have changed the state.
         """
@@ -53,13 +53,13 @@ class OrderedQueries:
         # A Byzantine member may repeat a read in its batch.
         for identity, read in {(read.public_key, read.nonce): read for read in reads}.items():
             reply, size = self._recent.get(identity, (None, 0))
-            # Every replica takes the reads in the order of the batch, so the room ends at the same one, unless a read
-            # is ordered again that only some of them remember.
+            # All replicas process the reads in batch order and exhaust the budget at the same read, unless only some of
+            # them have a retried read in their cache.
             if room <= 0:
                 reply = reply or ReadReply(read.nonce, height, b"", CROWDED)
             elif reply is None:
                 answer, problem = self._ask(read.request, height, changed_at, limits)
-                # An answer that is withheld takes room too: it was the most expensive one to compute.
+                # An oversized answer is withheld but still charged, because it was expensive to compute.
                 reply, size = ReadReply(read.nonce, height, b"" if problem else answer, problem), len(answer)
                 self._keep(identity, reply, size)
             room -= size

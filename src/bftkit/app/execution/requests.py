@@ -1,9 +1,9 @@
-"""Requests that clients sign, and replies of replicas.
+"""Signed client requests and the replicas' replies.
 
-A client opens a session with an ordered request; the id of the session is the place of that request in the log (height,
-index). Commands have sequence numbers from 1 within their session, and an envelope carries a run of them under one
-signature. Each sequence number executes at most once, and exactly once if the client repeats the envelope until it has
-an answer.
+A client opens a session with an ordered request; the id of the session is the position of that request in the log
+(height, index). Commands have sequence numbers from 1 within their session, and an envelope carries a run of them under
+one signature. Each sequence number executes at most once, and exactly once if the client repeats the envelope until it
+has an answer.
 
 A read changes nothing, so it may run more than once and needs no session.
 """
@@ -27,10 +27,10 @@ NONCE_BYTES = 16
 """Length of the nonces in client requests."""
 
 MAX_HOLDER_BYTES = 256
-"""Maximum length of the holder of a session."""
+"""Maximum length of a session holder's name."""
 
 LAST_SEQUENCE = LARGEST_NUMBER // 2
-"""Highest sequence number with which an envelope may begin. Its end is then still a `Number`, as the state needs."""
+"""Highest sequence number at which an envelope may start, chosen so that its last one still fits in a `Number`."""
 
 Nonce = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
 Holder = Annotated[bytes, Meta(max_length=MAX_HOLDER_BYTES)]
@@ -40,8 +40,11 @@ SessionId = tuple[Number, Number]
 """Height of the batch that opened the session, and the request's index in it."""
 
 OBSERVERS_HOLDER = b"(observers)"
-"""The holder of all sessions that are opened through observers. A member cannot know the certificate of such a client,
-and an observer must not fill the share of another name. No certificate has this one."""
+"""The holder of all sessions opened through observers.
+
+A member cannot see the certificates of these clients, and an observer must not consume another holder's share. No
+certificate has this name.
+"""
 
 
 class ClientRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -55,15 +58,17 @@ class OpenSession(ClientRequest, frozen=True, tag=0):
     public_key: PublicKey
     """Ed25519 key that identifies the client."""
     nonce: Nonce
-    """16 random bytes. Another nonce opens another session."""
+    """16 random bytes. A different nonce opens a different session."""
     signature: Signature
     holder: Holder = b""
-    """The name in the client's certificate, in whose share the session counts. The member that takes the request
-    compares it with the connection."""
+    """The name in the client's certificate, whose share the session counts against.
+
+    The receiving member verifies this name against the connection.
+    """
 
 
 class CloseSession(ClientRequest, frozen=True, tag=3):
-    """Remove all that the state holds of the sessions with this key and nonce. The client never uses them again."""
+    """Delete the session and tombstones with this key and nonce. The client must not use them again."""
 
     public_key: PublicKey
     nonce: Nonce
@@ -71,7 +76,7 @@ class CloseSession(ClientRequest, frozen=True, tag=3):
 
 
 class SignedCommands(ClientRequest, frozen=True, tag=1):
-    """An envelope: a run of commands of one session, under one signature."""
+    """An envelope: consecutive commands from one session, covered by a single signature."""
 
     session: SessionId
     first: Annotated[int, Meta(ge=1, le=LAST_SEQUENCE)]
@@ -85,12 +90,12 @@ class SignedCommands(ClientRequest, frozen=True, tag=1):
 
 
 class ReadRequest(ClientRequest, frozen=True, tag=2):
-    """Read the application's state after everything up to this place in the log."""
+    """Query the application's state as of this request's position in the log."""
 
     public_key: PublicKey
     """Ed25519 key of the client that receives the answer."""
     nonce: Nonce
-    """16 random bytes, new for each read, which identify it."""
+    """16 random bytes that uniquely identify the read."""
     request: Payload | None
     """Argument for the application's `query`. None for a barrier: its answer is the last height at which a session
     was used, in decimal digits. No later command has changed the state."""
@@ -105,13 +110,13 @@ class RefusalCode(IntEnum):
     """Why a replica refuses a request. The numbers are part of the protocol with clients."""
 
     INVALID = 0
-    """No replica will ever serve the request: its form, size or signature is wrong, or it cannot have an answer."""
+    """No replica will ever serve the request: it is malformed, badly signed, or cannot be answered."""
     UNCHECKABLE = 1
-    """The state machine's `check` raised another exception than `Rejected`."""
+    """The state machine's `check` raised an exception other than `Rejected`."""
     EXECUTED = 2
     """The commands were executed before, and their client has acknowledged the results."""
     READS_ARE_ORDERED = 3
-    """The replica cannot find out whether its own state is recent: the read must go through the log."""
+    """The replica cannot confirm that its state is current, so the read must go through the log."""
     OVERLOADED = 4
     """The replica has too much work."""
     UNAVAILABLE = 5
@@ -121,25 +126,25 @@ class RefusalCode(IntEnum):
     SESSION_NOT_OPEN_YET = 7
     """The replica has not yet executed the batch that opens the session."""
     STALLED = 8
-    """The event loop of the node is blocked, and another thread answers in its place."""
+    """The node's event loop is blocked, so the watchdog thread replied instead."""
     NO_ANSWER = 9
-    """Made by the client: the replica has not answered in time."""
+    """Generated by the client: the replica did not answer in time."""
     NOT_DIALLED = 10
-    """Made by the client: it could not even connect to the replica's port."""
+    """Generated by the client: connecting to the replica failed."""
     STILL_READING = 11
-    """No refusal: the state machine is busy with this query or an earlier one, and the answer will follow."""
+    """A progress notice rather than a refusal: the query is queued or running, and its answer will follow."""
     EVICTED = 14
     """The session was evicted, and none of the commands was executed in it or ever will be."""
     TOO_LONG = 15
     """The request is longer than the limits of the replica's epoch allow."""
     REVOKED = 16
-    """Made by the client: the replica refuses its certificate, which the operators have revoked."""
+    """Generated by the client: the replica refused the client's revoked certificate."""
     CHECKED = 17
-    """A check of the application refuses a command in the present state. It may have passed in an earlier one."""
+    """An application check rejected a command in the current state. The same check may have passed earlier."""
 
 
 class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The reason of a refusal: programs decide by `code`, people read `text`."""
+    """Why a request was refused, as a machine-readable `code` and a human-readable `text`."""
 
     code: RefusalCode
     text: Text
@@ -150,26 +155,26 @@ class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
     @classmethod
     def invalid(cls, text: str) -> "Reason":
-        """Return a reason for which no replica will ever serve a request."""
+        """Return a permanent refusal reason: no replica will ever serve the request."""
         return cls(RefusalCode.INVALID, text)
 
     @classmethod
     def unavailable(cls, text: str) -> "Reason":
-        """Return a reason for which this replica cannot serve a request now."""
+        """Return a temporary refusal reason: this replica cannot serve the request right now."""
         return cls(RefusalCode.UNAVAILABLE, text)
 
     @classmethod
     def too_long(cls, what: str, size: int, limits: Limits, setting: str = "max_command_bytes") -> "Reason":
-        """Return the reason for which a request is refused that exceeds a limit."""
+        """Return the refusal reason for a request that exceeds a size limit."""
         return cls(RefusalCode.TOO_LONG, excess(what, size, limits, setting))
 
     @property
     def is_temporary(self) -> bool:
-        """Return whether another replica, or this one later, may serve the same request."""
+        """Return whether a retry, on this replica or another, may succeed."""
         return self.code not in _FINAL
 
 
-# An unknown session is not among them: the replica may lag behind the one that opened it.
+# UNKNOWN_SESSION is not final: the replica may lag behind the one that opened the session.
 _FINAL = (
     RefusalCode.INVALID,
     RefusalCode.TOO_LONG,
@@ -199,7 +204,7 @@ class SessionOpened(ReplyMessage, frozen=True, tag=0):
 
 
 class SessionClosed(ReplyMessage, frozen=True, tag=5):
-    """The state holds nothing any more of the sessions that a `CloseSession` request named."""
+    """Confirms that the sessions named by a `CloseSession` request were deleted."""
 
     nonce: Nonce
 
@@ -218,12 +223,12 @@ class CommandFailure(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
         return self.kind or "Rejected"
 
     def __len__(self) -> int:
-        """Return an upper bound of the encoded length, as results are counted in bytes."""
+        """Return an upper bound on the encoded size, for the session's result budget."""
         return 4 * (len(self.kind) + len(self.reason)) + 8
 
 
 Result = Annotated[bytes, Meta(max_length=MAX_RESULT_BYTES)] | CommandFailure
-"""What the execution of one command returns."""
+"""The outcome of one command: its return value or a failure."""
 
 Results = Annotated[tuple[Result, ...], Meta(max_length=MAX_ENVELOPE_COMMANDS)]
 """The results of one envelope."""
@@ -232,8 +237,8 @@ Results = Annotated[tuple[Result, ...], Meta(max_length=MAX_ENVELOPE_COMMANDS)]
 class Reply(ReplyMessage, frozen=True, tag=1):
     """Results of an envelope, and the height of the batch in which it was executed.
 
-    There are fewer than `count`, and at least one, if they have reached the session's budget. The client then sends the
-    other commands in an envelope of their own, under the same sequences.
+    If the session's result budget ran out, there are fewer than `count` results, but at least one. The client then
+    resends the remaining commands in a new envelope with their original sequence numbers.
     """
 
     session: SessionId
@@ -244,20 +249,20 @@ class Reply(ReplyMessage, frozen=True, tag=1):
 
 
 class Deferred(ReplyMessage, frozen=True, tag=7):
-    """No command of an envelope was executed this time: the client must acknowledge earlier results first.
+    """The envelope was not executed, because the client must first acknowledge earlier results.
 
-    It then signs the envelope again. A copy of the old one may still be executed in place of that.
+    The client then signs and sends the envelope again. A delayed copy of the original may still execute instead.
     """
 
     session: SessionId
     first: Number
     count: Number
     acknowledged: Number
-    """That of the envelope, so that the client can ignore what replicas say about an older copy."""
+    """The envelope's `acknowledged` value, which lets the client ignore replies to an older copy."""
 
 
 class Refusal(ReplyMessage, frozen=True, tag=2):
-    """The replicated state refuses these commands for good: this request will never execute."""
+    """A permanent refusal by the replicated state: this request will never execute."""
 
     session: SessionId
     first: Number
@@ -289,14 +294,14 @@ class ReadReply(ReplyMessage, frozen=True, tag=4):
 
     nonce: Nonce
     height: Number
-    """Height of the state that was read: the last one of the position at which the read was ordered."""
+    """Height of the state that was read, which is the last height at the read's log position."""
     answer: Result
     problem: Reason | None = None
     """Why there is no answer, equal on every replica; None if there is one."""
 
 
 MAX_REQUESTS = 1_024
-"""Most requests in one batch. Each has a signature, so this bounds the work that one batch causes."""
+"""Maximum number of requests in a batch. This bounds the signature verification work per batch."""
 
 
 def missing_session_problem(session: SessionId, executed: int) -> Reason:
@@ -376,7 +381,7 @@ def request_claims(
 ) -> Iterator[SignedBytes]:
     """Yield the signatures to verify in requests, in the order of the requests.
 
-    Commands of a session that is not known have no signer. Replicas refuse them for that reason alone.
+    Envelopes of unknown sessions are skipped: their signer is unknown, and replicas refuse them anyway.
     """
     for request in requests:
         signer = owner_of(request.session) if isinstance(request, SignedCommands) else request.public_key
@@ -412,7 +417,8 @@ def open_batch(blob: bytes | memoryview, count: int, *, reads: bool = False) -> 
     batch of `reads` must hold nothing else, and no other batch may hold one. All replicas must agree on that, because
     the batch is ordered already.
     """
-    # Deep nesting may fail in either of the two decoders, depending on the interpreter. So both void the whole batch.
+    # Deep nesting may fail in either of the two decoders, depending on the interpreter. So a failure in either
+    # invalidates the whole batch.
     try:
         requests = decode_batch(blob)
         commands = [
@@ -428,7 +434,7 @@ def open_batch(blob: bytes | memoryview, count: int, *, reads: bool = False) -> 
 
 def length_problem(envelope: SignedCommands, commands: list[bytes], limits: Limits) -> Reason | None:
     """Return the reason to refuse an envelope if one of its decoded commands is too long, else None."""
-    # Most envelopes are so short as a whole that their commands need not be looked at.
+    # Fast path: if the whole envelope is within the limit, so is every command.
     if len(envelope.commands) <= limits.max_command_bytes:
         return None
     longest = max(map(len, commands), default=0)

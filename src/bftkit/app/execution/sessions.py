@@ -1,17 +1,17 @@
 """Client sessions, which make each command execute at most once.
 
-The executor passes each envelope through four calls: `SessionTable.admit` decides whether to execute it, `begin` takes
-its acknowledgement, `room` says how many bytes of results it may add, and `finish` marks the sequences that were
-executed and stores their results for a repeated request.
+The executor passes each envelope through four calls: `SessionTable.admit` decides whether to execute it, `begin`
+applies its acknowledgement, `room` returns how many bytes of results it may add, and `finish` marks the sequences that
+were executed and stores their results for a repeated request.
 
-A result stays until its client acknowledges it. So the budget for results stops commands before they run, and the
-client sends them again (decision 0069).
+Results are kept until the client acknowledges them. When the result budget is exhausted, commands are deferred before
+they run, and the client sends them again (decision 0069).
 
 The table is part of the replicated state, so every rule here depends on the log alone. Memory is bounded by the number
 of sessions, by a window of sequences in each session, and by a budget for stored results.
 
-A session that its client closes leaves nothing. One that is evicted leaves a *tombstone*, which proves that its later
-sequences never ran, so that the client may send those commands in another session (decision 0070).
+A closed session is deleted entirely. An evicted session leaves a *tombstone*, which proves that its later sequences
+never ran, so that the client may send those commands in another session (decision 0070).
 """
 
 from bisect import insort
@@ -42,42 +42,47 @@ from bftkit.core.ids import PUBLIC_KEY_BYTES, canonical
 from bftkit.core.limits import HIGHEST
 
 TAG_BYTES = 8
-"""Length of the end that all nonces of one client share. Members route replies by it; it is not part of any rule."""
+"""Length of the suffix shared by all of a client's nonces. It is used only to route replies."""
 
 
 LEAST_TOMBSTONES = 10_000
-"""The table keeps as many tombstones as sessions, and at least this many."""
+"""Minimum tombstone capacity. The table keeps up to `max_sessions` tombstones if that is larger."""
 
 _MARK: SessionId = (0, 0)
-"""Id of the stored entry that is no session. It keeps `SessionTable.last_height` when a session leaves nothing."""
+"""Id of the sentinel entry that preserves `SessionTable.last_height` when sessions are deleted."""
 
 RESULT_OVERHEAD_BYTES = 8
-"""What a result counts beyond its length. Otherwise any number of empty results would fit into the budget."""
+"""Bytes charged per result in addition to its length, so that empty results also consume the budget."""
 
 BLOCK_RESULT_BYTES = 16 * 1024 * 1024
-"""Length of a block's results from which on each further envelope runs one command only. The budgets of sessions do
-not limit a block: a client can open many, and acknowledge results before they exist."""
+"""Result budget of a block. Once it is used up, each remaining envelope runs only one command.
+
+Session budgets alone do not bound a block: a client can open many sessions and acknowledge results in advance.
+"""
 
 INLINE_BYTES = 16 * 1024
-"""Most bytes of results that are encoded and hashed with their session. Beyond that, each envelope has a row and a
-digest of its own, so that a small request does not make replicas process all earlier results again."""
+"""Maximum size of the results that are stored and hashed inline with their session.
+
+Above this size each envelope gets its own row and digest, so that a small request cannot force replicas to rehash all
+earlier results.
+"""
 
 INLINE_ENVELOPES = 64
-"""The same limit for the number of envelopes. It bounds the rows that change when a session crosses either limit."""
+"""Maximum number of envelopes stored inline. This bounds the rows rewritten when a session crosses an inline limit."""
 
 RowKey = tuple[int, ...]
 """The id of a session, followed by the first sequence if the row holds the results of one envelope."""
 
 
-# These Structs are encoded in snapshots and hashed for the sessions root. Another order of fields would give this
-# version other roots than the rest of its group.
+# These Structs are encoded in snapshots and hashed into the sessions root. Do not reorder their fields: the roots would
+# differ from those of members that run other releases.
 class _Kept(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """An executed envelope whose results the client has not acknowledged."""
 
     count: Number
     height: Number
     results: Results
-    """Those of its first commands, or of all."""
+    """The results of the executed commands, which may be only a prefix of the envelope."""
 
 
 class Session(msgspec.Struct, array_like=True):
@@ -95,17 +100,20 @@ class Session(msgspec.Struct, array_like=True):
     kept: dict[int, _Kept] = {}
     """Executed envelopes above `low`, by their first sequence."""
     kept_bytes: int = 0
-    """Length of all stored results."""
+    """Total size of the stored results."""
     deferred: int = 0
-    """The highest sequence that the budget has stopped. Until it is acknowledged, no envelope overtakes another."""
+    """Highest sequence number deferred by the budget. Until it is acknowledged, envelopes execute strictly in order."""
     holder: bytes = b""
-    """The name in the certificate of the client that opened it."""
+    """The certificate name of the client that opened the session."""
     is_evicted: bool = False
-    """Whether this is a tombstone. No sequence above `low` was executed then, and `last_height` is the eviction's."""
+    """Whether this entry is a tombstone.
+
+    If so, no sequence number above `low` was executed, and `last_height` is the height of the eviction.
+    """
     kept_order: list[int] = []
     """The keys of `kept`, ascending, so that an acknowledgement visits only what it removes. It is not stored."""
     kept_digests: dict[int, bytes] = {}
-    """The digests of `separate` at the last root. They are not stored."""
+    """Cached digests of the `separate` envelopes from the last root computation. Not persisted."""
 
     @property
     def separate(self) -> dict[int, _Kept]:
@@ -114,7 +122,7 @@ class Session(msgspec.Struct, array_like=True):
 
 
 class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """A session as a snapshot holds it."""
+    """The serialized form of a session."""
 
     id: SessionId
     public_key: Annotated[bytes, Meta(max_length=PUBLIC_KEY_BYTES)]
@@ -132,7 +140,7 @@ class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True
 _MAX_ENTRIES = 2 * HIGHEST["max_sessions"] + 1  # sessions, tombstones and the mark
 _stored = msgspec.msgpack.Decoder(Annotated[list[_StoredSession], Meta(max_length=_MAX_ENTRIES)])
 _ResultsRow = Annotated[dict[Literal["results"], tuple[SessionId, Number, _Kept]], Meta(max_length=1)]
-"""The row of one envelope. It is a map, by which the decoder tells it from the row of a session."""
+"""The stored results of one envelope. Encoded as a map so that the decoder can distinguish it from a session row."""
 _stored_row = msgspec.msgpack.Decoder(_StoredSession | _ResultsRow)
 
 
@@ -143,13 +151,13 @@ class SessionTable:
         self._limits = limits
         self._sessions: dict[SessionId, Session] = {}
         self._tombstones: dict[SessionId, Session] = {}
-        # By key and nonce of the request that opened them, the oldest first. Only the last one can be open.
+        # Session ids by client key and nonce, oldest first. Only the newest session can still be open.
         self._by_key: dict[tuple[bytes, bytes], dict[SessionId, None]] = {}
         self._digests: dict[SessionId, bytes] = {}
-        # None unless the application has a database: only that needs to know which sessions changed.
+        # Changes are tracked only if the state is kept in a database.
         self._changed: dict[SessionId, None] | None = None
         self._written: dict[SessionId, dict[int, _Kept]] = {}
-        """The envelopes that have a row of their own in that database."""
+        """The envelopes that currently have their own database row."""
         self._block_room = BLOCK_RESULT_BYTES
         self._eviction = EvictionOrder[Session](limits.max_sessions)
         self._forgetting = EvictionOrder[Session](self._most_tombstones)
@@ -162,7 +170,7 @@ class SessionTable:
         return max(LEAST_TOMBSTONES, self._limits.max_sessions)
 
     def use_limits(self, limits: Limits) -> None:
-        """Apply the limits of another epoch."""
+        """Apply the limits of a new epoch."""
         self._limits = limits
         self._eviction = EvictionOrder(limits.max_sessions, self._sessions.values())
         self._forgetting = EvictionOrder(self._most_tombstones, self._tombstones.values())
@@ -182,16 +190,16 @@ class SessionTable:
         return self._tombstones.get(session)
 
     def owner_of(self, session: SessionId) -> bytes | None:
-        """Return the key that opened a session, or None if not even a tombstone is here. Other threads may call it."""
+        """Return the public key of an open or evicted session, or None if it is unknown. Thread-safe."""
         # In this order, because the executor's thread may evict the session at any time.
         known = self._sessions.get(session) or self._tombstones.get(session)
         return None if known is None else known.public_key
 
     def open(self, public_key: bytes, nonce: bytes, height: int, index: int, holder: bytes = b"") -> Session:
-        """Open a session, or return the open one of the same key and nonce. No envelope may be half executed.
+        """Open a session, or return the open session with the same key and nonce.
 
-        Height and index of the request in the log become the session's id. So no id returns, and an envelope of an
-        earlier session never runs in a later one.
+        Must not be called while an envelope is executing. The session id is the request's height and index, so ids are
+        never reused and an old session's envelope can never run in a new session.
         """
         # A client repeats its request until it has an answer, so the request may be ordered more than once.
         ids = self._by_key.setdefault((public_key, nonce), {})
@@ -244,12 +252,12 @@ class SessionTable:
         self._touch(session.id)
 
     def refuse_evicted(self, tombstone: Session, first: int, count: int) -> Refusal:
-        """Return the answer to a run of sequences of an evicted session: `EVICTED` only if none was executed."""
+        """Refuse an envelope of an evicted session. The reason is `EVICTED` only if none of its commands ran."""
         unknown = Reason(RefusalCode.UNKNOWN_SESSION, "the session was evicted, perhaps after these commands")
         return Refusal(tombstone.id, first, count, EVICTED if first > tombstone.low else unknown)
 
     def admit(self, session: Session, first: int, count: int, acknowledged: int) -> Reply | Refusal | None:
-        """Return None if a run of sequences must be executed now, else the reply or refusal to send instead."""
+        """Return None if an envelope should execute now; otherwise return its stored reply or a refusal."""
 
         def refuse(text: str, code: RefusalCode = RefusalCode.INVALID) -> Refusal:
             return Refusal(session.id, first, count, Reason(code, text))
@@ -272,7 +280,7 @@ class SessionTable:
         return None
 
     def begin(self, session: Session, first: int, acknowledged: int, height: int) -> None:
-        """Take the acknowledgement of an admitted envelope, before any command of its batch runs."""
+        """Apply an admitted envelope's acknowledgement. Call this before any command in the batch runs."""
         # A client cannot have the results of commands that it is only sending now.
         self._acknowledge(session, min(acknowledged, first - 1))
         self.last_height = session.last_height = height
@@ -280,7 +288,7 @@ class SessionTable:
         self._touch(session.id)
 
     def room(self, session: Session, first: int) -> int:
-        """Return the bytes of results from which on no further command of an envelope may run; 0 if none may."""
+        """Return an envelope's remaining result budget in bytes; 0 means that none of its commands may run."""
         room, before = self._limits.session_reply_bytes - session.kept_bytes, first - session.low - 1
         if room > self._block_room and room > 0:
             room = max(1, self._block_room)
@@ -309,8 +317,8 @@ class SessionTable:
         session.executed |= marks << before if before >= 0 else marks >> -before
         size, budget = _size(results), self._limits.session_reply_bytes
         self._block_room -= size
-        # `apply_batch` is not interrupted, so its results may fill several replies. Each is kept as that of the
-        # envelope in which the client will send its commands again.
+        # `apply_batch` cannot be interrupted, so its results may fill several replies. Store each part under the
+        # envelope that the client will use to resend the remaining commands.
         parts = [results] if size <= budget else _cut(results, budget)
         reply = Reply(session.id, first, count, height, parts[0])
         for part in parts:
@@ -323,7 +331,7 @@ class SessionTable:
         return reply
 
     def _acknowledge(self, session: Session, acknowledged: int) -> None:
-        """Raise `low` to the last sequence whose result the client has. It will never send the missing ones below."""
+        """Advance `low` and delete the acknowledged results. Unused sequence numbers up to `low` are abandoned."""
         if acknowledged <= session.low:
             return
         session.executed >>= acknowledged - session.low
@@ -386,11 +394,11 @@ class SessionTable:
         return canonical([_store(entries[session_id]) for session_id in sorted(entries)])
 
     def load(self, data: bytes | memoryview) -> None:
-        """Replace all sessions by those of a snapshot; raise `DECODE_ERRORS` if it is malformed."""
+        """Replace all sessions with those in a snapshot; raise `DECODE_ERRORS` if it is malformed."""
         self._load(_stored.decode(data))
 
     def load_each(self, data: Iterable[bytes]) -> None:
-        """Replace all sessions by the rows of `take_changed`; raise `DECODE_ERRORS` if one is malformed."""
+        """Replace all sessions with rows produced by `take_changed`; raise `DECODE_ERRORS` if a row is malformed."""
         rows = [_stored_row.decode(row) for row in data]
         stored = [row for row in rows if isinstance(row, _StoredSession)]
         by_id = {session.id: session for session in stored}
@@ -436,10 +444,10 @@ class SessionTable:
 
 
 def _are_distinct(stored: list[_StoredSession]) -> bool:
-    """Return whether ids are unique, and the pairs of key and nonce of open sessions too.
+    """Return whether session ids are unique and no two open sessions share a key and nonce.
 
-    The root would not reveal a duplicate: it covers only the last session of an id, while an invented one could still
-    serve its client.
+    The root would not reveal a duplicate: it covers only the last session with each id, yet a forged duplicate could
+    still serve its client.
     """
     openers = [(entry.public_key, entry.nonce) for entry in stored if not entry.is_evicted]
     return len({entry.id for entry in stored}) == len(stored) and len(set(openers)) == len(openers)
@@ -450,7 +458,7 @@ def _size(results: tuple[Result, ...]) -> int:
 
 
 def _cut(results: tuple[Result, ...], budget: int) -> list[tuple[Result, ...]]:
-    """Return the results in parts, each of which ends with the result that reaches the budget."""
+    """Split results into parts, ending each part as soon as it reaches `budget` bytes."""
     parts, start, size = [], 0, 0
     for end, result in enumerate(results, 1):
         size += len(result) + RESULT_OVERHEAD_BYTES

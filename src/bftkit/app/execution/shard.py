@@ -1,4 +1,4 @@
-"""Tell a state machine which group of a sharded cluster it is, and which keys belong to it."""
+"""Expose to a state machine which group of a sharded cluster it runs in and which keys that group owns."""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -11,7 +11,12 @@ from bftkit.errors import Rejected
 
 
 class Shard:
-    """One group of a cluster, as its application sees it: `shard()` returns it. It is equal on all its replicas."""
+    """The application's view of its group, as returned by `shard()`. It is identical on all replicas of the group.
+
+    Args:
+        group: The zero-based group number.
+        digests: The cluster digest of every group, or an empty tuple without sharding.
+    """
 
     def __init__(self, group: int = 0, digests: tuple[bytes, ...] = ()) -> None:
         self.group: int = group
@@ -19,52 +24,88 @@ class Shard:
         self.groups: int = len(digests) or 1
         """Number of groups in the cluster."""
         self.digests: tuple[bytes, ...] = digests
-        """Identifies the first members of each group, for `RowProof.verify`; empty without sharding."""
+        """Digests that identify each group's initial members, for `RowProof.verify`; empty without sharding."""
         self._router = ShardRouter(self.groups)
 
     @classmethod
     def of(cls, first: Genesis) -> Self:
-        """Return the group whose first epoch has this genesis."""
+        """Describe a group from its genesis.
+
+        Args:
+            first: The genesis of the group's first epoch.
+
+        Returns:
+            The group, or group 0 of 1 if the cluster is not sharded.
+        """
         return cls(first.config.group, first.groups) if first.groups else cls()
 
     def has_group(self, first: Genesis) -> bool:
-        """Return whether a first genesis, which may be forged, has the first members of one of the cluster's groups.
+        """Check whether an untrusted genesis belongs to one of this cluster's groups.
 
-        Its other settings need no comparison: every quorum has a correct member, which signs under no other genesis.
+        Comparing the initial members is sufficient: every quorum includes a correct member, which never signs for a
+        different genesis.
+
+        Args:
+            first: The claimed genesis of a group's first epoch.
+
+        Returns:
+            True if the genesis has the initial members of one of the groups.
         """
         return (
             first.groups == self.digests and not first.first_epoch_problem() and first.cluster_digest() in self.digests
         )
 
     def group_of(self, key: ShardKey) -> int:
-        """Return the group of a key, as `ShardRouter.group_of`."""
+        """Find the group that owns a key, like `ShardRouter.group_of`.
+
+        Args:
+            key: The shard key.
+
+        Returns:
+            The zero-based group number.
+        """
         return self._router.group_of(key)
 
     def owns(self, key: ShardKey) -> bool:
-        """Return whether a key belongs to this group."""
+        """Check whether a key belongs to this group.
+
+        Args:
+            key: The shard key.
+
+        Returns:
+            True if this group owns the key, which is always the case without sharding.
+        """
         return self.groups == 1 or self.group_of(key) == self.group
 
     def require(self, key: ShardKey) -> None:
-        """Raise Rejected unless a key belongs to this group."""
+        """Ensure that a key belongs to this group.
+
+        Args:
+            key: The shard key.
+
+        Raises:
+            Rejected: Another group owns the key.
+        """
         if not self.owns(key):
             raise Rejected(f"the key belongs to group {self.group_of(key)}, and this is group {self.group}")
 
 
 current_shard: ContextVar[Shard | None] = ContextVar("bftkit_shard", default=None)
-"""The group whose application runs; None without sharding."""
+"""The group whose application code is currently running, or None without sharding."""
 _WHOLE, _UNCHANGED = Shard(), nullcontext()
 
 
 def shard() -> Shard:
     """Return the group that runs this command, query, check, hook or genesis.
 
-    Without sharding, and in code that no node has called, that is group 0 of 1, which owns all keys.
+    Returns:
+        The current group. Without sharding, or outside a node, this is group 0 of 1, which owns all keys.
     """
     return current_shard.get() or _WHOLE
 
 
 def in_shard(own: Shard | None) -> AbstractContextManager[None]:
-    """Return the scope in which `shard` returns a group."""
+    """Return a context manager within which `shard` returns `own`."""
     return _UNCHANGED if own is None or own.groups == 1 else _entered(own)
 
 

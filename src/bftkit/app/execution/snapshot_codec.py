@@ -1,11 +1,11 @@
-"""Encode the replicated state as a stream of bytes, so that memory need not hold it as a whole.
+"""Encode the replicated state as a byte stream, so that it never has to fit in memory at once.
 
 ::
 
     length 8 | header | length 8 | part | length 8 | part | ...
 
-The header holds the library's own state, the parts are those of the state machine. The reader returns the parts as they
-were written, wherever the stream was cut into chunks in between.
+The header holds the library's state, and the parts hold the state machine's. The reader restores the original part
+boundaries regardless of how the stream was chunked in transit.
 """
 
 from collections.abc import Iterable, Iterator
@@ -49,10 +49,7 @@ class SnapshotStream:
 
 
 def checked_parts(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the parts of a state machine's state.
-
-    Raise ApplicationError if it raises or returns something else than bytes.
-    """
+    """Yield a state machine's snapshot parts; raise ApplicationError if reading fails or a part is not bytes."""
     try:
         for part in parts:
             if not isinstance(part, bytes):
@@ -65,7 +62,7 @@ def checked_parts(parts: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def open_image(stream: Iterable[bytes | memoryview]) -> tuple[SnapshotHeader, Iterator[bytes]]:
-    """Return the header of a stream and an iterator of the parts behind it, which reads the stream on demand.
+    """Return a snapshot stream's header and a lazy iterator over the parts that follow it.
 
     Both this function and the iterator raise StorageError if the stream is malformed or ends too early.
     """
@@ -80,7 +77,7 @@ def open_image(stream: Iterable[bytes | memoryview]) -> tuple[SnapshotHeader, It
 
 
 class _Reader:
-    """Splits a stream into its parts, wherever the stream is cut."""
+    """Reassembles length-prefixed parts from arbitrarily sized chunks."""
 
     def __init__(self, stream: Iterable[bytes | memoryview]) -> None:
         self._stream = iter(stream)
@@ -98,7 +95,7 @@ class _Reader:
         return self._take(length)
 
     def _fill(self, length: int) -> bool:
-        """Read until `length` bytes are buffered; return False if the stream ends before."""
+        """Read until `length` bytes are buffered; return False if the stream ends first."""
         while len(self._buffer) < length:
             piece = next(self._stream, None)
             if piece is None:

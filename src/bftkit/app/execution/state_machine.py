@@ -1,8 +1,8 @@
 """The interface of the application: the state machine that users write and bftkit replicates.
 
-Most applications are a typed class, see `bftkit.Replicated`. The protocols here are for those that work with bytes.
-`StateMachine` is all that a small one needs. `LargeStateMachine` adds snapshots in parts, and `DurableStateMachine` a
-database that the application owns.
+Most applications are typed classes; see `bftkit.Replicated`. The protocols here are for applications that work with raw
+bytes. `StateMachine` is all that a small application needs. `LargeStateMachine` adds snapshots in parts, and
+`DurableStateMachine` a database that the application owns.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -20,27 +20,28 @@ class StateMachine(Protocol):
     These methods are optional. The node finds them by name:
 
     - `apply_batch(commands: Sequence[bytes]) -> Iterator[bytes]` is a faster `apply` for successive commands of one
-      client: a generator that yields one result after the other. Where it raises, that command has failed, and it is
-      called again with the rest.
+      client: a generator that yields one result per command. If it raises, the current command fails, and the method is
+      called again with the remaining commands.
     - `state_root() -> bytes` returns a digest of the state, 32 bytes. The node calls it after `apply`, at each
-      checkpoint. Without it, the node hashes a whole snapshot at each checkpoint, which is slow for a large state.
-      With it, a lagging replica needs a snapshot that f + 1 members have taken alike.
+      checkpoint. Without it, the node hashes a whole snapshot at each checkpoint, which is slow for a large state. With
+      it, a lagging replica needs identical snapshots from f + 1 members.
     - `query(request: bytes) -> bytes` answers a read. It must not change the state, and its answer must depend on the
       state and the request alone: clients compare the answers of several replicas.
     - `check(command: bytes) -> None` raises `bftkit.Rejected` to refuse a command before it is ordered. The replica
       that receives the command from its client calls it, on another thread, while `apply` may be running. So it must
-      look at the command alone, and read no state that changes. What depends on the state is for `check_state`.
-    - `check_state(command: bytes) -> None` refuses a command likewise, by the last executed state. It runs as `query`
-      does, between commands, and must not change the state; it has `bftkit.caller()`. Any exception refuses the
-      command, and stops no node. This is `@name.check` of a typed class, and costs a trip to the thread of `apply`.
+      look at the command alone, and read no state that changes. Use `check_state` for checks that depend on the state.
+    - `check_state(command: bytes) -> None` also refuses commands, but based on the last executed state. It runs as
+      `query` does, between commands, and must not change the state; it may call `bftkit.caller()`. Any exception
+      refuses the command without stopping the node. This is the equivalent of `@name.check` in a typed class, and costs
+      a round trip to the thread that runs `apply`.
     - `next_due() -> datetime | None` returns the time of the first timer in the state, and `on_time()` runs before the
-      commands of each block whose `bftkit.now()` has reached it. The group makes such a block also if it is idle.
-      `on_time` should do a bounded amount of work: further blocks follow while `next_due` is not in the future.
-    - `end_of_block()` runs after the commands of each block. It and `on_time` have no caller. The node logs what they
-      raise and goes on, except for the exceptions that stop it in `apply` too; their changes stay.
+      commands of each block whose `bftkit.now()` has reached it. The group creates such a block even if it is idle.
+      `on_time` should do a bounded amount of work: more blocks follow while `next_due` is not in the future.
+    - `end_of_block()` runs after the commands of each block. Neither this method nor `on_time` has a caller. The node
+      logs their exceptions and continues without rolling back, unless the exception would be fatal in `apply`.
     - `on_change(outcome)` and `on_evidence(evidence)` are like `end_of_block`, but run first in their block: see the
-      decorators of these names. A command or hook that raises has requested no change of the group. In `apply_batch`, a
-      request belongs to the first command whose result is not yielded yet.
+      decorators of these names. If a command or hook raises, its reconfiguration requests are discarded. In
+      `apply_batch`, a request belongs to the first command whose result is not yielded yet.
     - `genesis(arguments: dict[str, Any]) -> None` builds the state with which a new cluster starts, from the table
       `[genesis_arguments]` of the genesis file. The node calls it when it has neither a snapshot nor a commit of the
       state machine, before it executes the log from its beginning. If it raises, the node does not start.
@@ -48,26 +49,33 @@ class StateMachine(Protocol):
       After a divergence, the node uses them to name the parts that differ.
 
     A class attribute `application_name = "bank"` declares the name by which the cluster and its backups know the
-    application. Without it, that is the name of the class.
+    application. The default is the class name.
 
-    A check saves work but protects nothing: a Byzantine member may have a refused command ordered all the same. No
-    replica checks it again then, so `apply` must refuse such commands too.
+    Checks are an optimization, not a security boundary: a Byzantine member can get a refused command ordered anyway.
+    Ordered commands are not checked again, so `apply` must refuse such commands too.
     """
 
     def apply(self, command: bytes) -> bytes:
-        """Execute a command; return its result, which the client receives.
+        """Execute a command.
 
-        Every replica executes the same commands in the same order. After a restart it executes those since the snapshot
-        that it restored again.
+        Every replica executes the same commands in the same order. After a restart, a replica replays the commands that
+        follow its snapshot. This method must therefore be deterministic: no clock, randomness, I/O or iteration over
+        sets.
 
-        The method must be deterministic: no clock, no randomness, no I/O, no iteration over sets. What it raises is the
-        result of the command, equal on every replica: `bftkit.Rejected` with its reason, any other exception as
-        `bftkit.CommandFailed` with the name of its type. What it had changed before it raised stays changed. The
-        same holds if the result is longer than `max_result_bytes`: the client gets `CommandFailed` of the kind
-        "ResultTooLarge" in its place.
+        An exception becomes the command's result on every replica. The client receives `bftkit.Rejected` with its
+        reason, or `bftkit.CommandFailed` with the type name of any other exception. A result longer than
+        `max_result_bytes` becomes a `CommandFailed` of kind "ResultTooLarge". State changes are not rolled back in any
+        of these cases.
 
-        Only an exception that may concern this machine alone stops the node: `MemoryError`, an `OSError` with `errno`
-        set, and what is no `Exception`, such as `SystemExit`. Raise such an `OSError` if a database of your own fails.
+        The node stops only on exceptions that may be specific to this machine: `MemoryError`, an `OSError` with `errno`
+        set, and anything that is not an `Exception`, such as `SystemExit`. Raise such an `OSError` if your own database
+        fails.
+
+        Args:
+            command: The bytes that the client submitted.
+
+        Returns:
+            The result to send to the client.
         """
         ...
 
@@ -77,16 +85,22 @@ class StateMachine(Protocol):
         The node calls this between two calls of `apply`, at some checkpoints. It stores the bytes on disk and sends
         them to replicas that lag too far behind. Replicas with equal states must return equal bytes. An exception stops
         the replica.
+
+        Returns:
+            The encoded state, in the format that `restore` accepts.
         """
         ...
 
     def restore(self, data: bytes) -> None:
-        """Replace the whole state by a snapshot that this or another replica made.
+        """Replace the whole state with a snapshot that this or another replica made.
 
         The node calls this at start, if there is a snapshot on its disk, and whenever it fetched one from a peer.
 
         The node passes only bytes that a correct member has produced: a checkpoint certifies them, or f + 1 members
-        offer them. If this method raises for a fetched snapshot, the node calls it again with the state from before.
+        offer them. If this method raises for a fetched snapshot, the node calls it again with the previous state.
+
+        Args:
+            data: The bytes returned by `snapshot`.
         """
         ...
 
@@ -108,14 +122,21 @@ class LargeStateMachine(StateMachine, Protocol):
 
         Replicas that executed the same commands must return equal parts. Only then can a lagging replica fetch one
         snapshot from several of them.
+
+        Returns:
+            The snapshot parts, in order.
         """
         ...
 
     def restore_parts(self, parts: Iterable[bytes]) -> None:
-        """Replace the whole state by these parts, which arrive as `snapshot_parts` returned them.
+        """Replace the whole state with a snapshot given in parts.
 
-        As with `restore`, a peer may have made up the parts. Reading them may also raise an exception, for example if
-        the disk fails; let it pass through. After an exception the node calls `restore_parts` again with another state.
+        Treat the parts as untrusted, because they may come from a peer. Iterating over them may raise, for example on a
+        disk error; let that exception propagate. After an exception, the node calls this method again with another
+        state.
+
+        Args:
+            parts: The parts, with the same order and boundaries as `snapshot_parts` returned.
         """
         ...
 
@@ -124,36 +145,40 @@ class LargeStateMachine(StateMachine, Protocol):
 class DurableStateMachine(StateMachine, Protocol):
     """A state machine that stores its state in a database of its own.
 
-    Its node restores no snapshot at start and applies no committed batch again: it continues from the last commit. For
-    this, data of the node, such as the client sessions, must be of the same moment as the state. The node passes this
-    data to `commit` as notes. Write both in one transaction; otherwise a crash may execute a command twice.
+    At startup the node resumes from the last commit instead of restoring a snapshot and replaying the log. This
+    requires the node's own data, such as the client sessions, to be consistent with the state. The node passes that
+    data to `commit` as notes. Write the notes and the state in one transaction; otherwise a command may execute twice
+    after a crash.
 
     `snapshot` and `restore` are still needed, for replicas that fetch the state from others. A restored state becomes
     durable with the next `commit`, like the changes of `apply`.
     """
 
     def commit(self, height: int, notes: Mapping[str, bytes | None]) -> None:
-        """Make all changes since the last commit durable, together with these notes, in one transaction.
+        """Atomically persist the notes and all state changes since the last commit.
 
-        `height` is that of the last applied batch, for the application's own use. Store each note under its name, in
-        place of an earlier one; delete the note if its value is None. An exception stops the node, which continues from
-        the last commit when it starts again.
+        An exception stops the node, which resumes from the last commit when it restarts.
+
+        Args:
+            height: The height of the last applied batch, for the application's own use.
+            notes: The node's data by name. Insert or replace each note, or delete it if its value is None.
         """
         ...
 
     def last_commit(self) -> Mapping[str, bytes]:
-        """Return to the state of the last commit, and return all notes that were stored then.
+        """Roll back to the last commit. The node calls this once, at startup.
 
-        The node calls this once, at start. Return an empty mapping if there was no commit yet.
+        Returns:
+            All stored notes, or an empty mapping if nothing has been committed yet.
         """
         ...
 
 
 def application_name(application: object) -> str:
-    """Return the name by which a cluster and its backups know an application, given as an object or as its class.
+    """Return the name that identifies an application object or class in a cluster and its backups.
 
-    That is the declared name, or else the name of the class. A typed class has `__bftkit_name__`, which is None if it
-    declares no name, so that none of its fields is taken for one. A state machine of bytes has `application_name`.
+    This is the declared name, or else the class name. A bytes state machine declares `application_name`. A typed class
+    uses `__bftkit_name__` instead, so that one of its fields cannot be mistaken for the name.
     """
     attribute = "__bftkit_name__" if hasattr(application, "__bftkit_name__") else "application_name"
     declared = getattr(application, attribute, None)
@@ -163,7 +188,7 @@ def application_name(application: object) -> str:
 
 
 def application_class(machine: object) -> type:
-    """Return the class that the user has written: that of a state machine, or of the typed object in it."""
+    """Return the user's class, unwrapping the state machine adapter of a typed application."""
     kind: type = getattr(machine, "__bftkit_class__", type(machine))
     return kind
 
@@ -177,17 +202,17 @@ def supported_version(application: StateMachine) -> int:
 
 
 SCHEMA_QUERY = b"\xc1bftkit/schema"
-"""The query for the encoded schema in force. The answer is empty unless the application is typed."""
+"""The query that returns the encoded active schema. The answer is empty unless the application is typed."""
 
 
 class ReplicatedSchema(Protocol):
-    """The schema in the state of a typed application. The methods raise ConfigurationError if the program differs."""
+    """The schema stored in a typed state. All methods raise ConfigurationError if the program is incompatible."""
 
     def begin(self) -> None:
-        """Write the schema of the first state."""
+        """Write the initial schema."""
 
     def upgrade(self, data: bytes) -> None:
-        """Put an encoded schema in force."""
+        """Activate an encoded schema."""
 
     def check(self, read: Callable[[bytes], bytes | None]) -> object:
         """Compare the program with the schema of a state, whose rows `read` returns."""

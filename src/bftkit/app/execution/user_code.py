@@ -1,8 +1,8 @@
-"""Call the user's state machine, and turn what it raises into results.
+"""Call the user's state machine and convert its exceptions into results.
 
-All replicas execute the same command in the same state, so all of them see the same exception. It becomes the result of
-that command, and the group goes on. Only an exception that may belong to one machine alone stops a node: it has run out
-of memory, its disk has failed, or its program ends.
+All replicas execute the same command in the same state, so they all see the same exception. It becomes the command's
+result, and execution continues. A node stops only for exceptions that may be specific to its machine, such as memory
+exhaustion, disk failure or process exit.
 """
 
 import errno
@@ -37,24 +37,24 @@ A = TypeVar("A")
 T = TypeVar("T")
 
 MAX_REASON_CHARACTERS = 1_000
-"""Maximum length of the reason of a `Rejected`; the rest is cut off."""
+"""Maximum length of a rejection reason. Longer reasons are truncated."""
 
 MAX_PORTION = 256
-"""Most commands in one call of `apply_batch`: after a failure it is called again with the rest, which is copied."""
+"""Maximum number of commands per `apply_batch` call. This bounds the cost of copying the remainder after a failure."""
 
 NO_QUERIES = "the state machine answers no queries"
 
 HEADROOM = 850
-"""Calls that the state machine may nest before Python raises RecursionError."""
+"""Number of stack frames available to the state machine before Python raises RecursionError."""
 
 HIGHEST_LIMIT = 10_000
-"""Highest recursion limit of a program that runs a node: with more, each batch would take milliseconds."""
+"""Maximum supported recursion limit. With a higher limit, padding the stack would take milliseconds per batch."""
 
 CALLS_AROUND = 20
-"""More calls than lie between `near_fixed_depth` and an `at_fixed_depth` within it."""
+"""Upper bound on the stack frames between `near_fixed_depth` and a nested `at_fixed_depth`."""
 
 CALLS_OF_A_LOOP = 52
-"""More calls than lie between the start of a node's event loop and an `at_fixed_depth` on it."""
+"""Upper bound on the stack frames between a node's event loop entry point and `at_fixed_depth`."""
 
 _DECIMALS = Context(
     prec=28,
@@ -66,7 +66,7 @@ _DECIMALS = Context(
     flags=[],
     traps=[DivisionByZero, Overflow, InvalidOperation],
 )
-"""Python's usual rules for decimal numbers: the program around a node may have set others."""
+"""Python's default decimal context, pinned because the embedding program may have changed it."""
 
 _NO_GROUP = nullcontext()
 
@@ -75,27 +75,29 @@ SKIPPED = CommandFailure("Skipped")
 
 
 class FailedCall(msgspec.Struct, frozen=True):
-    """A command or query that raised an exception, for the log of the node."""
+    """A command or query that raised an exception, reported for logging."""
 
     height: int
     """Height of the command, or of the state that a query has read."""
     index: int | None
-    """Place among the commands that were executed at this height, from 0; hooks and scheduled commands count from -1
-    downwards. None for a query."""
+    """Zero-based index of the command in its block, or None for a query.
+
+    Hooks and scheduled commands count down from -1.
+    """
     error: BaseException
     is_check: bool = False
-    """Whether a check has raised it, and not a query."""
+    """Whether the exception came from a check rather than a query."""
 
 
 ClientRun = tuple[bytes, Sequence[bytes], int]
-"""The key of a client, successive commands of it, and the bytes of results from which on no further one may run."""
+"""A client's public key, its consecutive commands, and their result budget in bytes."""
 
 ReportFailure = Callable[[FailedCall], None]
-"""Is called with each failure, on the thread that executes commands."""
+"""Callback that receives each failure on the execution thread."""
 
 
 class CommandRunner:
-    """Executes commands on a state machine; returns one result for each, also for those that raise."""
+    """Executes commands on a state machine and produces one result per command, even if the command raises."""
 
     def __init__(
         self,
@@ -105,7 +107,7 @@ class CommandRunner:
         config: Callable[[], EpochConfig | None] = lambda: None,
         shard: Shard | None = None,
     ) -> None:
-        """`skip` holds height and index of commands that are not executed, and fail instead.
+        """Wrap a state machine. Commands whose (height, index) is in `skip` fail without being executed.
 
         `report` is called for exceptions other than `Rejected`, and for all exceptions of hooks. `config` returns the
         configuration that queries see, if the application governs.
@@ -122,11 +124,11 @@ class CommandRunner:
         self._shard = shard
         self.takes_evidence: bool = bool(self._hooks.on_evidence)
         self.group_calls: GroupCalls | None = None
-        """The requests that the last block has made; None if it had no `GroupView`."""
+        """The reconfiguration requests made in the last block, or None if that block had no `GroupView`."""
         self.hooks_run: int = 0
-        """How many hooks and scheduled commands the last block has called."""
+        """Number of hooks and scheduled commands run in the last block."""
         self.hook_failures: list[CommandFailure] = []
-        """What those of them have raised that failed."""
+        """Failures of the hooks and scheduled commands in the last block."""
         self._hook: int | None = None
         """Index of the hook that is being executed."""
         self.emitted: BlockEvents = BlockEvents(self._running_index)
@@ -136,7 +138,7 @@ class CommandRunner:
         return (self.running or (0, 0))[1]
 
     def next_due_ms(self) -> int | None:
-        """Return when the state machine wants its next block, or None; raises only errors of the database."""
+        """Return when the state machine next needs a block, or None. Only database errors propagate."""
         try:
             return self._hooks.next_due_ms()
         except StateFailure as failure:
@@ -170,9 +172,10 @@ class CommandRunner:
         results: list[Result],
         group: GroupView | None = None,
     ) -> None:
-        """Execute each run until it has used up its room, and append the results to an empty list; raises as `run`.
+        """Execute a block, stopping each run at its budget, and append the results to the empty list `results`.
 
-        `runs` is read one by one, so a generator finds the results of a run in the list before it yields the next.
+        `runs` is consumed lazily, so a generator can inspect one run's results before it yields the next run. Raise
+        ApplicationError if this node must stop.
         """
         self._progress, self.hooks_run, self.hook_failures = (header.height, results), 0, []
         if self.emitted.events:
@@ -262,7 +265,7 @@ class CommandRunner:
         results: list[Result],
     ) -> None:
         first, end = len(results), len(results) + len(commands)
-        # The room counts between two calls only: a generator may have executed more commands than it has yielded.
+        # Check the budget only between calls: a generator may have executed more commands than it has yielded.
         while (begin := len(results)) < end and room > 0:
             if (height, begin) in self.skip:
                 results.append(SKIPPED)
@@ -280,7 +283,7 @@ class CommandRunner:
                 if len(results) < until:
                     raise ValueError("apply_batch() has yielded fewer results than there are commands")
             except BaseException as error:
-                # The generator may also raise behind the last result. Then its command has failed.
+                # If the generator raises after its last result, the last command counts as failed.
                 del results[until - 1 :]
                 results.append(self._failure(error, height, len(results)))
             room -= sum(map(len, results[begin:])) + RESULT_OVERHEAD_BYTES * (len(results) - begin)
@@ -291,7 +294,10 @@ class CommandRunner:
         return self._failure(TypeError(f"apply_batch() must yield bytes, not {type(result).__name__}"), height, index)
 
     def _failure(self, error: BaseException, height: int, index: int) -> CommandFailure:
-        """Return an exception as a result; raise ApplicationError if this node must stop, or the database's error."""
+        """Convert an exception into a result.
+
+        Re-raise database errors, and raise ApplicationError for other fatal errors.
+        """
         if isinstance(error, StateFailure):
             raise error.error
         if is_local(error):
@@ -301,15 +307,15 @@ class CommandRunner:
         self.emitted.undo(index)
         if self.group_calls is not None:
             self.group_calls.undo(index)
-        # No client hears of a hook's refusal, so the log must.
+        # No client receives a hook's rejection, so log it.
         if index < 0 or not isinstance(error, Rejected):
             self._report(FailedCall(height, index, error))
         return failure_of(error)
 
     def query(self, request: bytes, height: int, check: Callable[[bytes], bytes] | None = None) -> Result:
-        """Return the answer to a query about the present state, after `height`; raises only errors of the database.
+        """Run a query against the current state, which is at `height`. Only database errors propagate.
 
-        `check` is called in place of the state machine's `query`.
+        If given, `check` is called instead of the state machine's `query`.
         """
         config = self._config()
         with _NO_GROUP if config is None else in_group(config), in_shard(self._shard):
@@ -337,7 +343,7 @@ class CommandRunner:
 
 
 def _within_limit(result: Result, limits: Limits) -> Result:
-    """Return what stands for a result that is too large. A typed class has undone such a command and raised."""
+    """Replace an oversized result with a failure. Typed classes reject such commands before this point."""
     if isinstance(result, CommandFailure):
         return result
     problem = excess("its result", len(result), limits, "max_result_bytes")
@@ -345,9 +351,9 @@ def _within_limit(result: Result, limits: Limits) -> Result:
 
 
 def is_local(error: BaseException) -> bool:
-    """Return whether an exception may belong to this machine alone, so that its node must stop."""
+    """Return whether an exception may be specific to this machine, in which case the node must stop."""
     errors = [error]
-    for each in errors:  # the list grows: a recursion could end at another depth on each replica
+    for each in errors:  # iterative, because recursion could overflow at different depths on different replicas
         if isinstance(each, BaseExceptionGroup):
             errors += each.exceptions
         elif (
@@ -361,8 +367,8 @@ def is_local(error: BaseException) -> bool:
 
 
 def failure_of(error: BaseException) -> CommandFailure:
-    """Return an exception as a result that is equal on every replica."""
-    # Not its text: that may hold an address in memory, or the order of a set.
+    """Convert an exception into a result that is identical on every replica."""
+    # Omit the message, which may contain a memory address or depend on set order.
     if isinstance(error, Rejected):
         try:
             reason = error.reason
@@ -374,7 +380,7 @@ def failure_of(error: BaseException) -> CommandFailure:
 
 
 def call(what: str, function: Callable[P, T], /, *arguments: P.args, **options: P.kwargs) -> T:
-    """Call a method of the state machine that must succeed; raise ApplicationError, beginning with `what`, if not."""
+    """Call a state machine method, wrapping any exception in an ApplicationError prefixed with `what`."""
     try:
         return at_fixed_depth(lambda _: function(*arguments, **options), None)
     except BaseException as error:
@@ -382,14 +388,14 @@ def call(what: str, function: Callable[P, T], /, *arguments: P.args, **options: 
 
 
 def call_in(context: CommandContext, function: Callable[[A], T], argument: A) -> T:
-    """Call a function outside a block as commands are called: in a context, and with their stack and decimals."""
+    """Call a function outside a block, in `context` and with the stack depth and decimal settings of a command."""
     with executing(b""), localcontext(_DECIMALS):
         set_context(context)
         return at_fixed_depth(function, argument)
 
 
 def shown(error: BaseException) -> str:
-    """Return the `repr` of an exception, or its type if users' code fails at that."""
+    """Return the `repr` of an exception, or its type name if `repr` raises."""
     try:
         return repr(error)
     except Exception:
@@ -397,7 +403,7 @@ def shown(error: BaseException) -> str:
 
 
 def missing_calls() -> int:
-    """Return how many calls the stack lacks, so that exactly `HEADROOM` more may be nested; negative if too deep."""
+    """Return how many frames to add so that exactly `HEADROOM` remain; negative if the stack is already too deep."""
     try:
         # The only exact way to learn the depth: Python counts some calls of C code too.
         sys.setrecursionlimit(1)
@@ -413,7 +419,7 @@ def has_stack_room() -> bool:
 
 
 def at_fixed_depth(function: Callable[[A], T], argument: A) -> T:
-    """Call a function so deep in the stack that a recursion in it ends at the same place on every replica.
+    """Call a function at a fixed stack depth, so that RecursionError occurs at the same point on every replica.
 
     Replicas run the state machine on an event loop or in a thread, at various depths. Without this, a recursive command
     could fail on one of them alone. `missing_calls` must not be negative. Raise ApplicationError if the program has
@@ -426,13 +432,13 @@ def at_fixed_depth(function: Callable[[A], T], argument: A) -> T:
 
 
 def near_fixed_depth(function: Callable[[A], T], argument: A, room: int = CALLS_AROUND) -> T:
-    """Call a function `room` calls above the fixed depth: each `at_fixed_depth` within it then costs a few only."""
+    """Call a function `room` frames short of the fixed depth, which makes nested `at_fixed_depth` calls cheap."""
     calls = missing_calls() - room
     return function(argument) if calls > HIGHEST_LIMIT else _descend(calls, function, argument)
 
 
 def run_near_fixed_depth(run_loop: Callable[[], T]) -> T:
-    """Run an event loop so deep in the stack that the commands which are executed on it need few further calls."""
+    """Run an event loop near the fixed stack depth, so that executing commands on it needs little stack padding."""
 
     def run(_: None) -> T:
         return run_loop()

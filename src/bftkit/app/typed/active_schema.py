@@ -1,7 +1,7 @@
-"""The schema in the replicated state, and a program that follows it (decision 0101).
+"""Bind a program to the active schema, which is stored in the replicated state (decision 0101).
 
-A program may be newer than the schema in force. Until the upgrade it decodes calls and encodes values with the wire
-types of that schema, so it agrees with the members that still run the old program.
+A program may be newer than the active schema. Until the upgrade, it decodes calls and encodes values with the active
+schema's wire types, so that it agrees with members that still run the old program.
 """
 
 import operator
@@ -34,16 +34,16 @@ from bftkit.errors import ConfigurationError, Rejected
 from bftkit.protocol.reconfig.change import MAX_SCHEMA_BYTES
 
 ReadRow = Callable[[bytes], bytes | None]
-"""Returns the encoded row of a key in some state, or None."""
+"""A function that returns the encoded row for a key, or None if there is no such row."""
 
 
 class Calls:
-    """Decodes calls of the commands, or of the queries, of one schema."""
+    """Decodes either the command calls or the query calls of one schema."""
 
     def __init__(self, name: str, procedures: Iterable[Procedure], kind: str) -> None:
         self.procedures: list[Procedure] = [each for each in procedures if each.schema.kind == kind]
         self.problem: str = f"{name} has no such {kind}, or it takes other arguments"
-        """Why a call is refused. Every replica gives the same reason, with any version of Python and msgspec."""
+        """The rejection reason for an undecodable call. It is independent of the Python and msgspec versions."""
         self._by_type: dict[Any, Procedure] = {}
         self._after_scan: dict[Procedure, Callable[[bytes], Any]] = {}
         """Decoders for calls with untyped arguments. `_decode` reads only the name of such a call."""
@@ -56,7 +56,7 @@ class Calls:
         self._decode = decoder_for(reduce(operator.or_, self._by_type), is_call=True) if self._by_type else None
 
     def restrict(self, procedure: Procedure, call: bytes) -> bytes:
-        """Return a call that the program has encoded, without the arguments and attributes that this schema lacks."""
+        """Strip from an encoded call the arguments and attributes that this schema does not define."""
         known = next((each for each in self.procedures if each.name == procedure.name), procedure)
         shape = known.schema.arguments
         if shape != procedure.schema.arguments:
@@ -66,7 +66,7 @@ class Calls:
         return call
 
     def decode(self, data: bytes) -> tuple[Procedure | None, Any]:
-        """Return the procedure that is called, and its arguments; None if the call is malformed."""
+        """Return the called procedure and its arguments, or (None, None) if the call is malformed."""
         if self._decode is None:
             return None, None
         try:
@@ -76,7 +76,7 @@ class Calls:
                 wire = self._after_scan[procedure](data)
             if procedure.has_decimals:
                 refuse_decimal_nan(wire)
-            # Not the client's bytes: classes differ in how they treat a missing tag or a repeated name.
+            # Decode the normalized form: classes differ in how they treat a missing tag or a duplicate name.
             return procedure, procedure.decode(dump(wire) if procedure.has_maps else data)
         except Exception as error:
             if is_local(error):
@@ -131,14 +131,14 @@ class Program:
         return Binding(schema, Calls(self.name, known, "command"), Calls(self.name, known, "query"), events)
 
     def require_compatible(self, procedure: Procedure) -> None:
-        """Raise Rejected if a method of another class has the name of one of this program, but another meaning."""
+        """Raise Rejected if `procedure` is incompatible with this program's method of the same name."""
         name, other = procedure.name, procedure.schema
         own = self.schema.methods.get(name, other)
         if found := method_conflicts(name, own, other):
             raise Rejected(f"{procedure.method.__qualname__} does not match the node's program: {'; '.join(found)}")
 
     def require_extends(self, schema: Schema, *, is_sharded: bool) -> None:
-        """Raise ConfigurationError, which names each difference, unless this program extends a schema."""
+        """Raise ConfigurationError, listing the differences, unless this program extends `schema`."""
         if found := list(differences(schema, self.schema, is_sharded=is_sharded)):
             raise ConfigurationError(
                 f"the program of {self.name} does not match the schema of its state, so it is older than the state or "
@@ -148,7 +148,7 @@ class Program:
 
 
 class ActiveSchema:
-    """Reads and writes the schema in the rows of one state machine. A state before its genesis has none."""
+    """Reads and writes the schema stored in a state machine's rows. There is no schema before genesis."""
 
     def __init__(self, program: Program, state: ObjectState, scheduled: Callable[[], Collection[str]]) -> None:
         """`scheduled` returns the names of the commands that timers will call."""
@@ -156,12 +156,12 @@ class ActiveSchema:
         self._state = state
         self._scheduled = scheduled
         self.first: bytes = canonical(program.schema.without_retired(in_use=program.fields))
-        """The encoded schema of the first state. A node that builds this state again sets it to the original one."""
+        """The encoded initial schema. A node that rebuilds the initial state sets this to the original schema."""
         self._binding = program.own
         self._generation: int | None = None
 
     def binding(self) -> Binding:
-        """Return the methods of the present state. Raises StateFailure if the program does not match its schema."""
+        """Return the program's binding to the active schema; raise StateFailure if they are incompatible."""
         if self._generation != self._state.rows.generation:
             self._state.run(self._bind, may_write=False)
         return self._binding
@@ -195,15 +195,15 @@ class ActiveSchema:
         try:
             self.program.require_extends(schema, is_sharded=shard().groups > 1)
         except ConfigurationError as error:
-            raise self._state.rows.fail(error) from None  # the program around the node must not read the rows either
+            raise self._state.rows.fail(error) from None  # the embedding program must not read the rows either
 
     def awaits_upgrade(self, name: str) -> bool:
-        """Return whether the program has a command that the next upgrade adds to the schema in force."""
+        """Return whether `name` is a command that will become available with the next upgrade."""
         own = self.program.schema.methods.get(name)
         return bool(own and own.kind == "command" and not own.is_retired and name not in self.binding().schema.methods)
 
     def encoded(self) -> bytes:
-        """Return the schema in force; empty if the state has none."""
+        """Return the encoded active schema, or empty bytes if the state has none."""
         return self._state.run_outside(self._state.read, SCHEMA_ROW) or b""
 
     def proposal(self) -> bytes:
@@ -216,11 +216,11 @@ class ActiveSchema:
         return schema.without_retired(in_use, self._state.run_outside(self._scheduled) if has_retired else ())
 
     def begin(self) -> None:
-        """Write the first schema; raises as `upgrade`."""
+        """Write the initial schema; raise ConfigurationError unless the program extends it."""
         self._write(decode_schema(self.first))
 
     def upgrade(self, data: bytes) -> None:
-        """Put an encoded schema in force; raise ConfigurationError unless the program extends it."""
+        """Activate an encoded schema; raise ConfigurationError unless the program extends it."""
         self._write(self._effective(decode_schema(data)))
 
     def _write(self, schema: Schema) -> None:

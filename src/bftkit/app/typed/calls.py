@@ -17,40 +17,71 @@ K = TypeVar("K")
 
 
 class HasResult(Protocol):
-    """A receipt, as far as calls need it."""
+    """The part of a receipt that typed calls use."""
 
     @property
     def result(self) -> bytes:
-        """What the state machine has returned."""
+        """The bytes returned by the state machine."""
         ...
 
 
 class TypedCalls(Routed, ABC):
-    """The methods `call`, `query_all` and `within`, for nodes and clients."""
+    """Mixin that provides `call`, `query_all` and `within` for nodes and clients."""
 
     @abstractmethod
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> HasResult:
-        """Submit one command, and return its receipt."""
+        """Submit one command and wait for its result.
+
+        Args:
+            command: The encoded command.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The command's receipt.
+        """
 
     @abstractmethod
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
-        """Return the answer of the state machine."""
+        """Query the state machine.
+
+        Args:
+            request: The encoded query.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The encoded answer.
+        """
 
     def within(self, seconds: float) -> "TypedCalls":
-        """Return the same with another timeout: ``await node.within(2).call(Bank.deposit, "eve", 5)``."""
+        """Override the timeout for calls: ``await node.within(2).call(Bank.deposit, "eve", 5)``.
+
+        Args:
+            seconds: The timeout, in seconds.
+
+        Returns:
+            A view of this object that uses the timeout.
+        """
         return _Within(self, seconds)
 
     async def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call a command or query of a `Replicated` class, and return its result.
+        """Call a command or query of a `Replicated` class.
 
-        In a sharded cluster it goes to the group of the argument that `shard_by` names.
+        In a sharded cluster, the call goes to the group that owns its `shard_by` argument.
+
+        Args:
+            method: The command or query, such as `Bank.deposit`.
+            *args: Positional arguments of the method.
+            **kwargs: Keyword arguments of the method.
+
+        Returns:
+            The method's return value.
 
         Raises:
-            ConfigurationError: the cluster is sharded, and the method has no `shard_by`; nothing was sent.
-            TypeError: the arguments do not fit the method; nothing was sent.
-            Rejected: the method has refused the call, with its reason, or it does not match the cluster's schema.
-            CommandFailed: the method has raised another exception.
-            OutcomeUnknown, Overloaded, NotReady: as `submit` and `query`.
+            ConfigurationError: The cluster is sharded but the method has no `shard_by`. Nothing was sent.
+            TypeError: The arguments do not match the method's signature. Nothing was sent.
+            Rejected: The method rejected the call, or does not match the cluster's schema.
+            CommandFailed: The method raised an exception other than `Rejected`.
+            OutcomeUnknown, Overloaded, NotReady: See `submit` and `query`.
         """
         procedure = procedure_of(method)
         data = procedure.encode(args, kwargs)
@@ -62,11 +93,22 @@ class TypedCalls(Routed, ABC):
     async def query_all(
         self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
     ) -> list[R]:
-        """Ask all groups at once, and return their answers by number: ``sum(await client.query_all(Dict.size))``.
+        """Query all groups concurrently: ``sum(await client.query_all(Dict.size))``.
 
-        Each answer is linearizable, but they are not of one moment. If a group fails, this raises as `call` does, and
-        returns no part. TypeError if `method` is a command, or has `shard_by`; ConfigurationError if this object is
-        only one of several groups.
+        Each answer is linearizable, but together they are not a consistent snapshot. If any group fails, this raises
+        the same errors as `call` and returns no partial result.
+
+        Args:
+            method: A query without `shard_by`.
+            *args: Positional arguments of the method.
+            **kwargs: Keyword arguments of the method.
+
+        Returns:
+            The answers, indexed by group number.
+
+        Raises:
+            TypeError: `method` is a command or has `shard_by`.
+            ConfigurationError: This object represents only one group of a sharded cluster.
         """
         procedure = procedure_of(method)
         if not procedure.is_query or procedure.shard_by:
@@ -78,24 +120,31 @@ class TypedCalls(Routed, ABC):
 
 
 class RowProofs(Routed, ABC):
-    """The method `prove`, for nodes and clients."""
+    """Mixin that provides `prove` for nodes and clients."""
 
     @abstractmethod
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         """Return the verified evidence for an encoded key."""
 
     async def prove(self, table: Table[K, R], key: K, *, timeout: float = 10.0) -> RowProof[R]:
-        """Return a proof of the row of a key, or of its absence: ``await client.prove(Bank.accounts, "eve")``.
+        """Fetch a proof of a row's value or absence: ``await client.prove(Bank.accounts, "eve")``.
 
-        It reflects every command that was acknowledged before the call. Members sign their state at checkpoints only,
-        so this may wait for the next one; an idle cluster makes one on request, at most once a second for each member.
-        In a sharded cluster the group of the key answers.
+        The proof reflects every command acknowledged before the call. Members sign their state only at checkpoints, so
+        this may wait for the next checkpoint. An idle cluster creates one on request, at most once per second per
+        member. In a sharded cluster, the group that owns the key answers.
+
+        Args:
+            table: The table, accessed on the class. For a table in a part, write `App.bank.accounts`.
+            key: The key of the row.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            A proof that can be verified offline.
 
         Raises:
-            TypeError: `table` is no table of a class, or the key has another type; nothing was sent.
-            Rejected: the application is not typed, or has the table in a part: write `App.bank.accounts` then. Or this
-                client is no reader.
-            NotReady: there was no proof within `timeout` seconds.
+            TypeError: `table` is not a table of a class, or the key has the wrong type. Nothing was sent.
+            Rejected: The application is not typed or has no such table, or this client lacks read access.
+            NotReady: No proof arrived in time.
         """
         field = table_field(table)
         row = field.row_of(key)
@@ -103,7 +152,7 @@ class RowProofs(Routed, ABC):
 
 
 class _Within(TypedCalls):
-    """Submits with a timeout of its own."""
+    """A view of a node or client with a different default timeout."""
 
     def __init__(self: Self, target: TypedCalls, seconds: float) -> None:
         self._target = target
@@ -115,11 +164,11 @@ class _Within(TypedCalls):
         await self._target._require_schema(procedure, call, self._seconds)
 
     async def submit(self, command: bytes, *, timeout: float | None = None) -> HasResult:
-        """Submit one command within the seconds of this object."""
+        """Submit one command, using this view's timeout by default."""
         return await self._target.submit(command, timeout=self._seconds if timeout is None else timeout)
 
     async def query(self, request: bytes, *, timeout: float | None = None) -> bytes:
-        """Query within the seconds of this object."""
+        """Run a query, using this view's timeout by default."""
         return await self._target.query(request, timeout=self._seconds if timeout is None else timeout)
 
 

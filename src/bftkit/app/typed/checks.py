@@ -14,7 +14,7 @@ Check = Callable[..., object]
 
 
 def checks_of(owner: type, procedures: Mapping[str, Procedure]) -> Iterator[tuple[str, Check]]:
-    """Yield the checks of a class, each with its command's name; raise ConfigurationError if one does not fit it."""
+    """Yield (command name, check) for each check of a class; raise ConfigurationError if a check is invalid."""
     for name in sorted(dir(owner)):
         method = inspect.getattr_static(owner, name, None)
         if not inspect.isfunction(method) or not hasattr(method, CHECKS):
@@ -48,7 +48,7 @@ def _parameters(method: Callable[..., Any]) -> list[tuple[str, Any, Any]]:
 
 
 def run_check(check: Check, application: Any, command: Procedure, call: bytes) -> None:
-    """Call a check of a command, with its own copy of the arguments in an encoded call."""
+    """Run a command's check on a freshly decoded copy of the call's arguments."""
     bound = command.signature.bind_partial(application)
     bound.arguments.update(msgspec.structs.asdict(command.decode(call)))
     if check(*bound.args, **bound.kwargs) is not None:

@@ -1,4 +1,4 @@
-"""Msgpack for the values of applications: integers of any size, and limits on what a hostile client may send."""
+"""Msgpack encoding of application values, with arbitrary-size integers and limits on untrusted input."""
 
 from collections.abc import Callable
 from datetime import datetime
@@ -8,20 +8,23 @@ from typing import Any
 import msgspec
 
 MAX_DEPTH = 64
-"""Deepest nesting of lists, dictionaries and objects in arguments, results and rows. Decoders of different machines
-agree up to here, and far beyond."""
+"""Maximum nesting depth of arguments, results and rows.
+
+It is far below the depth at which decoders on different machines could disagree.
+"""
 
 MAX_ARGUMENT_BITS = 256
-"""Largest magnitude of an integer in an argument, in bits. Arithmetic on longer ones could stall all members."""
+"""Maximum bit length of an integer argument. Arithmetic on longer integers could stall all members."""
 
 MAX_COLLIDING_KEYS = 256
-"""Most keys in one dictionary of an argument for which a client could choose equal hashes, such as UUIDs and tuples.
+"""Maximum number of collision-prone keys, such as UUIDs and tuples, in a dictionary argument.
 
-Inserting such a key compares it with all earlier ones, so this limit keeps decoding linear in the size of a call. It
-counts keys and not collisions, because hashes differ among members."""
+A client can choose such keys to have equal hashes, which makes insertion quadratic. The limit counts keys rather than
+collisions, because hashes differ between members.
+"""
 
 MAX_INTEGER_KEYS = 4_096
-"""Most integer keys in one dictionary of an argument. Their hashes differ, but can share one probe sequence."""
+"""Maximum number of integer keys in a dictionary argument. Their hashes differ but can share a probe sequence."""
 
 TOO_MANY_KEYS = (
     f"a dictionary has more than {MAX_INTEGER_KEYS} integer keys, or more than {MAX_COLLIDING_KEYS} keys that are not "
@@ -55,16 +58,16 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def raised_by_user(error: Exception) -> BaseException | None:
-    """Return the exception of a `__post_init__` that caused an error of msgspec, or None.
+    """Return the `__post_init__` exception that caused a msgspec error, or None.
 
-    Msgspec wraps a ValueError or TypeError. It passes on its own errors, if the application's code has called it too.
+    Msgspec wraps ValueError and TypeError, but propagates its own errors unwrapped if application code raises them.
     """
     *_, (innermost, _) = walk_tb(error.__traceback__)
     return error.__cause__ if innermost.f_globals is globals() else error
 
 
 def dump(value: Any) -> bytes:
-    """Encode a value as it is; raise TypeError if msgpack cannot hold it."""
+    """Encode a value without validation; raise TypeError if msgpack cannot represent it."""
     try:
         return _encode(value)
     except OverflowError:
@@ -84,7 +87,7 @@ def _with_big_integers(value: Any) -> Any:
 
 
 def _map_header(size: int) -> bytes:
-    """Return the bytes with which msgpack begins a map of so many entries."""
+    """Return the msgpack header for a map with `size` entries."""
     if size < 1 << 4:
         return bytes([0x80 + size])
     return b"\xde" + size.to_bytes(2) if size < 1 << 16 else b"\xdf" + size.to_bytes(4)
@@ -107,7 +110,7 @@ def _argument_integer(code: int, data: memoryview) -> int:
 
 
 def decoder_for(annotation: Any, *, is_call: bool = False) -> Callable[[bytes], Any]:
-    """Return a function that decodes a type, or raises `DECODE_ERRORS`. With `is_call` it applies the limits above."""
+    """Return a decoder for a type, which raises `DECODE_ERRORS`. With `is_call`, it enforces the argument limits."""
     hook = _argument_integer if is_call else _big_integer
     decode_typed = msgspec.msgpack.Decoder(annotation, ext_hook=hook).decode
 
@@ -119,7 +122,7 @@ def decoder_for(annotation: Any, *, is_call: bool = False) -> Callable[[bytes], 
                 raise
         if is_call:
             require_bounded(data)
-        # Msgspec takes no extension for an integer. A time with a zone has a type of msgpack, one without is a text.
+        # Typed decoding rejects extensions as integers. Aware datetimes are timestamps, and naive ones are strings.
         plain = msgspec.msgpack.decode(data, ext_hook=hook)
         try:
             return msgspec.convert(plain, annotation, builtin_types=(bytes,))
@@ -132,7 +135,7 @@ def decoder_for(annotation: Any, *, is_call: bool = False) -> Callable[[bytes], 
 
 
 def is_nested_too_deep(data: bytes) -> bool:
-    """Return whether an encoded value is nested more than `MAX_DEPTH` deep, also in parts that its type ignores."""
+    """Return whether an encoded value is nested deeper than `MAX_DEPTH`, including parts that its type ignores."""
     return _may_be_deep(data) and _scan(data)[0]
 
 

@@ -1,4 +1,4 @@
-"""`emit`: events of an application, which subscribers read from the blocks."""
+"""Emit application events and decode them for subscribers."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import is_dataclass
@@ -29,7 +29,7 @@ def emit(event: object) -> None:
             ``class Bank(Replicated, events=[Paid])``. Subscribers identify it by the name of its class.
 
     Raises:
-        TypeError: the class of the event is not declared, or its attributes do not fit their annotations.
+        TypeError: the class of the event is not declared, or its attributes do not match their annotations.
         Rejected: the events of this call would exceed 1 MiB, or, in a client's command, those of the block 16 MiB.
         RuntimeError: no command or hook is being executed.
     """
@@ -72,7 +72,7 @@ def require_event_class(kind: type) -> None:
 
 @cache
 def event_codec(kind: Any) -> ValueCodec:
-    """Return the codec of a class of events; raise TypeError if `emit` does not take it."""
+    """Return the codec for an event class; raise TypeError if the class cannot be used for events."""
     if not (isinstance(kind, type) and (issubclass(kind, msgspec.Struct) or is_dataclass(kind))):
         raise TypeError(f"an event class is a msgspec.Struct or a dataclass, not {kind!r}")
     try:
@@ -82,7 +82,10 @@ def event_codec(kind: Any) -> ValueCodec:
 
 
 def events_of(kind: type[E], events: Iterable[BlockEvent]) -> list[E]:
-    """Decode the events of one class; raise TypeError as `event_codec`, and ApplicationError if one does not match."""
+    """Decode the events of class `kind`.
+
+    Raise TypeError if it is not an event class, and ApplicationError if an event does not match it.
+    """
     cls: Any = kind
     require_event_class(kind)
     name = "" if kind is bytes else kind.__name__

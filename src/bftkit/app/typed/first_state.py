@@ -1,4 +1,4 @@
-"""The methods of a typed class that `@genesis` marks, and their arguments."""
+"""The `@genesis` decorator, and the conversion of genesis arguments."""
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
@@ -15,30 +15,38 @@ _GENESIS = "__bftkit_genesis__"
 
 
 def genesis(method: F) -> F:
-    """Make a method of a `Replicated` class build the state with which a new cluster starts, before its first block.
+    """Mark a method of a `Replicated` class that builds the initial state of a new cluster.
 
-    Its arguments come by name from `[genesis_arguments]` in the genesis file, with `bytes` in hexadecimal digits. It
-    must be deterministic, and has no `caller()`, `now()` or `schedule()`. If an argument does not fit, or if it
-    raises, no node starts: ConfigurationError. Several such methods run in the order of their names, each with the
-    arguments that it names; those of a part run before those of the application. In a sharded cluster every group
-    runs it with the same arguments: keep only the keys for which `shard().owns` is true.
+    Arguments are passed by name from `[genesis_arguments]` in the genesis file, where `bytes` are hexadecimal. The
+    method must be deterministic and cannot use `caller()`, `now()` or `schedule()`. If an argument is invalid or the
+    method raises, nodes fail to start with ConfigurationError.
+
+    Multiple genesis methods run in name order, each with the arguments that it declares. A part's methods run before
+    the application's. In a sharded cluster, every group receives the same arguments, so store only the keys for which
+    `shard().owns` is true.
+
+    Args:
+        method: The method to decorate.
+
+    Returns:
+        The same method.
     """
     setattr(method, _GENESIS, True)
     return method
 
 
 class GenesisMethod:
-    """A method that `@genesis` has marked."""
+    """A method decorated with `@genesis`."""
 
     def __init__(self, method: Callable[..., None]) -> None:
-        """Raise ConfigurationError if it cannot be called with arguments from a file."""
+        """Inspect the method; raise ConfigurationError if it cannot take its arguments from a genesis file."""
         self.method = method
         self._title = title = method.__qualname__
         if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
             raise ConfigurationError(f"{title} must be an ordinary method: no `async def`, no `yield`")
         hints = type_hints(method, title)
         self.parameters: dict[str, inspect.Parameter] = {}
-        """By name, each with its resolved annotation."""
+        """The method's parameters by name, with resolved annotations."""
         for each in list(inspect.signature(method).parameters.values())[1:]:
             if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
                 raise ConfigurationError(f"{title} takes `{each}`: it gets each argument by the name of a parameter")
@@ -46,7 +54,7 @@ class GenesisMethod:
             self.parameters[each.name] = each.replace(annotation=hints.get(each.name, Any))
 
     def arguments_in(self, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Return its own arguments with their types; raise ConfigurationError if one is missing or does not fit."""
+        """Select and convert this method's arguments; raise ConfigurationError if any is missing or invalid."""
         arguments: dict[str, Any] = {}
         for name, parameter in self.parameters.items():
             if name in values:
@@ -61,13 +69,13 @@ class GenesisMethod:
 
 
 def genesis_methods(owner: type) -> list[GenesisMethod]:
-    """Return the marked methods of a class, sorted by name; raises as `GenesisMethod`."""
+    """Return a class's `@genesis` methods in name order; raise ConfigurationError if any is invalid."""
     attributes = (inspect.getattr_static(owner, name, None) for name in sorted(dir(owner)))
     return [GenesisMethod(each) for each in attributes if inspect.isfunction(each) and hasattr(each, _GENESIS)]
 
 
 def call_genesis(methods: Sequence[tuple[Any, GenesisMethod]], application: Any, values: Mapping[str, Any]) -> None:
-    """Call each method on its object, with its arguments; raise ConfigurationError if those do not fit."""
+    """Call each genesis method; raise ConfigurationError if an argument is unknown, missing or invalid."""
     known = dict.fromkeys(name for _, each in methods for name in each.parameters)
     for name in values:
         if name not in known:

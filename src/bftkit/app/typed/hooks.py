@@ -1,4 +1,4 @@
-"""Methods of a typed class that the node calls in blocks, without a client."""
+"""Decorators for hooks: methods of a typed class that the node, rather than a client, calls during a block."""
 
 import inspect
 from collections.abc import Callable, Iterator
@@ -18,37 +18,57 @@ ON_EVIDENCE = "__bftkit_on_evidence__"
 
 
 def end_of_block(method: H) -> H:
-    """Make a method of a `Replicated` class run after the commands of each block, also of one without commands.
+    """Mark a method of a `Replicated` class to run at the end of every block, including empty blocks.
 
-    It takes no arguments, has no `caller()`, and causes no block. It is a transaction like a command: if it raises, it
-    has changed nothing, the nodes log the error, and the group goes on. Several such methods run in the order of their
-    names, and then those of the parts, in the order of their fields' names.
+    The method takes no arguments, has no `caller()`, and does not cause blocks to be created. Like a command, it is a
+    transaction: if it raises, its changes are rolled back, the nodes log the error, and execution continues.
+
+    The application's hooks run in name order, followed by the hooks of its parts in field name order.
+
+    Args:
+        method: The method to decorate.
+
+    Returns:
+        The same method.
     """
     setattr(method, END_OF_BLOCK, True)
     return method
 
 
 def on_change(method: C) -> C:
-    """Make a method of a `Replicated` class get the `ChangeOutcome` of each `change_members` and `change_engine`.
+    """Mark a method that receives the `ChangeOutcome` of each `change_members` and `change_engine` request.
 
-    It runs once for each request, first in the block with which the request ends, and is otherwise like `end_of_block`.
+    The method runs once per request, at the start of the block in which the request finishes. Otherwise it behaves like
+    an `end_of_block` hook.
+
+    Args:
+        method: The method to decorate.
+
+    Returns:
+        The same method.
     """
     setattr(method, ON_CHANGE, True)
     return method
 
 
 def on_evidence(method: E) -> E:
-    """Make a method of a `Replicated` class get the `Evidence` that a member has signed two contradicting votes.
+    """Mark a method of a `Replicated` class that receives `Evidence` when a member signs conflicting votes.
 
-    It runs at most once for each member and epoch, also if it raises, and never for a correct member. It is otherwise
-    like `end_of_block`, and needs no permission in the genesis file.
+    The method runs at most once per member and epoch, even if it raises, and never for a correct member. Otherwise it
+    behaves like an `end_of_block` hook. It needs no permission in the genesis file.
+
+    Args:
+        method: The method to decorate.
+
+    Returns:
+        The same method.
     """
     setattr(method, ON_EVIDENCE, True)
     return method
 
 
 def marked_hooks(owner: type, mark: str) -> Iterator[Callable[..., None]]:
-    """Yield the methods of a class with a mark, sorted by name; raise ConfigurationError if one cannot be called."""
+    """Yield a class's hooks of one kind in name order; raise ConfigurationError if a signature is invalid."""
     count, takes = (1, "only `self`") if mark == END_OF_BLOCK else (2, "`self` and one argument")
     for name in sorted(dir(owner)):
         method = inspect.getattr_static(owner, name, None)

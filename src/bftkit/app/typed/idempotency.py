@@ -1,7 +1,7 @@
-"""Commands with an idempotency key: of all calls of one caller with one key, only the first is executed.
+"""Idempotency keys: only a caller's first call with a given key is executed.
 
-A session does this for one client while it runs. A key outlives the client, because the state has a row for it: so a
-request may be repeated through another gateway, or after a restart (decision 0078).
+A session deduplicates commands only for the lifetime of one client. Keys are stored in the replicated state, so a
+request can also be retried through another gateway or after a restart (decision 0078).
 """
 
 from collections.abc import Callable
@@ -23,27 +23,30 @@ from bftkit.core.bounds import Number, Payload
 from bftkit.core.ids import DECODE_ERRORS
 
 REPEAT_MS = 3_600_000
-"""A call that is sent within this time after the first one with its key is not executed again."""
+"""Deduplication window: a retry sent within this time of the first call is not executed again."""
 DELAY_MS = 600_000
-"""A call that is ordered so long after it was sent is refused: its key might be gone."""
+"""Maximum delay between sending and ordering a call. Later calls are refused, because their key may have expired."""
 AHEAD_MS = 7 * 86_400_000
-"""How far the sender's clock counts beyond the agreed time, which a Byzantine origin can hold back in an idle group."""
+"""Maximum lead of the sender's clock over the agreed time that counts towards a key's lifetime.
+
+A lead is allowed because a Byzantine origin can hold back the agreed time in an idle group.
+"""
 
 KEPT_RESULT_BYTES = 65_536
-"""A longer result is not kept for repeats."""
+"""Maximum size of a result that is stored for retries."""
 ROW_BYTES = 256
-"""What a key counts beside its result."""
+"""Bytes charged for each key in addition to its result."""
 CALLER_BYTES, TOTAL_BYTES = 32 << 20, 256 << 20
-"""From here on, new keys of one caller, or of all, are refused. No key leaves early."""
+"""Storage quotas per caller and in total. When a quota is full, new keys are refused; keys are never evicted early."""
 REMOVED_PER_CALL = 4
-"""Expired keys that each call with a key removes: more than it adds, and without a timer."""
+"""Number of expired keys that each keyed call removes. Cleanup thus outpaces insertion without needing a timer."""
 
 _TAG = LIBRARY_FIELDS + "once"
 _BEGINNING = b"\x94" + msgspec.msgpack.encode(_TAG)
 
 
 class KeyedCall(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=_TAG):
-    """A call with an idempotency key. No method of an application has its tag as a name."""
+    """A call with an idempotency key. Its tag cannot collide with an application's method name."""
 
     key: Payload
     sent_ms: Number
@@ -52,30 +55,30 @@ class KeyedCall(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 class KeyState(IntEnum):
-    """What has become of a call with a key."""
+    """How a call with an idempotency key was handled."""
 
     EXECUTED = 0
     REPEATED = 1
     REUSED = 2
-    """The key belongs to another call."""
+    """The key was already used for a different call."""
     NO_ROOM = 3
     LATE = 4
 
 
 class KeyedOutcome(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What a call with a key returns. If it is executed and raises, it raises."""
+    """The result of a keyed call. If the first execution raises, the exception propagates instead."""
 
     state: KeyState
     height: Number = 0
-    """Where the call was executed."""
+    """The height at which the call was executed."""
     result: Result | None = None
-    """None if it is too long to keep."""
+    """The call's result, or None if the call was refused or the result was too large to store."""
 
 
 class _Row(msgspec.Struct, frozen=True, array_like=True):
     client: bytes
     digest: bytes
-    """Of the call."""
+    """SHA-256 of the encoded call."""
     until_ms: int
     height: int
     result: bytes | CommandFailure | None
@@ -94,7 +97,7 @@ _ZERO = _NUMBER.encode(0)
 
 
 def keyed_call_in(command: bytes) -> KeyedCall | None:
-    """Return the call with a key that a command is, or None."""
+    """Decode a command as a `KeyedCall`; return None if it is not one."""
     if not command.startswith(_BEGINNING):
         return None
     try:
@@ -104,7 +107,7 @@ def keyed_call_in(command: bytes) -> KeyedCall | None:
 
 
 class IdempotencyKeys:
-    """The keys in one state."""
+    """The idempotency keys stored in an application's state."""
 
     def __init__(self, state: ObjectState) -> None:
         self._state = state
@@ -113,19 +116,19 @@ class IdempotencyKeys:
         self._used: Table[bytes, int] = Table(state, *_BY_CALLER)
 
     def knows(self, keyed: KeyedCall) -> bool:
-        """Return whether the present caller has used this key."""
+        """Return whether the current caller has already used this key."""
         return self._state.run(self._rows.__contains__, _name_of(keyed), may_write=False)
 
     def apply(self, keyed: KeyedCall, execute: Callable[[], bytes]) -> bytes:
-        """Call `execute` unless the key is used; return the encoded `KeyedOutcome`, or raise what that raises."""
-        # The key comes first: where limits leave no room for its rows, the command must not run.
+        """Call `execute` if the key is new, and return the encoded `KeyedOutcome`. Exceptions propagate."""
+        # Store the key first: if that exceeds a limit, the command must not run.
         run, name = self._state.run, _name_of(keyed)
         if (outcome := run(self._claim, name, keyed, may_write=True)) is not None:
             return _encode(outcome)
         try:
             result = execute()
         except Exception as error:
-            # A caller that has heard of a refusal must not find that a delayed repeat has succeeded.
+            # Store failures too, so that a delayed retry cannot succeed after the caller has seen a rejection.
             if not is_local(error):
                 run(self._keep, name, failure_of(error), may_write=True)
             raise

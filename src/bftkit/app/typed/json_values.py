@@ -1,8 +1,8 @@
-"""Arguments from JSON and results as JSON, without loss: for HTTP, the command line and the genesis file.
+"""Lossless JSON conversion of arguments and results, for HTTP, the command line and the genesis file.
 
-JavaScript reads every number as a double. So an integer may be sent as a string of digits, and one that a double
-cannot hold is returned as such a string. NaN and the infinities are strings too. Bytes are base64 in HTTP, and
-hexadecimal digits where people write them (`in_hex`).
+JavaScript reads every number as a double. So an integer may be sent as a string of digits, and one that a double cannot
+hold is returned as such a string. NaN and the infinities are strings too. Bytes are base64 in HTTP, and hexadecimal in
+handwritten input (`in_hex`).
 """
 
 import json
@@ -23,9 +23,9 @@ from bftkit.app.typed.values import BELOW_A_MICROSECOND, Layout, with_defaults
 
 LARGEST_SAFE_INTEGER = (1 << 53) - 1
 INTEGER_PATTERN = "^-?(0|[1-9][0-9]*)$"
-"""Of an integer in a string."""
+"""Matches an integer written as a string."""
 NOT_FINITE_PATTERN = "^(NaN|-?Infinity)$"
-"""Of a float that JSON has no number for."""
+"""Matches the string form of a float that JSON cannot represent as a number."""
 
 _TEXTS = frozenset({"Any", "Decimal", "UUID", "bytes", "date", "datetime", "str", "time", "timedelta"})
 
@@ -52,7 +52,7 @@ def parse_json(text: str | bytes) -> Any:
 
 
 def takes_text(shape: Shape, text: str) -> bool:
-    """Return whether a text that was written without quotes, in a URL, a key or a shell, is a string and not JSON."""
+    """Return whether unquoted input from a URL, key or shell should be read as a string rather than as JSON."""
     return any(
         each.kind in _TEXTS
         or any(value == text or (each.is_open and isinstance(value, str)) for _, value in each.members)
@@ -61,7 +61,7 @@ def takes_text(shape: Shape, text: str) -> bool:
 
 
 def parse_bare(text: str, shape: Shape) -> Any:
-    """Return the JSON value that a text without quotes stands for; raises as `parse_json`."""
+    """Convert unquoted input to a JSON value; raise ValueError for a malformed array or object."""
     if takes_text(shape, text):
         return text
     try:
@@ -69,19 +69,19 @@ def parse_bare(text: str, shape: Shape) -> Any:
     except ValueError:
         if text.startswith(("[", "{")):
             raise
-        return text  # the type then says what it expects
+        return text  # the typed decoder will report the expected type
 
 
 def parse_word(text: str, shape: Shape) -> Any:
-    """Return the JSON value of an argument in a URL or on the command line; raises as `parse_json`."""
-    # Where `null` is None, `"null"` is that string, and each further pair of quotes escapes the last one.
+    """Convert a URL or command-line argument to a JSON value; raise ValueError if it is malformed."""
+    # Where `null` is None, `"null"` is that string, and each additional pair of quotes escapes the last one.
     if any(each.kind in ("NoneType", "Any") for each in shape.alternatives) and re.fullmatch(r'("*)null\1', text):
         return None if text == "null" else text[1:-1]
     return parse_bare(text, shape)
 
 
 def call_from_json(procedure: Procedure, arguments: Any, *, in_hex: bool = False) -> bytes:
-    """Encode a call.
+    """Encode a call from JSON arguments.
 
     Args:
         procedure: The command or query.
@@ -92,8 +92,8 @@ def call_from_json(procedure: Procedure, arguments: Any, *, in_hex: bool = False
         The same bytes as a call from Python.
 
     Raises:
-        ValueError: A name is unknown or missing at any depth, or a value would not arrive exactly.
-        Exception: What a `__post_init__` of the application raises.
+        ValueError: A name is unknown or missing at any depth, or a value cannot be converted losslessly.
+        Exception: Any exception raised by a `__post_init__` of the application.
     """
     try:
         values = value_from_json(arguments, procedure.by_name, in_hex=in_hex)
@@ -103,12 +103,12 @@ def call_from_json(procedure: Procedure, arguments: Any, *, in_hex: bool = False
 
 
 def value_from_json(value: Any, layout: Layout, *, in_hex: bool) -> Any:
-    """Return parsed JSON or TOML with the types of a layout; raise ValueError or TypeError if it does not fit."""
+    """Convert parsed JSON or TOML to a layout's types; raise ValueError or TypeError on a mismatch."""
     return with_defaults(layout.decode(dump(_plain(value, layout.shape, "$", in_hex))))
 
 
 def _plain(value: Any, shape: Shape, path: str, in_hex: bool) -> Any:
-    """Return a JSON value as msgpack holds it. A value of the wrong type stays, for the decoder to refuse."""
+    """Convert a JSON value to msgpack types. Values of the wrong type are left for the decoder to reject."""
     if isinstance(value, list):
         own = shape.alternative_for(value) or ANY
         shapes = own.item_shapes(len(value))
@@ -151,7 +151,7 @@ def _number(value: int | Decimal, kinds: set[str]) -> Any:
         or (isinstance(value, int) and value not in (near, Decimal(repr(near))))
     ):
         raise ValueError("A float cannot hold this number")
-    # JSON Schema counts 5.0 as an integer, and some languages write every number so.
+    # JSON Schema counts 5.0 as an integer, and some languages write every number that way.
     if not kinds & {"float", "Any"} and value == int(value):
         if abs(near) > LARGEST_SAFE_INTEGER:
             raise ValueError("The sender may have rounded this number: write a large integer with only digits")
@@ -186,10 +186,10 @@ def _may_collide(key: Any) -> bool:
 
 
 def json_form(value: Any, layout: Layout | None = None, *, in_hex: bool = False) -> Any:
-    """Return a value of an application in the types that every JSON parser reads exactly, with all attributes.
+    """Convert an application value, including default attributes, to types that any JSON parser reads losslessly.
 
-    A key that JSON lacks, such as a tuple, is written as its JSON text. A dictionary in which two keys would have the
-    same text becomes a list of pairs.
+    Non-string keys, such as tuples, are written as JSON text. If two keys would have the same text, the dictionary
+    becomes a list of pairs.
     """
     plain = msgspec.to_builtins(with_defaults(value), builtin_types=(bytes, bytearray, memoryview), enc_hook=bytes)
     return _rendered(rename(plain, layout.aliased) if layout is not None and layout.has_aliases else plain, in_hex)

@@ -1,4 +1,4 @@
-"""The keys of rows as bytes whose order is that of the keys.
+"""Order-preserving encoding of row keys.
 
 ::
 
@@ -7,7 +7,8 @@
 
     key   01 bytes 00 01  |  02 text in UTF-8 00 01  |  03 length, integer  |  04 UUID  |  05 keys 00
 
-A zero within bytes or a text is followed by FF, so that a shorter one sorts before all that begin with it.
+A zero byte inside bytes or a string is escaped as 00 FF, so that a value sorts before all values that it is a prefix
+of.
 """
 
 from collections.abc import Callable
@@ -20,21 +21,21 @@ from msgspec import inspect as types
 from bftkit.errors import ConfigurationError
 
 FIELD_ROWS = b"\x00"
-"""Beginning of the key of each field's own row."""
+"""Key prefix of the rows that hold plain field values and table lengths."""
 
 _BYTES, _TEXT, _INTEGER, _UUID, _TUPLE = (bytes([tag]) for tag in range(1, 6))
 _END_OF_TEXT, _END_OF_TUPLE = b"\x00\x01", b"\x00"
 _ZERO = 128
-"""Length byte of the integer 0. Longer positive integers have a higher one, longer negative ones a lower one."""
+"""Length byte of the integer 0. It increases with the length of positive integers and decreases for negative ones."""
 
 Encode = Callable[[Any], bytes]
 
 
 class KeyCodec:
-    """Encodes the keys of one table. Its methods raise TypeError for a key of another type."""
+    """Encodes the keys of one table. Its methods raise TypeError for a key of the wrong type."""
 
     def __init__(self, field: str, annotation: Any, title: str) -> None:
-        """Raise ConfigurationError, beginning with `title`, if the type cannot be that of keys."""
+        """Build the codec; raise ConfigurationError, prefixed with `title`, if the key type is unsupported."""
         try:
             kind = types.type_info(annotation)
         except TypeError as error:
@@ -45,11 +46,11 @@ class KeyCodec:
         self._title = title
 
     def encode(self, key: Any) -> bytes:
-        """Return the key of a row."""
+        """Return the encoded row key for a table key."""
         return self._start + self._whole(key)
 
     def bounds(self, start: Any, stop: Any, prefix: Any) -> tuple[bytes, bytes]:
-        """Return the lowest key of a range, and the lowest one behind it. Each may be None, or a shorter tuple."""
+        """Return the half-open range of encoded keys for a scan. Each argument may be None or a partial tuple."""
         low = self._start
         if prefix is not None:
             data = self._partial(prefix)
@@ -124,12 +125,12 @@ def _tuple_encoder(kind: types.TupleType | types.VarTupleType, title: str, *, is
 
 
 def field_key(field: str) -> bytes:
-    """Return the key of a field's own row."""
+    """Return the key of the row that holds a plain field's value or a table's length."""
     return FIELD_ROWS + field.encode()
 
 
 def encode_key(field: str, key: Any) -> bytes:
-    """Return the key of a row, by the type of the key itself; raises TypeError if keys cannot have that."""
+    """Encode a row key, inferring the type from `key`; raise TypeError if the type is unsupported."""
 
     def type_of(value: Any) -> Any:
         return GenericAlias(tuple, tuple(map(type_of, value))) if isinstance(value, tuple) else type(value)
@@ -141,16 +142,16 @@ def encode_key(field: str, key: Any) -> bytes:
 
 
 def decode_key(row: bytes) -> tuple[str, Any]:
-    """Return the field that a row belongs to, and its key in that table; None for the field's own row.
+    """Decode a row key into its field name and table key. The table key is None for the field's own row.
 
-    Raises ValueError or IndexError if no replica writes such a key.
+    Raises ValueError or IndexError if the key is malformed.
     """
     field, _, key = row.partition(b"\x00")
     return (field.decode(), _decode(key, 0)[0]) if field else (key.decode(), None)
 
 
 def _decode(data: bytes, at: int) -> tuple[Any, int]:
-    """Return the key that begins at an offset, and the offset behind it."""
+    """Decode the key at offset `at`, and return it with the offset of the next byte."""
     tag, at = data[at : at + 1], at + 1
     if tag in (_TEXT, _BYTES):
         end = data.index(_END_OF_TEXT, at)
@@ -172,6 +173,6 @@ def _decode(data: bytes, at: int) -> tuple[Any, int]:
 
 
 def shown_key(row: bytes) -> str:
-    """Return a row as a program names it, such as ``accounts['eve']``."""
+    """Format a row key for display, such as ``accounts['eve']``."""
     field, key = decode_key(row)
     return field if key is None else f"{field}[{key!r}]"

@@ -1,4 +1,4 @@
-"""The state machine of a typed application: what the node, the simulator and the tools call in its place."""
+"""Adapt a typed application to the state machine interface used by the node, the simulator and the tools."""
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial
@@ -30,16 +30,16 @@ from bftkit.errors import ApplicationError, ConfigurationError, Rejected
 from bftkit.protocol.state.rows import LAST_KEY, Rows, StateFailure
 
 Application = StateMachine | Replicated
-"""What a node runs: an object of a typed class, or a state machine that works with bytes."""
+"""An application that a node can run: an instance of a typed class, or a bytes state machine."""
 
 _KEYS_AT_ONCE = 1_024
 
 
 class Interface:
-    """The fields of a typed class and of its parts, and what clients can call."""
+    """The fields, commands, queries and hooks of a typed class and its parts."""
 
     def __init__(self, owner: type) -> None:
-        """Raise ConfigurationError, with one clear sentence, if the class cannot be replicated."""
+        """Inspect a class; raise ConfigurationError if it cannot be replicated."""
         self.name: str = application_name(owner)
         self.parts: list[Part] = list(Part(owner).walk())
         """The class itself, and then its parts."""
@@ -52,14 +52,14 @@ class Interface:
         if any(name.startswith(LIBRARY_FIELDS) for name in self.fields):
             raise ConfigurationError(f"{owner.__name__} has a part named bftkit, where the library has rows: rename it")
         for field in self.fields.values():
-            _ = field.values, field.default  # they raise what is wrong with it
+            _ = field.values, field.default  # accessing these properties validates the field
         self.part_of: dict[Procedure, Part] = _place_procedures(self.parts)
-        """The part on whose object each command and query runs."""
+        """The part that implements each command and query."""
         procedures = list(self.part_of)
         self.procedures: dict[str, Procedure] = {each.name: each for each in procedures if not each.schema.is_internal}
         """The commands and queries that clients can call, by name."""
         self.checks: dict[str, list[tuple[Part, Check]]] = {}
-        """By the name of their command, which may be that of another part."""
+        """Checks by command name. A check may belong to a different part than its command."""
         for part in self.parts:
             for name, check in checks_of(part.owner, self.procedures):
                 self.checks.setdefault(name, []).append((part, check))
@@ -79,14 +79,14 @@ class Interface:
         self.genesis: list[tuple[Part, GenesisMethod]] = [
             (part, method) for part in reversed(self.parts) for method in genesis_methods(part.owner)
         ]
-        """Those of a part come before those of the class that has it."""
+        """The `@genesis` methods in execution order: each part comes before the class that contains it."""
         self.version: int = max(procedure.since for procedure in commands)
         self.own_commands: Callable[[Random], bytes] | None = sampler_of(owner, "command")
-        """The function of the class that makes commands for tests, if it has one."""
+        """The class's `@sample_command` function, if any."""
         self.own_queries: Callable[[Random], bytes] | None = sampler_of(owner, "query")
 
     def table(self, name: str) -> StateField:
-        """Return a table by name; raise Rejected, with the tables that there are, if there is none."""
+        """Return a table by name; raise Rejected, listing the available tables, if it does not exist."""
         tables = {field.name: field for field in self.fields.values() if field.keys is not None}
         if name not in tables:
             raise Rejected(f"{self.name} has no table {name!r}; it has {', '.join(tables) or 'none'}")
@@ -109,7 +109,7 @@ class Interface:
         return self._sample(random.choice(self.queries.procedures), "query", random) if self.queries.procedures else b""
 
     def _sample(self, procedure: Procedure, kind: str, random: Random) -> bytes:
-        """Return a random call of a procedure, unless a part around it makes its own calls."""
+        """Return a random call, using the sampler of an enclosing part if there is one."""
         for owner in self.part_of[procedure].classes[1:]:
             if (sampler := sampler_of(owner, kind)) is not None:
                 return sampler(random)
@@ -117,7 +117,7 @@ class Interface:
 
 
 def _place_procedures(parts: list[Part]) -> dict[Procedure, Part]:
-    """Return the part of each procedure; raise ConfigurationError if two have one name, which is all a call holds."""
+    """Map each procedure to its part; raise ConfigurationError if two procedures have the same name."""
     placed: dict[Procedure, Part] = {}
     by_name: dict[str, Part] = {}
     for part in parts:
@@ -140,13 +140,13 @@ def interface_of(owner: type) -> Interface:
 
 
 class TypedMachine:
-    """A `StateMachine` around an object of a typed class. From now on, only its commands change that object.
+    """Wraps an instance of a typed class as a `StateMachine`. Once wrapped, only commands can modify the instance.
 
-    Its methods raise `StateFailure` after an error of the database.
+    All methods raise `StateFailure` after a database error.
     """
 
     def __init__(self, application: Replicated) -> None:
-        """Begin with the rows that the object had before its first machine; raises as `interface_of`."""
+        """Start from the instance's initial rows; raise ConfigurationError if it cannot be replicated."""
         if PART in application.__dict__:
             raise ConfigurationError(
                 f"this {type(application).__name__} is a part: give the node the whole application"
@@ -184,17 +184,17 @@ class TypedMachine:
 
     @property
     def at_end(self) -> list[Hook]:
-        """Return the calls after the commands of a block."""
+        """Return the `@end_of_block` hooks."""
         return list(map(Hook, self._hooks(END_OF_BLOCK))) if self.interface.hooks[END_OF_BLOCK] else []
 
     @property
     def on_change(self) -> list[Callable[..., None]]:
-        """Return the calls with the outcome of a request to change the group."""
+        """Return the `@on_change` hooks."""
         return self._hooks(ON_CHANGE)
 
     @property
     def on_evidence(self) -> list[Callable[..., None]]:
-        """Return the calls with evidence."""
+        """Return the `@on_evidence` hooks."""
         return self._hooks(ON_EVIDENCE)
 
     def changes_from(self, schema: Schema) -> list[str]:
@@ -209,11 +209,11 @@ class TypedMachine:
         ]
 
     def pending_changes(self) -> list[str]:
-        """Describe what an upgrade of the present state to this program would change."""
+        """Describe what an upgrade of the current state to this program would change."""
         return self.changes_from(decode_schema(data)) if (data := self.schema.encoded()) else []
 
     def report_large_fields(self, report: ReportLargeField) -> None:
-        """Name the function that is called, in the thread of the commands, when a plain field has become large."""
+        """Set the callback that is invoked on the execution thread when a plain field grows too large."""
         self._state.report_large_field = report
 
     def apply(self, command: bytes) -> bytes:
@@ -252,9 +252,12 @@ class TypedMachine:
         self._run_hook(partial(call_genesis, methods, values=arguments), self.application)
 
     def _check(self, command: bytes) -> None:
-        """Run the checks of an encoded call. `apply` refuses one that is malformed, internal, or of a later version."""
+        """Run the checks for an encoded call.
+
+        Malformed, internal and not yet active calls are left for `apply` to reject.
+        """
         procedure, arguments = self._find_command(command)
-        # A repeat gets the outcome of the first call, whose effect may be the reason for a check to refuse it.
+        # Do not check retries: they must get the first call's outcome, even if its effect would now fail the check.
         if procedure is None and (keyed := keyed_call_in(command)) is not None and not self._keys.knows(keyed):
             command = keyed.call
             procedure, arguments = self._find_command(command)
@@ -265,7 +268,7 @@ class TypedMachine:
                 self._state.run(run_check, check, part.of(self.application), procedure, command, may_write=False)
 
     def due(self, time_ms: int) -> Iterable[Hook]:
-        """Return the scheduled commands that a block with this time runs, see `BlockHooks`."""
+        """Return the scheduled commands that are due at `time_ms`; see `BlockHooks`."""
         due_ms = self.next_due_ms()
         if due_ms is None or due_ms > time_ms:
             return ()
@@ -308,7 +311,7 @@ class TypedMachine:
         return msgspec.msgpack.encode(list(_all_rows(self.rows)))
 
     def restore(self, data: bytes) -> None:
-        """Replace all rows, in memory; raise `DECODE_ERRORS` if `snapshot` has not returned these bytes."""
+        """Replace all rows in memory; raise `DECODE_ERRORS` if `data` is not a valid snapshot."""
         self._fill(msgspec.msgpack.decode(data, type=list[tuple[bytes, bytes]]))
 
     def _fill(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
@@ -334,7 +337,7 @@ def _all_rows(rows: Rows) -> Iterator[tuple[bytes, bytes | None]]:
 
 
 def typed_machine_in(machine: StateMachine) -> TypedMachine | None:
-    """Return a state machine if it is typed, or the typed one that it wraps as `__wrapped__`; else None."""
+    """Return `machine` or its `__wrapped__` attribute if that is a `TypedMachine`; otherwise return None."""
     inner = getattr(machine, "__wrapped__", machine)
     return inner if isinstance(inner, TypedMachine) else None
 
@@ -355,7 +358,7 @@ def state_machine_of(application: Application) -> StateMachine:
 
 
 def command_maker_of(factory: Callable[[], Application]) -> Callable[[Random], bytes] | None:
-    """Return the function that makes random commands for the applications from a class or factory, if there is one."""
+    """Return the random command generator of an application class or factory, or None if it has none."""
     kind: Any = factory
     if isinstance(kind, type) and Replicated in kind.__mro__:
         return interface_of(kind).make_command

@@ -1,4 +1,4 @@
-"""The methods of a typed state machine that clients call, and how such a call travels.
+"""The `@command` and `@query` decorators, and the encoding of calls.
 
 A call is a msgpack array: the name of the method, then its arguments. Arguments and results are encoded by their
 annotations, so no bytes from a client or a peer can create an object that the author of the class did not name.
@@ -43,11 +43,11 @@ S = TypeVar("S", bound=Callable[[Random], bytes])
 _MARK = "__bftkit_operation__"
 _SAMPLES = "__bftkit_samples__"
 CHECKS = "__bftkit_checks__"
-"""Attribute of a method that `@name.check` has marked: the name of its command."""
+"""Name of the attribute in which `@name.check` records the command that a method checks."""
 
 
 class _Mark(msgspec.Struct, frozen=True):
-    """What a decorator has noted at a method."""
+    """The options that `@command` or `@query` attaches to a method."""
 
     kind: Literal["command", "query"]
     since: int
@@ -58,13 +58,13 @@ class _Mark(msgspec.Struct, frozen=True):
 
 
 class CommandMethod(Protocol[P, R_co]):
-    """A method that `@command` has marked, as type checkers see it."""
+    """The static type of a method decorated with `@command`."""
 
     __name__: str
     __qualname__: str
 
     def __call__(self, application: Any, /, *args: P.args, **kwargs: P.kwargs) -> R_co:
-        """Call it on an object."""
+        """Call the command directly on an application instance."""
         ...
 
     def __hash__(self) -> int: ...
@@ -75,11 +75,19 @@ class CommandMethod(Protocol[P, R_co]):
     def __get__(self, application: object, owner: type | None = None, /) -> Callable[P, R_co]: ...
 
     def check(self, method: F, /) -> F:
-        """Mark a method with the same parameters that may refuse a call before it is ordered, by raising `Rejected`.
+        """Register a check that can refuse a call before it is ordered, by raising `Rejected`.
 
-        Only the member that takes the call runs it. It reads the last executed state, cannot change it, and has a
-        `caller()`. Any other exception refuses the call too, and is logged. A check saves work but protects nothing:
-        the state may change before the command runs, so the command must refuse the same calls.
+        Only the member that receives the call runs the check. The check has read-only access to the last executed state
+        and may use `caller()`. Any other exception also refuses the call, and is logged.
+
+        A check is an optimization, not a security boundary. The state may change before the command runs, so the
+        command must enforce the same conditions.
+
+        Args:
+            method: A method with the same parameters as the command.
+
+        Returns:
+            The same method.
         """
         ...
 
@@ -102,21 +110,22 @@ def command(
 ) -> Any:
     """Make a method of a `Replicated` class a command: it is ordered, and every replica executes it.
 
-    It must be deterministic: no clock, no randomness, no I/O. If it raises, it has changed nothing, and its caller
-    gets `Rejected` or `CommandFailed`.
+    A command must be deterministic: no clock, randomness or I/O. If it raises, its changes are rolled back, and its
+    caller receives `Rejected` or `CommandFailed`.
 
     Args:
-        method: The method, if the decorator has no arguments.
-        since: The first version of the application in which it exists. A command that is added to a running cluster
-            needs no version: it begins with the next `bftkit cluster upgrade`.
-        internal: No client can call it: it is for `schedule`.
-        shard_by: The parameter whose value decides the group in a sharded cluster. Clients send the call there, and
-            every other group rejects it. Without it, the caller names a group.
-        renamed_from: Its first name, which encoded calls and HTTP keep.
-        retired: From the next upgrade on, it can be neither called nor scheduled. A later program may delete it.
+        method: The method, if the decorator is used without arguments.
+        since: The first application version that has the command. A command added to a running cluster does not need
+            this option: it becomes available with the next `bftkit cluster upgrade`.
+        internal: Whether the command is available only to `schedule`, and not to clients.
+        shard_by: The parameter that selects the group in a sharded cluster. Clients send the call to that group, and
+            all other groups reject it. If omitted, the caller must choose a group.
+        renamed_from: The command's original name, which encoded calls and HTTP continue to use.
+        retired: Whether to disable calling and scheduling the command at the next upgrade. A later program may then
+            delete it.
 
     Returns:
-        The marked method, or a decorator that marks one.
+        The decorated method, or a decorator if `method` is omitted.
     """
     mark = _Mark("command", since, internal, shard_by, renamed_from, retired)
     return partial(_marked, mark) if method is None else _marked(mark, method)
@@ -131,15 +140,22 @@ def query(
 ) -> Any:
     """Make a method of a `Replicated` class a query: a linearizable read, which cannot change the state.
 
-    The options are those of `command`. Without `shard_by`, the caller in a sharded cluster names a group, or uses
-    `query_all`.
+    Args:
+        method: The method, if the decorator is used without arguments.
+        shard_by: The parameter that selects the group in a sharded cluster. If omitted, the caller must choose a group
+            or use `query_all`.
+        renamed_from: The query's original name, which encoded calls and HTTP continue to use.
+        retired: Whether to disable the query at the next upgrade. A later program may then delete it.
+
+    Returns:
+        The decorated method, or a decorator if `method` is omitted.
     """
     mark = _Mark("query", 1, False, shard_by, renamed_from, retired)
     return partial(_marked, mark) if method is None else _marked(mark, method)
 
 
 def _marked(mark: _Mark, method: F) -> F:
-    """Return a method that is one transaction when it is called directly, as it is when the node calls it."""
+    """Wrap a method so that a direct call runs as a transaction, just like a call from the node."""
     is_command = mark.kind == "command"
 
     @wraps(method)
@@ -154,7 +170,7 @@ def _marked(mark: _Mark, method: F) -> F:
 
         def checked() -> Any:
             result = method(application, *arguments, **options)
-            procedure_of(call).results.encode(result)  # a result that does not fit fails the call, as on a node
+            procedure_of(call).results.encode(result)  # an ill-typed result fails the call, as on a node
             return result
 
         try:
@@ -174,16 +190,28 @@ def _marked_as_check(command: str, method: F) -> F:
 
 
 def sample_command(function: S) -> S:
-    """Mark a function in a `Replicated` class that makes commands for `simulate`, `check-app` and `bench run`.
+    """Mark a function in a `Replicated` class that generates commands for `simulate`, `check-app` and `bench run`.
 
-    It takes a `random.Random` and no `self`, and returns what `encode_call` does. Without one, these tools call all
-    commands with random arguments, which a class may refuse every time.
+    By default these tools use random arguments, which the application might always reject.
+
+    Args:
+        function: Takes a `random.Random` (and no `self`) and returns a call encoded with `encode_call`.
+
+    Returns:
+        The function as a static method.
     """
     return _sampler("command", function)
 
 
 def sample_query(function: S) -> S:
-    """Mark a function in a `Replicated` class that makes queries for `check-app`, like `sample_command`."""
+    """Mark a function in a `Replicated` class that generates queries for `check-app`.
+
+    Args:
+        function: Takes a `random.Random` (and no `self`) and returns a call encoded with `encode_call`.
+
+    Returns:
+        The function as a static method.
+    """
     return _sampler("query", function)
 
 
@@ -197,10 +225,10 @@ class Procedure:
     """A command or a query of a typed class."""
 
     def __init__(self, method: Callable[..., Any], mark: _Mark) -> None:
-        """Raise ConfigurationError if arguments or result cannot travel."""
+        """Inspect a method; raise ConfigurationError if its arguments or result cannot be serialized."""
         self.method = method
         self.name: str = mark.former_name or method.__name__
-        """The name in encoded calls."""
+        """The name that identifies the method in encoded calls."""
         self.is_query: bool = mark.kind == "query"
         self._title = method.__qualname__
         if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
@@ -257,15 +285,15 @@ class Procedure:
         self.schema: MethodSchema = schema
         self.since: int = schema.since
         self.is_internal: bool = schema.is_internal or schema.is_retired
-        """Whether only timers can call it."""
+        """Whether the method is unavailable to clients, so that only timers can call it."""
         self.has_decimals: bool = any(each.kind == "Decimal" for each in schema.arguments.walk())
         self.has_maps: bool = any(each.kind in ("object", "dict") for each in schema.arguments.walk())
         self.may_nest: bool = any(each.kind in ("Any", "Raw") for each in schema.arguments.walk())
-        """Whether the types of its arguments do not bound their depth."""
+        """Whether the argument types allow unbounded nesting."""
 
     @cached_property
     def by_name(self) -> Layout:
-        """Return the layout of the arguments as the attributes of one object, as JSON has them."""
+        """Return the layout that represents the arguments as a single JSON object."""
         return Layout(
             msgspec.defstruct(f"{self.name}_arguments", self._fields, forbid_unknown_fields=True), self._title
         )
@@ -280,21 +308,21 @@ class Procedure:
         return procedure
 
     def key_in(self, call: bytes) -> Any:
-        """Return the argument that `shard_by` names, as members decode it from a valid call."""
+        """Return the `shard_by` argument of a valid encoded call."""
         return getattr(self.decode(call), self.shard_by)
 
     def key_among(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        """Return the argument that `shard_by` names in a direct call; TypeError if the arguments do not fit."""
+        """Return the `shard_by` argument of a direct call; raise TypeError if the call does not match the signature."""
         given = self.signature.bind(None, *arguments, **options).arguments
         return given.get(self.shard_by, self.signature.parameters[self.shard_by].default)
 
     def require_own(self, arguments: msgspec.Struct) -> None:
-        """Raise Rejected if a call belongs to another group than the one that runs."""
+        """Raise Rejected if the call's shard key belongs to another group."""
         if self.shard_by and (own := current_shard.get()) is not None:
             own.require(getattr(arguments, self.shard_by))
 
     def execute(self, machine: Any, arguments: msgspec.Struct, limits: Limits) -> bytes:
-        """Call the method with decoded arguments; return its encoded result. Rejected if a command's is too large."""
+        """Call the method and return its encoded result; raise Rejected if a command's result is too large."""
         self.require_own(arguments)
         if self._has_keywords:
             value = self.method(machine, **msgspec.structs.asdict(arguments))
@@ -306,11 +334,11 @@ class Procedure:
         return result
 
     def decode_result(self, data: bytes) -> Any:
-        """Decode the result of a call; raise `DECODE_ERRORS` if it does not fit the annotation."""
+        """Decode the result of a call; raise `DECODE_ERRORS` if it does not match the annotation."""
         return self.results.decode_newer(data)
 
     def encode(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> bytes:
-        """Encode a call; raise TypeError if the arguments do not fit the method, or would not arrive unchanged.
+        """Encode a call; raise TypeError if the arguments do not match the signature or cannot be encoded losslessly.
 
         Defaults are omitted, so that a cluster which lacks a new attribute or argument accepts the call.
         """
@@ -324,7 +352,7 @@ class Procedure:
         return self.encode_fields(arguments)
 
     def encode_fields(self, arguments: tuple[Any, ...]) -> bytes:
-        """Encode a call from a value for each field of `self.arguments`; raises as `encode`."""
+        """Encode a call from one value per field of `self.arguments`; raise TypeError if a value is invalid."""
         try:
             data = self.layout.encode((self.name, *arguments))
             if self.may_nest:
@@ -344,7 +372,7 @@ class Procedure:
 
 
 def without_defaults(name: str, wire: msgspec.Struct, defaults: list[bytes]) -> bytes:
-    """Encode a call from its wire form, without the last arguments that have their encoded `defaults`."""
+    """Encode a call from its wire form, omitting trailing arguments that equal their `defaults`."""
     arguments = list(msgspec.structs.astuple(wire))
     for default in reversed(defaults):
         if dump(arguments[-1]) != default:
@@ -365,16 +393,25 @@ def _is_key(kind: types.Type) -> bool:
 
 
 def encode_call(method: Callable[Concatenate[Any, P], Any], /, *args: P.args, **kwargs: P.kwargs) -> bytes:
-    """Return a call of a typed class as bytes, as `submit`, `query` and `simulate` take them.
+    """Encode a call to a method of a typed class.
 
-    Raises TypeError if the arguments do not fit the method.
+    Args:
+        method: The command or query, such as `Bank.deposit`.
+        *args: Positional arguments of the method.
+        **kwargs: Keyword arguments of the method.
+
+    Returns:
+        The bytes to pass to `submit`, `query` or `simulate`.
+
+    Raises:
+        TypeError: The arguments do not match the method's signature.
     """
     return procedure_of(method).encode(args, kwargs)
 
 
 @cache
 def procedure_of(method: Callable[..., Any]) -> Procedure:
-    """Return the procedure that a decorated method is.
+    """Return the `Procedure` for a decorated method.
 
     Raise TypeError if it is neither a command nor a query, ConfigurationError if its parameters are not usable.
     """
@@ -386,7 +423,7 @@ def procedure_of(method: Callable[..., Any]) -> Procedure:
 
 
 def procedures_of(owner: type) -> Iterator[Procedure]:
-    """Yield the procedures of a class, those of its bases included, sorted by name."""
+    """Yield a class's procedures, including inherited ones, in name order."""
     for name in sorted(dir(owner)):
         method = inspect.getattr_static(owner, name, None)
         if hasattr(method, _MARK):
@@ -394,7 +431,7 @@ def procedures_of(owner: type) -> Iterator[Procedure]:
 
 
 def sampler_of(owner: type, kind: str) -> Callable[[Random], bytes] | None:
-    """Return the function of a class that makes calls for tests, of the kind "command" or "query"; or None."""
+    """Return a class's `@sample_command` or `@sample_query` function, according to `kind`, or None."""
     for base in owner.__mro__:
         for name, value in vars(base).items():
             if getattr(getattr(value, "__func__", None), _SAMPLES, None) == kind:

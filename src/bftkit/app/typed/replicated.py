@@ -1,6 +1,6 @@
 """`Replicated`, the base of typed applications, and its fields.
 
-It has no methods of its own, and the node looks for none by name. So every name is free for the user's commands,
+The base class has no public methods and reserves no method names, so every name is available for the user's commands,
 queries and fields. `bftkit.app.typed.machine` turns an object of such a class into a state machine.
 """
 
@@ -24,10 +24,10 @@ from bftkit.app.typed.values import ValueCodec, type_hints
 from bftkit.errors import ConfigurationError
 
 _VALUES = (int, float, str, bytes, list, dict, tuple, set, NoneType)
-"""Types of values that are meant to be fields."""
+"""Value types that mark an unannotated class attribute as a field whose annotation was forgotten."""
 
 PART = "__bftkit_part__"
-"""Attribute of an object that is a field of another one: its `Part`."""
+"""Name of the attribute in which a nested `Replicated` instance stores its `Part`."""
 
 _CLASS_VARIABLE = re.compile(r"(ForwardRef\(')?(\w+\.)?ClassVar\b")
 
@@ -52,19 +52,19 @@ class Replicated:
                 return self.accounts.get(name, 0)
 
     Every replica has one object of the class, and clients call it with ``await node.call(Bank.deposit, "eve", 5)``.
-    Fields, arguments and results need annotations of types that msgspec supports: numbers, texts, bytes, lists, dicts,
-    dates, enums, dataclasses, Structs. Dictionaries keep their order. Sets are refused, as each replica would iterate
-    over them in another order.
+    Fields, arguments and results need annotations of types that msgspec supports: numbers, strings, bytes, lists,
+    dicts, dates, enums, dataclasses, Structs. Dictionaries keep their order. Sets are refused, as each replica would
+    iterate over them in a different order.
 
-    A `Table` holds what grows. Any other field is one row with a default, which costs its size when a command touches
-    it. Values are stored, not shared, and must fit their annotations. A command that raises has changed nothing, and a
-    query cannot change anything. The same holds where a test calls the methods of an object directly.
+    Use a `Table` for data that grows. Any other field needs a default and is stored as one row, which is decoded in
+    full on access. Values are copied on assignment and must match their annotations. A command that raises is rolled
+    back, and a query cannot change anything. The same holds when a test calls the methods of an object directly.
 
-    A field whose type is another such class, ``locks: Locks``, is a *part*. Its rows lie under that field, and its
-    commands and queries are the application's too, so their names must differ from all others.
+    A field whose type is another such class, ``locks: Locks``, is a *part*. Its rows are stored under that field, and
+    its commands and queries become part of the application, so their names must be unique.
 
     ``class Bank(Replicated, name="bank")`` declares the name by which the cluster and its backups know the application.
-    Subclasses inherit it. Without it, that is the name of the class.
+    Subclasses inherit it. The default is the class name.
 
     ``class Bank(Replicated, events=[Paid])`` declares the classes that `emit` accepts. The events of base classes and
     of parts are declared too.
@@ -96,13 +96,17 @@ class Replicated:
                 setattr(cls, attribute, StateField(cls, attribute, cls.__dict__.get(attribute, MISSING)))
 
     def __new__(cls, /, *arguments: Any, **options: Any) -> Self:
-        """Return an object with an empty state, also if its class has an `__init__` of its own."""
+        """Create an instance with an empty state, even if a subclass overrides `__init__`."""
         application = super().__new__(cls)
         application.__dict__[STATE] = ObjectState()
         return application
 
     def __init__(self, /, **fields: Any) -> None:
-        """Give fields other values than their defaults. A new cluster starts from them, equal on all members."""
+        """Set the initial field values for a new cluster. They must be identical on all members.
+
+        Args:
+            **fields: Values that override the defaults, by field name.
+        """
         for name, value in fields.items():
             setattr(self, name, value)
 
@@ -127,7 +131,7 @@ def _own_annotations(owner: type) -> dict[str, Any]:
 class StateField:
     """A field of a typed class: `Bank.accounts` is this descriptor, and `bank.accounts` the table or the value.
 
-    Its type is looked at on first use. All attributes then raise ConfigurationError if it is not usable.
+    The type is resolved on first use. Properties raise ConfigurationError if it is unsupported.
     """
 
     def __init__(self, owner: type, attribute: str, default: Any, within: "Part | None" = None) -> None:
@@ -139,34 +143,34 @@ class StateField:
 
     @cached_property
     def name(self) -> str:
-        """Return the name of its rows: "accounts", or "bank.accounts" in a part."""
+        """Return the field's stored name: "accounts", or "bank.accounts" in a part."""
         return ("" if self._within is None else self._within.prefix) + str(
             self._declaration[1].get(FORMER_NAME, self._attribute)
         )
 
     @cached_property
     def row(self) -> bytes:
-        """Return the key of its own row."""
+        """Return the key of the row that holds the field's value or the table's length."""
         return field_key(self.name)
 
     @cached_property
     def schema(self) -> FieldSchema:
-        """Return its entry in the schema."""
+        """Return the field's schema entry."""
         keys = None if self.keys is None else shape_of(get_args(self.annotation)[0])
         return FieldSchema(self.values.layout.shape, keys, self.default, RETIRED in self._declaration[1])
 
     def placed(self, within: "Part") -> "StateField":
-        """Return this field with the rows that it has in a part."""
+        """Return a copy of this field whose rows are stored under the part `within`."""
         return StateField(self._owner, self._attribute, self._default, within)
 
     @cached_property
     def annotation(self) -> Any:
-        """Return its type."""
+        """Return the field's resolved type."""
         return self._declaration[0]
 
     @cached_property
     def _declaration(self) -> tuple[Any, dict[str, Any]]:
-        """Return its type, and the metadata of `renamed_from` and `retired`."""
+        """Return the field's type and its `renamed_from` and `retired` metadata."""
         # Without methods and fields, so that a command named `list` does not hide that type.
         members = (member for base in reversed(self._owner.__mro__) for member in vars(base).items())
         names = {name: value for name, value in members if not hasattr(type(value), "__get__")}
@@ -178,7 +182,7 @@ class StateField:
 
     @cached_property
     def part(self) -> "Part | None":
-        """Return the part that this field is; None if it holds rows itself."""
+        """Return the `Part` if the field's type is a `Replicated` class; otherwise return None."""
         kind = self.annotation
         if not (isinstance(kind, type) and Replicated in kind.__mro__):
             return None
@@ -196,7 +200,7 @@ class StateField:
 
     @cached_property
     def keys(self) -> KeyCodec | None:
-        """Return the codec of the keys of a table; None for a plain field."""
+        """Return the table's key codec, or None for a plain field."""
         if self.annotation is Table:
             raise ConfigurationError(f"{self._title} needs the types of keys and rows: write `Table[str, int]`")
         if get_origin(self.annotation) is not Table:
@@ -230,7 +234,7 @@ class StateField:
         return first
 
     def row_of(self, key: Any) -> bytes:
-        """Return the encoded key of a row of this table; TypeError if it is none, or the key has another type."""
+        """Encode a table key; raise TypeError if the field is not a table or the key has the wrong type."""
         if self.keys is None:
             raise TypeError(f"{self._title} is no Table")
         return self.keys.encode(key)
@@ -269,29 +273,29 @@ class StateField:
 
 
 class Part:
-    """A typed class at its place in an application: as one of its fields, or as the application itself."""
+    """A typed class within an application: either the application itself or a class nested in it as a field."""
 
     def __init__(self, owner: type, prefix: str = "", outer: tuple[type, ...] = ()) -> None:
         self.owner = owner
         self.prefix = prefix
-        """Begins the names of its fields: "locks.", or nothing for the application itself."""
+        """Prefix of the part's field names, such as "locks."; empty for the application itself."""
         self.classes: tuple[type, ...] = (*outer, owner)
         """The classes from the application down to this one."""
         attributes = ((name, inspect.getattr_static(owner, name, None)) for name in dir(owner))
         self.fields: dict[str, StateField] = {
             name: each.placed(self) if prefix else each for name, each in attributes if isinstance(each, StateField)
         }
-        """Its fields by attribute, also those that are parts."""
+        """The part's fields by attribute name, including nested parts."""
 
     def walk(self) -> Iterator["Part"]:
-        """Yield this part and then all within it, by the names of their fields; raises as `StateField`."""
+        """Yield this part and its nested parts in field name order; raise ConfigurationError for an invalid field."""
         yield self
         for field in sorted(self.fields.values(), key=lambda field: field.name):
             if field.part is not None:
                 yield from field.part.walk()
 
     def of(self, application: Replicated) -> Replicated:
-        """Return the object of this part, which shares the rows and the transaction of an application."""
+        """Return an instance of this part that shares the application's rows and transaction."""
         if not self.prefix:
             return application
         part: Replicated = object.__new__(self.owner)
@@ -300,7 +304,7 @@ class Part:
 
 
 class _PartOfClass:
-    """What `App.locks` is. It has no names of its own, so that `App.locks.leases` can be any field of the part."""
+    """Proxy for a part accessed on the class, as in `App.locks`. It has no attributes that could shadow a field."""
 
     def __init__(self, part: Part) -> None:
         self.__part = part

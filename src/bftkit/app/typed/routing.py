@@ -1,4 +1,4 @@
-"""Send a call to the group of its key, for objects that stand for all groups of a sharded cluster (decision 0081)."""
+"""Route each call to the group that owns its key in a sharded cluster (decision 0081)."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Self, TypeVar
@@ -15,7 +15,7 @@ R = TypeVar("R")
 
 
 class Routed:
-    """Base of all that takes calls. It stands for one group, unless it has `_groups`."""
+    """Base class for objects that accept calls on behalf of one group or of all groups."""
 
     _groups: Sequence[Self] = ()
     """An object of the same kind for each group, by number."""
@@ -46,26 +46,32 @@ class Routed:
 
 
 class GroupAccess(Routed):
-    """The members `groups`, `group` and `group_of`, for clients and clusters."""
+    """Mixin that provides `groups`, `group` and `group_of` for clients and clusters."""
 
     _number: int = 0
-    """The group that it stands for, unless it has `_groups`."""
+    """The group number, if this object represents a single group."""
 
     @property
     def groups(self) -> Sequence[Self]:
-        """What `group` returns for each number; only this object if it stands for one group."""
+        """One handle per group, in group order; just this object if it represents a single group."""
         return self._groups or (self,)
 
     @property
     def group_number(self) -> int | None:
-        """The number of the one group of a sharded cluster that this object stands for; otherwise None."""
+        """The group number if this object represents a single group of a sharded cluster; otherwise None."""
         return self._number if self._count > 1 and not self._groups else None
 
     def group(self, number: int) -> Self:
-        """Return one group: for calls without `shard_by`, commands of bytes, blocks and events.
+        """Select one group, for calls without `shard_by`, raw commands, blocks and events.
 
-        It opens and closes with this object. A cluster without sharding is its own group 0. Raises ConfigurationError
-        if this object has no such group.
+        Args:
+            number: The zero-based group number. An unsharded cluster has only group 0.
+
+        Returns:
+            A handle for the group, which opens and closes with this object.
+
+        Raises:
+            ConfigurationError: This object has no such group.
         """
         numbers = range(self._number, self._number + len(self.groups))
         if number not in numbers:
@@ -74,12 +80,22 @@ class GroupAccess(Routed):
         return self.groups[numbers.index(number)]
 
     def group_of(self, key: ShardKey) -> int:
-        """Return the number of a key's group, as `ShardRouter.group_of`."""
+        """Find the group that owns a key, like `ShardRouter.group_of`.
+
+        Args:
+            key: The shard key.
+
+        Returns:
+            The zero-based group number.
+        """
         return group_of(key, self._count)
 
 
 async def in_all(groups: Sequence[T], function: Callable[[T], Awaitable[R]]) -> list[R]:
-    """Call a function for all groups at once, and return the results; or, when all have ended, the first's error."""
+    """Call a function concurrently for all groups and return the results.
+
+    If any call fails, wait for the others and then raise the error of the lowest-numbered failed group.
+    """
     results: dict[int, R] = {}
     errors: dict[int, Exception] = {}
 

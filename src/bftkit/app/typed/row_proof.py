@@ -1,7 +1,7 @@
 """Proof of one row of a table, or of its absence, verifiable with nothing but a trust anchor of the cluster.
 
 Verification takes three steps: follow the signed epoch transitions from the first genesis to the members of an epoch,
-verify their signatures under a checkpoint, and follow the hashes from its state root to the row.
+verify their signatures on a checkpoint, and follow the hashes from its state root to the row.
 """
 
 from pathlib import Path
@@ -41,23 +41,26 @@ _MALFORMED = ValueError, IndexError, TypeError, RecursionError, OverflowError
 
 
 class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Everything that a verifier needs to find a row in a certified state; as JSON, the content of a proof's file."""
+    """Everything needed to verify a row against a certified state. A proof file contains this structure as JSON."""
 
     row: Payload
     """The key of the row, see `bftkit.app.typed.keys`."""
     genesis: Genesis
     """Genesis of the first epoch. The verifier must compare it with the one that it trusts."""
     links: WholeChain
-    """Every epoch transition since then, at least up to the epoch whose members certified the checkpoint."""
+    """The epoch transitions after `genesis`, at least up to the epoch whose members certified the checkpoint."""
     checkpoint: CheckpointCertificate
     steps: ProofSteps
-    """See `bftkit.protocol.state.proof`."""
+    """The Merkle path from the state root to the row; see `bftkit.protocol.state.proof`."""
     schema_steps: ProofSteps = ()
-    """The same for the row with the schema of the table."""
+    """The Merkle path to the row that stores the table's schema."""
     format: Literal["bftkit row proof 1"] = ROW_PROOF_FORMAT
 
     def value(self, anchor: TrustAnchor | None = None) -> bytes | None:
-        """Return the encoded row, or None; raise NotProved unless it follows from `anchor`, by default `genesis`."""
+        """Return the encoded row, or None if it is absent.
+
+        Raise NotProved unless the proof verifies against `anchor`, which defaults to `genesis`.
+        """
         try:
             problem = self.genesis.first_epoch_problem()
             if problem is None:
@@ -82,7 +85,10 @@ class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise NotProved("the proof of the table's schema is not valid") from error
 
     def schema_problem(self, table: StateField) -> str | None:
-        """Return why a program would misread the row, or None; raises as `table_schema`. Either may be newer."""
+        """Return why `table` is incompatible with the proved schema, or None if either extends the other.
+
+        Raise NotProved if the schema proof is invalid.
+        """
         if (proved := self.table_schema()) is None:
             return f"the schema of the cluster has no table {table.name}"
         found = field_differences(table.name, proved, table.schema)
@@ -92,7 +98,7 @@ class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def table_field(table: Table[Any, Any]) -> StateField:
-    """Return the field that an expression like `Bank.accounts` is; TypeError if it is no table."""
+    """Return the descriptor for an expression such as `Bank.accounts`; raise TypeError if it is not a table."""
     field: Any = table
     if not isinstance(field, StateField) or field.keys is None:
         raise TypeError(f"{field!r} is no Table of a class: write `prove(Bank.accounts, key)`")
@@ -100,20 +106,25 @@ def table_field(table: Table[Any, Any]) -> StateField:
 
 
 class RowProof(Generic[V]):
-    """Shows which row a key had at a certified height, or that it had none. `Client.prove` returns one."""
+    """Proof of a row's value or absence at a certified height, as returned by `Client.prove`.
+
+    Args:
+        evidence: The certificates and Merkle paths.
+        field: The table whose types are used to decode the row, or None to decode it without types.
+    """
 
     def __init__(self, evidence: RowEvidence, field: StateField | None) -> None:
         self._evidence = evidence
         self._field = field
         table, key = decode_key(evidence.row)
         self.table: str = table
-        """Name of the field that the proof is about."""
+        """Name of the table that the proof refers to."""
         self.key: Any = key
-        """The key that it is about. Who did not request the proof must compare this with the expected one."""
+        """The row's key. If you received the proof from someone else, check that this is the key you expect."""
         self.height: int = evidence.checkpoint.checkpoint.height
-        """Height of the state that it is about. Later commands may have changed the row."""
+        """Height of the proved state. Later commands may have changed the row."""
         self.group: int = evidence.genesis.config.group if evidence.genesis.groups else 0
-        """The group whose state that is; 0 without sharding."""
+        """Number of the group that certified the state; 0 without sharding."""
 
     def verify(self, anchor: str | Path | Genesis | Shard, *, group: int | None = None) -> V | None:
         """Verify the proof without the cluster or its engines.
@@ -131,8 +142,8 @@ class RowProof(Generic[V]):
             The row, or None if the key has no row.
 
         Raises:
-            NotProved: The proof is of another cluster or group, its signers are no longer trusted, it is not valid, or
-                the table has another schema.
+            NotProved: The proof is from another cluster or group, its signers are no longer trusted, it is invalid, or
+                the table has an incompatible schema.
             ConfigurationError: The anchor cannot be read.
         """
         evidence, trusted = self._evidence, None
@@ -158,7 +169,7 @@ class RowProof(Generic[V]):
         if len(evidence.links) > (trusted.epoch if trusted else 0):
             stored[self.group] = TrustAnchor.of(evidence.genesis, evidence.links)
         try:
-            # A key of another type has no row, but may look like one that has.
+            # A key of the wrong type is always absent, but could be mistaken for a key that exists.
             if self._field is not None:
                 self._field.row_of(self.key)
             decode = decode_plain if self._field is None else self._field.values.decode_newer
@@ -167,12 +178,27 @@ class RowProof(Generic[V]):
             raise NotProved(f"the key or the row has another type: {error}") from error
 
     def encode(self) -> bytes:
-        """Return the proof as JSON, for `decode`: so it can be the argument of a command."""
+        """Serialize the proof, for example to pass it to a command.
+
+        Returns:
+            JSON bytes that `decode` accepts.
+        """
         return msgspec.json.encode(self._evidence)
 
     @classmethod
     def decode(cls, data: bytes, table: Table[Any, V]) -> "RowProof[V]":
-        """Return the proof in what `encode` has returned, not verified yet; NotProved unless it is about this table."""
+        """Deserialize a proof without verifying it.
+
+        Args:
+            data: The bytes returned by `encode`.
+            table: The expected table, such as `Bank.accounts`.
+
+        Returns:
+            The unverified proof.
+
+        Raises:
+            NotProved: The data is malformed or refers to another table.
+        """
         try:
             evidence = _decode_evidence(data)
         except _MALFORMED as error:  # its text depends on the versions of libraries, and replicas must agree
@@ -188,10 +214,19 @@ class RowProof(Generic[V]):
 
     @classmethod
     def load(cls, path: str | Path, table: Table[Any, V] | None = None) -> "RowProof[V]":
-        """Read a proof about a table, such as `Bank.accounts`. It is not verified yet.
+        """Read a proof from a file without verifying it.
 
-        Without a table, `verify` returns lists and dictionaries, which lack the attributes that have their default.
-        Raises ConfigurationError if the file has no proof of a row, and NotProved if it is about another table.
+        Args:
+            path: A file written by `save`.
+            table: The expected table, such as `Bank.accounts`. If omitted, `verify` returns plain lists and
+                dictionaries, without the attributes that have their default value.
+
+        Returns:
+            The unverified proof.
+
+        Raises:
+            ConfigurationError: The file is unreadable or is not a row proof.
+            NotProved: The proof refers to another table.
         """
         return cls._about(read_row_evidence(Path(path)), table)
 
@@ -208,13 +243,13 @@ class RowProof(Generic[V]):
 
 
 def _stored_anchors() -> Table[int, TrustAnchor] | dict[int, TrustAnchor]:
-    """Return the anchor of each other group in the replicated state; no anchors outside a typed command or hook."""
+    """Return the stored trust anchors by group number, or an empty dict outside a typed command or hook."""
     state = executing_state()
     return {} if state is None else Table(state, *_ANCHORS)
 
 
 def read_row_evidence(path: Path) -> RowEvidence:
-    """Read the file of a proof; raises ConfigurationError if it has none."""
+    """Read a row proof file; raise ConfigurationError if it is unreadable or malformed."""
     try:
         return _decode_evidence(read_json_file(path, ROW_PROOF_FORMAT))
     except OSError as error:
@@ -225,7 +260,7 @@ def read_row_evidence(path: Path) -> RowEvidence:
 
 def _decode_evidence(data: bytes) -> RowEvidence:
     evidence = msgspec.json.decode(data, type=RowEvidence)
-    # Other bytes for the same key have no row, so they would prove the absence of any.
+    # A non-canonical encoding never has a row, so it could be used to prove the absence of any key.
     if encode_key(*decode_key(evidence.row)) != evidence.row:
         raise ValueError("its key is malformed")
     return evidence

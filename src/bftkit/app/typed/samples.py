@@ -1,4 +1,4 @@
-"""Calls of a typed class from random values, for tests, and from words that a user has typed."""
+"""Build calls to a typed class from random values, for tests, or from command-line arguments."""
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta
@@ -17,9 +17,9 @@ from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import Rejected
 
 NAMES = ("eve", "bob", "ann", "")
-"""Texts in random calls: few, so that calls meet the same entries."""
+"""The strings used in random calls. The set is small so that calls often touch the same entries."""
 LARGEST = 3
-"""Most items in a random list or dictionary."""
+"""Maximum number of items in a random list or dictionary."""
 
 
 def random_call(procedure: Procedure, random: Random) -> bytes:
@@ -41,11 +41,11 @@ _SIMPLE: dict[type[types.Type], Callable[[Random], Any]] = {
     types.TimeType: lambda random: time(random.randrange(24)),
     types.UUIDType: lambda random: UUID(int=random.randrange(4)),
 }
-"""Makes a random value of each type that needs no further description."""
+"""Random value generators for scalar types."""
 
 
 def random_value(kind: types.Type, random: Random) -> Any:
-    """Return a random value of a type, in a form that msgpack holds."""
+    """Return a random, msgpack-encodable value of the given type."""
     if type(kind) in _SIMPLE:
         return _SIMPLE[type(kind)](random)
     match kind:
@@ -84,10 +84,10 @@ def _random_object(kind: Any, random: Random) -> Any:
 
 
 def call_from_words(procedures: Mapping[str, Procedure], words: Sequence[str]) -> tuple[Procedure, bytes]:
-    """Return the procedure that a user has typed, "deposit eve 5" for example, and the encoded call.
+    """Parse command-line words such as "deposit eve 5" into a procedure and an encoded call.
 
-    Words become numbers where the method takes numbers; lists and dictionaries are written as JSON, and None as
-    `null`. Raise Rejected, with the methods that there are, if the words fit none.
+    Words are converted to the parameter types. Lists and dictionaries are written as JSON, and None as `null`. Raise
+    Rejected with a usage message if the words do not match a method.
     """
     procedure = (
         ({each.method.__name__: each for each in procedures.values()} | dict(procedures)).get(words[0])
@@ -111,7 +111,7 @@ def call_from_words(procedures: Mapping[str, Procedure], words: Sequence[str]) -
 
 
 def _argument(word: str, parameter: Attribute) -> Any:
-    """Return the JSON value that a word stands for."""
+    """Convert a command-line word to the JSON value for a parameter."""
     kinds = {each.kind for each in parameter.shape.alternatives}
     if (value := parse_word(word, parameter.shape)) is None:
         return None
@@ -123,7 +123,7 @@ def _argument(word: str, parameter: Attribute) -> Any:
 
 
 def key_from_words(annotation: Any, words: Sequence[str]) -> Any:
-    """Return the key of a table that a user has typed, with a word for each part of a tuple; Rejected if it is none."""
+    """Parse a table key from command-line words, one per tuple element; raise Rejected if they are invalid."""
     is_tuple, parts = get_origin(annotation) is tuple, get_args(annotation)
     kinds = (annotation,) if not is_tuple else parts[:1] * len(words) if Ellipsis in parts else parts
     if len(words) != len(kinds):
@@ -133,7 +133,7 @@ def key_from_words(annotation: Any, words: Sequence[str]) -> Any:
 
 
 def usage(procedure: Procedure) -> str:
-    """Return how to type a call: the name and its parameters in capitals, optional ones in brackets."""
+    """Return a usage line: the method name, then its parameters in capitals, with optional ones in brackets."""
     parameters = list(procedure.signature.parameters.values())[1:]
     return " ".join(
         [procedure.name]

@@ -1,6 +1,6 @@
-"""The schema of a typed application, and the one comparison of two schemas (decision 0101).
+"""The schema of a typed application, and the compatibility rules between schemas (decision 0101).
 
-The schema in force is part of the replicated state. A program may run with that state if its own schema *extends* it:
+The active schema is part of the replicated state. A program may run with that state if its own schema *extends* it:
 every value and every call of the old schema means the same in the new one.
 """
 
@@ -15,7 +15,7 @@ from bftkit.app.typed.keys import field_key
 from bftkit.app.typed.shapes import Attribute, Shape, normalized
 
 SCHEMA_ROW = field_key("bftkit.schema")
-"""Key of the row with the schema in force."""
+"""Key of the row that stores the active schema."""
 
 _WAY_OUT = "retire it first, or declare `renamed_from`"
 
@@ -27,11 +27,11 @@ class FieldSchema(msgspec.Struct, frozen=True, omit_defaults=True):
     keys: Shape | None = None
     default: bytes | None = None
     is_retired: bool = False
-    """The schema in force has a retired field only if it still held data at the last upgrade."""
+    """Whether the field is retired. It stays in the active schema only if it held data at the last upgrade."""
 
 
 class MethodSchema(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A command or a query."""
+    """The signature and options of a command or query."""
 
     kind: Literal["command", "query"]
     arguments: Shape
@@ -40,11 +40,11 @@ class MethodSchema(msgspec.Struct, frozen=True, omit_defaults=True):
     shard_by: str = ""
     is_internal: bool = False
     is_retired: bool = False
-    """The schema in force has a retired command only if it was still scheduled at the last upgrade."""
+    """Whether the method is retired. It stays in the active schema only if it was scheduled at the last upgrade."""
 
 
 class Schema(msgspec.Struct, frozen=True):
-    """All of a typed class that gives stored data and calls their meaning."""
+    """The definitions in a typed class that determine how its stored data and calls are interpreted."""
 
     fields: dict[str, FieldSchema]
     methods: dict[str, MethodSchema]
@@ -65,7 +65,7 @@ decode_field_schema: Callable[[bytes], FieldSchema] = msgspec.msgpack.Decoder(Fi
 
 
 def schema_row_of(row: bytes) -> bytes:
-    """Return the key under which the schema of a row's table is repeated, which keeps proofs short."""
+    """Return the key of the per-table schema copy for a row. These copies keep row proofs short."""
     return SCHEMA_ROW + b"." + row.partition(b"\x00")[0]
 
 
@@ -73,7 +73,7 @@ def differences(old: Schema, new: Schema, *, is_sharded: bool = False) -> Iterat
     """Yield each reason why a schema does not extend an old one.
 
     Args:
-        old: The schema in force.
+        old: The active schema.
         new: The schema of a program.
         is_sharded: Whether `shard_by` has an effect.
     """
@@ -120,7 +120,7 @@ def method_differences(name: str, old: MethodSchema, new: MethodSchema) -> list[
     if old.kind != new.kind:
         return [f"{name} was a {old.kind}, and is a {new.kind}"]
     found = list(_object_differences(f"the argument {name}", old.arguments, new.arguments, is_call=True))
-    # No shape says which further values such an enum has, so a new program could not refuse as the old one does.
+    # A shape does not list an open enum's extra values, so a new program could not reject the same ones as the old.
     open_enums = Counter(each for each in new.arguments.walk() if each.is_open)
     found += [
         f"the arguments of {name} have a Flag or an enum with `_missing_`, whose members cannot change"
@@ -207,7 +207,7 @@ def _default_text(attribute: Attribute) -> str:
 
 
 def _text(shape: Shape) -> str:
-    """Return a shape for messages, without the details of its objects."""
+    """Format a shape for error messages, omitting object attributes."""
     if shape.kind == "union":
         return " | ".join(map(_text, shape.items))
     options = [f"{name}={value!r}" for name, value in shape.constraints]
@@ -217,7 +217,7 @@ def _text(shape: Shape) -> str:
 
 
 def changes(old: Schema, new: Schema) -> list[str]:
-    """Return what an upgrade to a schema that extends the old one would change, for people."""
+    """Describe, for display, what an upgrade from `old` to the compatible schema `new` would change."""
     before, after = (
         {f"the field {name}": each for name, each in schema.fields.items()}
         | {f"the {each.kind} {name}": each for name, each in schema.methods.items()}

@@ -1,7 +1,7 @@
-"""Describe a type as data, and derive from that description the type that reads and writes its bytes.
+"""Describe types as data, and derive wire types from those descriptions.
 
-A `Shape` has all that gives encoded values their meaning, and no name of a Python class. Programs with different
-classes therefore accept, refuse and encode alike if they use the `wire_type` of the same shape.
+A `Shape` captures everything that determines the meaning of an encoded value, but no Python class names. Programs with
+different classes therefore validate and encode identically if they use the `wire_type` of the same shape.
 """
 
 import dataclasses
@@ -49,7 +49,7 @@ _SCALARS: dict[type[types.Type], Any] = {
 }
 _BY_KIND = {each.__name__: each for each in _SCALARS.values()}
 _DISTINCT_HASHES = frozenset({"Any", "NoneType", "bool", "bytes", "date", "enum", "int", "str"})
-"""Kinds of keys whose hashes a client cannot make equal. `require_bounded` counts large and untyped ones."""
+"""Key types for which a client cannot force hash collisions. `require_bounded` limits big integers and untyped keys."""
 _CONSTRAINTS = ("ge", "gt", "le", "lt", "multiple_of", "min_length", "max_length", "pattern", "tz")
 
 
@@ -57,18 +57,18 @@ class Attribute(msgspec.Struct, frozen=True, omit_defaults=True):
     """An attribute of an object, or an argument of a method."""
 
     name: str
-    """The name in encoded values."""
+    """The attribute's name in encoded values."""
     shape: "Shape"
     default: bytes | None = None
-    """The encoded value that the absence of the attribute stands for; None unless its default is a constant."""
+    """The encoded default value, or None unless the default is a constant."""
     may_be_unset: bool = False
-    """Whether it can be absent without a default: a key of a TypedDict that is not required, or `msgspec.UNSET`."""
+    """Whether the attribute may be absent without a default, like an optional TypedDict key or `msgspec.UNSET`."""
     alias: str = ""
-    """Its name in this program after a declared rename. A schema has no aliases."""
+    """The attribute's Python name if it was renamed. Stored schemas contain no aliases."""
 
     @property
     def is_required(self) -> bool:
-        """Return whether every encoded value has it."""
+        """Return whether the attribute must be present in every encoded value."""
         return self.default is None and not self.may_be_unset
 
 
@@ -84,7 +84,7 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
     members: tuple[tuple[str, Any], ...] = ()
     """Names and values of an enum or a Literal."""
     is_open: bool = False
-    """Whether an enum has further values: it is a Flag, or has `_missing_`."""
+    """Whether an enum accepts values beyond its members, because it is a Flag or defines `_missing_`."""
     tag: tuple[str, int | str] | None = None
     """The tag field and the tag of a Struct."""
     constraints: tuple[tuple[str, Any], ...] = ()
@@ -101,7 +101,7 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
 
     @property
     def max_keys(self) -> int | None:
-        """Return the most keys that a dict of this shape may have in an argument; None if its type sets no limit."""
+        """Return the maximum number of keys for a dict argument of this shape, or None if there is no limit."""
         kinds = self.items[0].alternatives if self.kind == "dict" else ()
         if any(each.kind not in _DISTINCT_HASHES for each in kinds):
             return MAX_COLLIDING_KEYS
@@ -138,13 +138,13 @@ decode_shape: Callable[[bytes], Shape] = msgspec.msgpack.Decoder(Shape).decode
 
 
 def renamed_from(name: str) -> msgspec.Meta:
-    """Declare the first name of a field, a part, an attribute or an argument.
+    """Declare the original name of a renamed field, a part, an attribute or an argument.
 
     Write ``balance: Annotated[int, renamed_from("money")]``. Only Python code sees the new name. Stored data, calls and
-    JSON keep the first one, so the declaration must stay.
+    JSON keep the original name, so the declaration must stay.
 
     Args:
-        name: The name with which it was added to the application.
+        name: The name under which the definition was first deployed.
 
     Returns:
         Metadata for the outermost `Annotated` of its annotation.
@@ -165,7 +165,7 @@ def retired() -> msgspec.Meta:
 
 
 def shape_of(annotation: Any, *, with_aliases: bool = False) -> Shape:
-    """Return the shape of a type that `require_encodable` accepts; raise TypeError if two attributes have one name."""
+    """Return the shape of an encodable type; raise TypeError if two attributes have the same name."""
     return _shape(types.type_info(annotation), with_aliases)
 
 
@@ -203,7 +203,7 @@ def _shape(kind: Any, with_aliases: bool) -> Shape:
 
 
 def has_missing_hook(kind: types.Type) -> bool:
-    """Return whether a type is an enum whose own `_missing_` decides which further values it has."""
+    """Return whether a type is an enum that overrides `_missing_`."""
     return isinstance(kind, types.EnumType) and kind.cls._missing_.__module__ != "enum"
 
 
@@ -214,7 +214,7 @@ def _attribute(field: types.Field, with_aliases: bool) -> Attribute:
     name = marks.get(FORMER_NAME, field.encode_name)
     shape, default = _shape(field.type, with_aliases), None
     has_value = field.default is not msgspec.NODEFAULT and field.default is not msgspec.UNSET
-    # Other factories may return another value each time, and decoding would put one mutable default into all rows.
+    # Other factories may return a different value each time, and decoding would share a mutable default among all rows.
     if field.default_factory in (list, dict) or (has_value and not _is_mutable(field.default)):
         with suppress(TypeError, *DECODE_ERRORS):  # a default that does not fit its type is never stored
             aliased = _shape(field.type, True)
@@ -245,7 +245,7 @@ def contents_of(value: Any) -> list[Any]:
 
 
 def rename(value: Any, shape: Shape, *, to_aliases: bool = False) -> Any:
-    """Replace the aliases in lists and dictionaries of a shape by the encoded names, or the other way round."""
+    """Replace attribute aliases in an untyped value with their encoded names, or the reverse with `to_aliases`."""
     own = shape.alternative_for(value) if isinstance(value, dict | list | tuple) else None
     inner = partial(rename, to_aliases=to_aliases)
     if own is None:
@@ -279,7 +279,7 @@ def fill_defaults(value: Any, shape: Shape) -> Any:
 
 
 def normalized(data: bytes, shape: Shape) -> bytes:
-    """Return an encoded value as a program with this shape writes it; raise `DECODE_ERRORS` if it does not fit."""
+    """Re-encode a value in the canonical form for `shape`; raise `DECODE_ERRORS` if it does not match."""
     return dump(decoder_for(wire_type(shape))(data))
 
 
@@ -328,7 +328,7 @@ def _object_type(shape: Shape, is_strict: bool) -> Any:
     def omit_defaults(self: Any) -> None:
         for attribute, default, data in defaults:
             value = getattr(self, attribute)
-            # The bytes too: 0.0 equals -0.0, and Decimal("1.0") equals Decimal("1.00").
+            # Compare the bytes too: 0.0 equals -0.0, and Decimal("1.0") equals Decimal("1.00").
             if (
                 value is not msgspec.UNSET
                 and (default is msgspec.NODEFAULT or value == default)

@@ -1,4 +1,4 @@
-"""`Table`, the field of a typed class for everything that grows."""
+"""`Table`, the field type for collections that can grow without bound."""
 
 import operator
 import sys
@@ -18,29 +18,29 @@ V = TypeVar("V")
 T = TypeVar("T")
 
 FIRST_PAGE, LONGEST_PAGE = 4, 512
-"""Keys that a scan fetches at once: few at first, so that one which ends early costs little."""
+"""Initial and maximum number of keys fetched per page. Pages start small so that short scans stay cheap."""
 
 _LENGTH = ValueCodec(int, "the length of a table")
 _NO_ROWS = _LENGTH.encode(0)
 
 
 class Scan(TypedDict, total=False):
-    """The options of `Table.items`, `keys` and `values`. None is the same as leaving one out."""
+    """The options of `Table.items`, `keys` and `values`. Passing None is the same as omitting an option."""
 
     start: Any
-    """The lowest key of the range. If keys are tuples, it may be a shorter one, as may `stop`."""
+    """Inclusive lower bound. With tuple keys, `start` and `stop` may be partial tuples."""
     stop: Any
-    """The lowest key behind the range."""
+    """Exclusive upper bound."""
     prefix: Any
-    """The beginning of all keys in the range: of a text or bytes, or the first parts of a tuple."""
+    """Required key prefix: the start of a string or bytes key, or the leading elements of a tuple key."""
     reverse: bool
-    """Whether to begin at the end of the range."""
+    """Whether to iterate in descending key order."""
     limit: int | None
-    """Most rows to return."""
+    """Maximum number of rows to return."""
 
 
 class Table(MutableMapping[K, V]):
-    """A mapping of any size in the order of its keys, as a field of a `Replicated` class. It starts empty.
+    """A sorted mapping of any size, used as a field of a `Replicated` class. It starts empty.
 
     ::
 
@@ -52,10 +52,18 @@ class Table(MutableMapping[K, V]):
                 self.accounts[name].balance += amount
 
     Keys are `str`, `bytes`, `int`, `UUID`, or tuples of them; a key of another type raises TypeError. Rows have any
-    type that a field may have. They lie in the node's database, and an operation costs what it reads and changes.
+    type that a field may have. They are stored in the node's database, and an operation loads only the rows that it
+    uses. The library creates the table from the annotation; do not call the constructor.
 
-    An assignment stores a copy, and raises TypeError if the value does not fit. A row that a command has read is stored
-    again when the command returns, so it can be changed in place. A scan sees the changes that are made while it runs.
+    An assignment stores a copy, and raises TypeError if the value has the wrong type. A row that a command has read is
+    stored again when the command returns, so it can be changed in place. A scan sees the changes that are made while it
+    runs.
+
+    Args:
+        state: The application state that stores the rows.
+        field: The stored field name.
+        keys: The key codec.
+        rows: The value codec.
     """
 
     __slots__ = ("_field", "_keys", "_length", "_rows", "_state")
@@ -74,7 +82,15 @@ class Table(MutableMapping[K, V]):
     @overload
     def get(self, key: K, default: T, /) -> V | T: ...
     def get(self, key: K, default: Any = None, /) -> Any:
-        """Return the row of a key, or the default if there is none."""
+        """Look up a row.
+
+        Args:
+            key: The key of the row.
+            default: The value to return if the key is absent.
+
+        Returns:
+            The row, or `default`.
+        """
         if self._state.thread != get_ident():
             return self._state.run_outside(self.get, key, default)
         value = self._state.load(self._keys.encode(key), self._rows)
@@ -116,7 +132,15 @@ class Table(MutableMapping[K, V]):
         return length
 
     def setdefault(self, key: K, default: Any = None, /) -> V:
-        """Store the default if the key has no row; return the stored row, which can be changed in place."""
+        """Insert a row if the key is absent.
+
+        Args:
+            key: The key of the row.
+            default: The value to insert.
+
+        Returns:
+            The stored row, which can be modified in place.
+        """
         if key not in self:
             self[key] = default
         return self[key]
@@ -132,7 +156,14 @@ class Table(MutableMapping[K, V]):
     @overload
     def keys(self, **scan: Unpack[Scan]) -> Iterator[K]: ...
     def keys(self, **scan: Unpack[Scan]) -> KeysView[K] | Iterator[K]:
-        """Return all keys, or an iterator of those in a range; see `items`."""
+        """Iterate over the keys in order.
+
+        Args:
+            **scan: Range options; see `items`.
+
+        Returns:
+            A view of all keys, or an iterator if any option is given.
+        """
         return self._scan(scan) if scan else KeysView(self)
 
     @overload
@@ -140,7 +171,14 @@ class Table(MutableMapping[K, V]):
     @overload
     def values(self, **scan: Unpack[Scan]) -> Iterator[V]: ...
     def values(self, **scan: Unpack[Scan]) -> ValuesView[V] | Iterator[V]:
-        """Return all rows, or an iterator of those in a range; see `items`."""
+        """Iterate over the rows in key order.
+
+        Args:
+            **scan: Range options; see `items`.
+
+        Returns:
+            A view of all rows, or an iterator if any option is given.
+        """
         return self._scan(scan, self.__getitem__) if scan else _Values(self)
 
     @overload
@@ -148,10 +186,19 @@ class Table(MutableMapping[K, V]):
     @overload
     def items(self, **scan: Unpack[Scan]) -> Iterator[tuple[K, V]]: ...
     def items(self, **scan: Unpack[Scan]) -> ItemsView[K, V] | Iterator[tuple[K, V]]:
-        """Return all keys with their rows, or an iterator of those in a range: ``items(start="eve", limit=100)``.
+        """Iterate over (key, row) pairs in key order: ``items(start="eve", limit=100)``.
 
-        The options are `start` (included), `stop` (not included), `prefix`, `reverse` and `limit`; see `Scan`. A scan
-        costs what it returns. Raises ValueError for a negative limit.
+        The cost of a scan is proportional to the number of rows returned.
+
+        Args:
+            **scan: `start` (inclusive), `stop` (exclusive), `prefix`, `reverse` and `limit`; see `Scan`.
+
+        Returns:
+            A view of all pairs, or an iterator if any option is given.
+
+        Raises:
+            TypeError: An option is unknown or has the wrong type.
+            ValueError: `limit` is negative.
         """
         return self._scan(scan, lambda key: (key, self[key])) if scan else _Items(self)
 
@@ -183,9 +230,9 @@ class _Values(ValuesView[V]):
 
 
 class _Cursor(Iterator[Any]):
-    """The `result` for each key of a range, which shrinks with each one that is returned.
+    """Iterates over a key range, yielding `result(key)` for each key.
 
-    A key and its row are read in one step: outside of a call, a command could delete the row between two.
+    A key and its row are read atomically. Outside a transaction, a command could otherwise delete the row in between.
     """
 
     def __init__(

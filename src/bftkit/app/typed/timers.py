@@ -1,4 +1,4 @@
-"""Scheduled commands of a typed application. They are rows of its state, so they commit and travel with it."""
+"""Scheduled commands of a typed application. They are stored as rows, so commits and snapshots include them."""
 
 from collections.abc import Callable, Iterator
 from datetime import datetime
@@ -19,13 +19,13 @@ from bftkit.app.typed.values import ValueCodec
 P = ParamSpec("P")
 
 TIMERS_PER_BLOCK = 100
-"""Most scheduled commands that one block runs. Further blocks follow while more are due."""
+"""Maximum number of scheduled commands per block. Any others that are due run in the following blocks."""
 
 NO_TIMER = 0
-"""A number that no timer has."""
+"""The timer number returned when nothing was scheduled."""
 
 LIBRARY_FIELDS = "bftkit."
-"""Beginning of the names of the library's fields among those of an application; no attribute can have it."""
+"""Name prefix reserved for the library's own fields in an application's state."""
 
 
 class Timer(msgspec.Struct, frozen=True, array_like=True):
@@ -33,7 +33,7 @@ class Timer(msgspec.Struct, frozen=True, array_like=True):
 
     due_ms: int
     client: bytes | None
-    """The caller of the command that has scheduled it; None if a hook did."""
+    """The caller of the command that created the timer, or None if a hook created it."""
     call: bytes
 
 
@@ -46,7 +46,7 @@ _ZERO = _NUMBER.encode(0)
 
 
 class Timers:
-    """The scheduled commands in one state, in the order of their times, and then of their numbers."""
+    """An application's scheduled commands, ordered by due time and then by timer number."""
 
     def __init__(self, state: ObjectState, program: Program) -> None:
         self.state = state
@@ -55,7 +55,7 @@ class Timers:
         self._by_time: Table[tuple[int, int], int] = Table(state, *_BY_TIME)
         self._next_due_ms: int | None = None
         self._looked_at: int | None = None
-        """`Rows.generation` for which `_next_due_ms` holds; None after a change of the timers."""
+        """The `Rows.generation` for which `_next_due_ms` is valid, or None if the timers have changed."""
 
     def next_due_ms(self) -> int | None:
         """Return the time of the first timer, or None. Call it between transactions."""
@@ -69,7 +69,7 @@ class Timers:
         return next(self._by_time.keys(limit=1), None) if self._by_time else None
 
     def take_due(self, time_ms: int) -> Iterator[Timer]:
-        """Yield the timers of a block. Each is removed in a transaction of its own, so one that fails is gone too."""
+        """Remove and yield the due timers. Each removal commits separately, so a failing command is not retried."""
         for _ in range(TIMERS_PER_BLOCK):
             due_ms = self.next_due_ms()
             if due_ms is None or due_ms > time_ms:
@@ -83,7 +83,7 @@ class Timers:
         return timer
 
     def add(self, due_ms: int, procedure: Procedure, call: bytes) -> int:
-        """Store a timer in the running transaction, and return its number; raises as `schedule`."""
+        """Store a timer in the current transaction and return its number. See `schedule` for the errors."""
         if self.schema.awaits_upgrade(procedure.name):
             return NO_TIMER  # the members with the old program store nothing either
         call = (commands := self.schema.binding().commands).restrict(procedure, call)
@@ -94,7 +94,7 @@ class Timers:
         require_time(context.limits)
         number: int = next_number(self.state.load(field_key(_COUNT), _NUMBER, _ZERO))
         self._looked_at = None
-        # The largest row first: a command may catch the error of a limit, and must not keep half a timer then.
+        # Write the largest row first, so that a command that catches a size limit error leaves no partial timer.
         self._by_number[number] = Timer(due_ms, context.client, call)
         self._by_time[due_ms, number] = 0
         self.state.store(field_key(_COUNT), _NUMBER, number, _ZERO)
@@ -105,7 +105,7 @@ class Timers:
         return {decode_plain(_split(timer.call)[0]) for timer in self._by_number.values()}
 
     def remove(self, number: int) -> bool:
-        """Delete a timer in the running transaction; return whether it was waiting."""
+        """Delete a timer in the current transaction; return whether it existed."""
         timer = self._by_number.get(number)
         if timer is not None:
             self._looked_at = None
@@ -114,24 +114,43 @@ class Timers:
 
 
 def schedule(when: datetime, method: Callable[Concatenate[Any, P], Any], /, *args: P.args, **kwargs: P.kwargs) -> int:
-    """Run a command of the application once, when `now()` has reached `when`; return a number for `unschedule`.
+    """Schedule a command to run once, when `now()` reaches `when`.
 
-    Call it in a command or a hook: ``schedule(now() + timedelta(days=1), Shop.remind, order)``. The command also runs
-    in an idle cluster and after a restart, before the clients' commands of its block, and with the same `caller()` as
-    the code that scheduled it. If it raises, it has changed nothing and is not tried again; the nodes log the error.
-    Before the upgrade that adds a command, scheduling it has no effect.
+    Call this in a command or hook: ``schedule(now() + timedelta(days=1), Shop.remind, order)``. The command runs even
+    if the cluster is idle or has restarted. It runs before the client commands in its block, with the same `caller()`
+    as the code that scheduled it. If it raises, it is rolled back and logged, but not retried. Scheduling a new command
+    has no effect until the upgrade that adds it.
+
+    Args:
+        when: The earliest time to run the command, with a time zone.
+        method: The command to run.
+        *args: Positional arguments of the method.
+        **kwargs: Keyword arguments of the method.
+
+    Returns:
+        A timer number to pass to `unschedule`.
 
     Raises:
-        TypeError: `when` has no time zone, `method` is no command of the application, or the arguments do not fit.
-        Rejected: the limit `clock_ms` is 0, or the call belongs to another group of a sharded cluster.
-        RuntimeError: no command or hook of a typed class is being executed.
+        TypeError: `when` has no time zone, `method` is not a command of the application, or the arguments are invalid.
+        Rejected: The limit `clock_ms` is 0, or the call belongs to another group of a sharded cluster.
+        RuntimeError: No command or hook of a typed class is running.
     """
     procedure = procedure_of(method)
     return _current_timers().add(milliseconds_of(when), procedure, procedure.encode(args, kwargs))
 
 
 def unschedule(number: int) -> bool:
-    """Cancel a scheduled command; return False if it has run or was cancelled. Raises RuntimeError as `schedule`."""
+    """Cancel a scheduled command.
+
+    Args:
+        number: The timer number returned by `schedule`.
+
+    Returns:
+        True if the command was pending, or False if it already ran or was cancelled.
+
+    Raises:
+        RuntimeError: No command or hook of a typed class is running.
+    """
     return _current_timers().remove(number)
 
 

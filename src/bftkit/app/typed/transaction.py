@@ -1,8 +1,8 @@
-"""Each call of a typed class is a transaction on its rows: all of its changes take effect, or none.
+"""Run each call to a typed class as an atomic transaction on its rows.
 
-A command works on copies. A value that it assigns is encoded at once. A value that it reads is decoded, and is encoded
-again when the command returns, so it may be changed in place. No object lives from one command to the next. So a
-replica that has just restarted behaves like one that has run for years.
+A command works on copies. Assigned values are encoded immediately. Values that the command reads are encoded again when
+it returns, so they may be modified in place. No object survives between commands, so a freshly restarted replica
+behaves exactly like a long-running one.
 """
 
 from collections.abc import Callable
@@ -21,19 +21,19 @@ from bftkit.protocol.state.rows import Rows, StateFailure
 R = TypeVar("R")
 
 STATE = "__bftkit_state__"
-"""Attribute of each object of a typed class: its `ObjectState`."""
+"""Name of the attribute in which each `Replicated` instance stores its `ObjectState`."""
 
 LARGE_FIELD_BYTES = 16_384
 """A plain field above this size is reported: each command that touches it decodes and encodes all of it."""
 
 DATABASE_CALLS = 20
-"""More calls than a read of the database nests."""
+"""Upper bound on the stack frames used by a database read."""
 
 MISSING: Any = object()
-"""Stands for the value of a row that does not exist."""
+"""Sentinel for a row that does not exist."""
 
 ReportLargeField = Callable[[str, int], None]
-"""Is called with the name of a field and its size in bytes, once for each field."""
+"""Callback that receives the name and size in bytes of an oversized field, once per field."""
 
 _Opened = tuple[Any, ValueCodec, bytes | None]
 """A value with its codec, and with its default if it is a field."""
@@ -41,9 +41,9 @@ _NOTHING_READ = b"", None
 
 
 class ObjectState:
-    """The rows of one object of a typed class, and the call that is using them.
+    """The rows of one `Replicated` instance, and the transaction in progress.
 
-    Only the thread in `thread` may use the methods below `run`.
+    Only the thread that is running the transaction may call the row access methods.
     """
 
     def __init__(self) -> None:
@@ -52,32 +52,35 @@ class ObjectState:
         """The rows that the object had when it was given to a node; None before that."""
         self.report_large_field: ReportLargeField = lambda field, size: None
         self.limits: Limits = Limits()
-        """Those of the command that runs, or has run last."""
+        """The limits of the current or most recent command."""
         self.restricted: dict[ValueCodec, tuple[ValueCodec, bytes | None]] = {}
-        """By the codec of each field that is newer than the schema in force: the codec and default to write with."""
+        """Maps the codec of each field that is newer than the active schema to the codec and default for writing."""
         self.absent_fields: dict[str, bool] = {}
-        """The fields that the schema in force lacks, and whether each is retired. Otherwise it is new.
+        """The fields absent from the active schema, mapped to True if retired and False if new.
 
         No size limit applies to them: a write that is never stored must not fail where the old program succeeds.
         """
         self.thread: int | None = None
-        """The thread in which a call runs."""
+        """Identifier of the thread that is running the current transaction, if any."""
         self._may_write = False
         self._opened: dict[bytes, _Opened] = {}
-        """Values that the call has got and may change in place, by key."""
+        """Decoded values that the transaction has read and may modify in place, by key."""
         self._written: dict[bytes, bytes | None] = {}
         self._indexed: list[tuple[bytes, bool]] = []
-        """Keys that the call has added (true) or removed. Its own scans must see them, so `rows` has them already."""
+        """Undo log of added (True) and removed (False) keys.
+
+        The index is updated eagerly so that scans see the changes.
+        """
         self._last_read: tuple[bytes, bytes | None] = _NOTHING_READ
         self._reported: set[bytes] = set()
         self._large: dict[bytes, int] = {}
         """Sizes of large fields that are not reported yet."""
 
     def run(self, function: Callable[..., R], *arguments: Any, may_write: bool, keeps_objects: bool = False) -> R:
-        """Call a function as one transaction, or as a part of the one that is running.
+        """Run a function in a new transaction, or in the current one if there is one.
 
-        With `keeps_objects`, changes in place of the values that it has read take effect with the next transaction.
-        Raises StateFailure after an error of the database, also if the function has caught it.
+        With `keeps_objects`, in-place changes to the values it read are saved by the next transaction. Raises
+        StateFailure after a database error, even if the function caught the error.
         """
         rows = self.rows
         with rows.lock:
@@ -101,16 +104,17 @@ class ObjectState:
                     self._opened = {}
                 if rows.failure is not None:
                     raise StateFailure(rows.failure)
-            # Not within the call: deep in a recursion, a report could fail on the one replica that makes it.
+            # Report after the call: deep in a recursion, reporting could overflow the stack on this replica only.
             while self._large:
                 key = next(iter(self._large))
                 self.report_large_field(shown_key(key), self._large.pop(key))
             return result
 
     def run_outside(self, function: Callable[..., R], *arguments: Any) -> R:
-        """Call a function that uses the state, for code that is no command or query.
+        """Run a function that accesses the state from outside a command or query.
 
-        It may change an object that no node has: in `__init__`, or in a test. Otherwise it reads copies.
+        Writes are allowed until the instance is given to a node, as in `__init__` or a test. After that, the function
+        can only read copies.
         """
         is_own = self.initial is None
         try:
@@ -145,7 +149,7 @@ class ObjectState:
     # -- within a call ----------------------------------------------------------------------------
 
     def read(self, key: bytes) -> bytes | None:
-        """Return the encoded value of a row, or None; without the changes in place of this call."""
+        """Return a row's encoded value, or None. In-place changes by the current call are not yet included."""
         if key in self._written:
             return self._written[key]
         if key != self._last_read[0]:
@@ -157,7 +161,7 @@ class ObjectState:
         return self._from_database(self.rows.keys, start, stop, limit, reverse)
 
     def _from_database(self, function: Callable[..., R], *arguments: Any) -> R:
-        # A replica with a warm cache nests fewer calls. A recursion must end at the same place on all of them.
+        # A warm cache needs fewer frames. Probe the worst case so that all replicas overflow at the same point.
         nest(DATABASE_CALLS)
         try:
             return function(*arguments)
@@ -165,16 +169,19 @@ class ObjectState:
             self.fail(error)
 
     def fail(self, error: BftkitError) -> NoReturn:
-        """End the call because of an error of this replica's state; no later call succeeds."""
+        """Abort the call because this replica's state is unusable. All later calls fail too."""
         raise StateFailure(self.rows.fail(error))
 
     def require_row(self, key: bytes) -> None:
-        """Check that a key which `keys` has returned has a row."""
+        """Fail the state as damaged if a key returned by `keys` has no row."""
         if self.read(key) is None:
             self.fail(StateDamaged("the index of the keys has one without a row"))
 
     def load(self, key: bytes, codec: ValueCodec, default: bytes | None = None) -> Any:
-        """Return the value of a row, the same object throughout a command; `MISSING` without a row or a default."""
+        """Return a row's decoded value, or `MISSING` if it has neither a value nor a default.
+
+        Within a command, repeated loads of a mutable value return the same object.
+        """
         opened = self._opened.get(key)
         if opened is not None:
             return opened[0]
@@ -184,22 +191,22 @@ class ObjectState:
         try:
             value = codec.decode(data)
         except msgspec.DecodeError as error:
-            # The bytes have passed their checksum, so the application's own code raises alike on every member.
+            # The bytes have passed their checksum, so the application's own code fails identically on every member.
             if (raised := codec.user_error(error)) is not None:
                 raise raised from None
             self.fail(ConfigurationError(f"another program has written {shown_key(key)}: {error}"))
-        # A query keeps no rows of tables: it may read more of them than fit into the memory.
+        # Queries do not cache table rows, because they may read more rows than fit in memory.
         if default is not None or (codec.is_mutable and self._may_write):
             self._opened[key] = value, codec, default
         return value
 
     def store(self, key: bytes, codec: ValueCodec, value: Any, default: bytes | None = None) -> bool:
-        """Store a copy of a value; return whether the row is new. Raises TypeError if the value does not fit."""
+        """Store a copy of a value; return whether the row is new. Raises TypeError if the value has the wrong type."""
         self._require_writable()
         if codec in self.restricted:
             codec, default = self.restricted[codec]
         data = codec.encode(value)
-        # After `row = table[key]` and `table[key] = row`, further changes of `row` still count.
+        # After `row = table[key]` and `table[key] = row`, later changes to `row` are still saved.
         if key in self._opened and self._opened[key][0] is not value:
             del self._opened[key]
         return self._write(key, data, default)
@@ -211,7 +218,7 @@ class ObjectState:
         return self._write(key, None, None)
 
     def _write(self, key: bytes, data: bytes | None, default: bytes | None) -> bool:
-        """Set the bytes of a row; return whether that has added or deleted it. A field with its default has no row."""
+        """Write a row and return whether it was created or deleted. A field equal to its default has no row."""
         size = 0 if data is None else len(data)
         if size > self.limits.max_row_bytes and decode_key(key)[0] not in self.absent_fields:
             what = f"{'a row of' if default is None else 'the field'} {decode_key(key)[0]}"
@@ -236,7 +243,7 @@ class ObjectState:
 
 
 def large_field_warning(field: str, size: int) -> str:
-    """Return what the author of a class is told about a field above `LARGE_FIELD_BYTES`."""
+    """Return the warning for a field that is larger than `LARGE_FIELD_BYTES`."""
     return (
         f"the field {field} has {size:,} bytes, and each call that touches it decodes all of them: make it a Table, "
         "whose rows are read one by one"
@@ -244,6 +251,6 @@ def large_field_warning(field: str, size: int) -> str:
 
 
 def nest(calls: int) -> None:
-    """Raise RecursionError unless so many calls may be nested."""
+    """Raise RecursionError unless the stack has room for `calls` more frames."""
     if calls:
         nest(calls - 1)

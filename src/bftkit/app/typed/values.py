@@ -1,8 +1,7 @@
 """Encode rows, fields and results by their annotations, so that equal values have equal bytes on every replica.
 
-Msgspec does the work. A value is encoded and decoded again with its annotation, which shows whether it fits and brings
-it into one form. Attributes that have their default are left out, so that a program with a new attribute writes the
-same bytes as the program before it.
+Each value makes a round trip through msgspec, which validates it against its annotation and normalizes it. Attributes
+equal to their default are omitted, so a program that adds an attribute writes the same bytes as its predecessor.
 """
 
 import dataclasses
@@ -25,20 +24,20 @@ from bftkit.app.typed.shapes import Shape, contents_of, has_missing_hook, rename
 from bftkit.errors import ConfigurationError
 
 BELOW_A_MICROSECOND = re.compile(r"\.[0-9]{6}0*+[1-9]")
-"""Finds the digits that msgspec would round in the text of a time."""
+"""Matches sub-microsecond digits in a time string, which msgspec would silently round."""
 
 _SIMPLE = (bool, bytes, float, int, str, type(None))
 _RECURSION = types.NoneType()
-"""Stands for a type that contains itself."""
+"""Sentinel for a recursive type."""
 _OBJECTS = types.StructType | types.DataclassType | types.TypedDictType
 _MUTABLE = _OBJECTS | types.DictType | types.ListType | types.ByteArrayType | types.AnyType
 
 
 class Layout:
-    """Translates between the classes of one annotation and the names in its encoded values."""
+    """Encodes and decodes one annotation, translating between Python attribute names and stored names."""
 
     def __init__(self, annotation: Any, title: str, *, is_call: bool = False) -> None:
-        """Raise ConfigurationError, beginning with `title`, if the annotation is ambiguous."""
+        """Raise ConfigurationError, prefixed with `title`, if the annotation is ambiguous."""
         self.annotation = annotation
         try:
             self.shape: Shape = shape_of(annotation)
@@ -63,9 +62,10 @@ class ValueCodec:
     """Encodes and decodes the values of one annotation."""
 
     def __init__(self, annotation: Any, title: str, *, is_stored: bool = True) -> None:
-        """Raise ConfigurationError, beginning with `title`, if such values cannot be encoded.
+        """Build the codec; raise ConfigurationError, prefixed with `title`, if the type cannot be encoded.
 
-        A value that `is_stored` must come back with the same types. For a result, its annotation must only accept it.
+        With `is_stored`, values must keep their types after a round trip. Otherwise they only have to be valid for the
+        annotation.
         """
         require_encodable(annotation, title)
         self._title = title
@@ -79,10 +79,10 @@ class ValueCodec:
         self._has_open_enum = any(map(has_missing_hook, parts))
         takes_text = get_origin(annotation) in (Union, UnionType) and str in get_args(annotation)
         self._simple = annotation if annotation in _SIMPLE else str if takes_text else None
-        """A type whose values need no check."""
+        """A scalar type whose values can skip validation, or None."""
         self.layout: Layout = Layout(annotation, title)
         self.decode: Callable[[bytes], Any] = self.layout.decode
-        """Return a new copy of an encoded value; raises `DECODE_ERRORS` if it does not fit."""
+        """Decode a value into a new object; raise `DECODE_ERRORS` if it does not match the annotation."""
         self._decode_wire = self.layout.decode_wire if self.layout.has_objects else None
 
     def restricted(self, shape: Shape) -> "ValueCodec":
@@ -94,13 +94,13 @@ class ValueCodec:
         return codec
 
     def decode_newer(self, data: bytes) -> Any:
-        """Decode a value that may have attributes which this program does not know; raises as `decode`."""
+        """Decode a value like `decode`, but ignore attributes that a newer program has added."""
         if self.layout.has_objects:
             data = dump(self.layout.decode_wire(data))
         return self.decode(data)
 
     def encode(self, value: Any) -> bytes:
-        """Return the bytes of a value; raise TypeError if it does not fit the annotation."""
+        """Encode a value; raise TypeError if it does not match the annotation."""
         encode = self.layout.encode
         try:
             data = encode(value)
@@ -111,7 +111,7 @@ class ValueCodec:
             copy = self.decode(data)
             if not (self._equality_is_whole and _is_equal(copy, value)):
                 _require_same_types(value, copy, is_strict=self._is_stored)
-                data = encode(copy)  # as `__post_init__` has left it
+                data = encode(copy)  # includes any changes made by `__post_init__`
                 if self._is_stored and encode(self.decode(data)) != data:
                     raise ValueError("its `__post_init__` would change it each time it is read")
             if self._has_post_init and self._is_stored:
@@ -124,7 +124,7 @@ class ValueCodec:
             raise TypeError(f"{self._title} cannot hold this value: {error}") from None
 
     def user_error(self, error: Exception) -> BaseException | None:
-        """Return the exception of the application's code behind an error of `decode`; None if the bytes do not fit."""
+        """Return the application exception that caused a `decode` error, or None if the data itself is invalid."""
         # Msgspec discards what the `_missing_` of an enum raises.
         raised = raised_by_user(error)
         return error if raised is None and self._has_open_enum else raised
@@ -143,7 +143,7 @@ def _class_of(part: types.Type) -> Any:
 
 
 def _require_same_types(value: Any, copy: Any, *, is_strict: bool) -> None:
-    """Raise TypeError if a value has a set, or if it came back with other types and that is an error.
+    """Raise TypeError if `value` contains a set or, with `is_strict`, if its decoded `copy` has different types.
 
     Equality alone would refuse too much: a tuple for a list, NaN, or an object without `__eq__`.
     """
@@ -175,9 +175,9 @@ def _require_same_types(value: Any, copy: Any, *, is_strict: bool) -> None:
 
 
 def require_unchanged(sent: Any, arrived: Any) -> None:
-    """Raise TypeError unless each part of an argument is found with the same value in its decoded copy.
+    """Raise TypeError if encoding and decoding changed any part of an argument.
 
-    Its annotation may convert plain values, such as a text to a UUID, a dict to an object, or a list to a tuple.
+    Lossless conversions are allowed, such as a string to a UUID, a dict to an object, or a list to a tuple.
     """
     waiting = [(sent, arrived)]
     while waiting:
@@ -188,7 +188,7 @@ def require_unchanged(sent: Any, arrived: Any) -> None:
 
 
 def _paired_contents(sent: Any, arrived: Any) -> list[tuple[Any, Any]] | None:
-    """Return each value directly within `sent` beside its copy; None if the two differ at this level."""
+    """Pair each direct child of `sent` with its decoded copy; return None if the values differ at this level."""
     if _is_object(arrived) and (isinstance(sent, dict) or _is_object(sent)):
         given, found = sent if isinstance(sent, dict) else _attributes_of(sent), _attributes_of(arrived)
         return [(item, found[name]) for name, item in given.items()] if given.keys() <= found.keys() else None
@@ -224,7 +224,7 @@ def _is_same(one: Any, other: Any) -> bool:
     if isinstance(one, time) and one.tzinfo is not None and one.utcoffset() is None:
         return False  # its zone has no offset without a date
     if isinstance(one, datetime) and one.tzinfo is not None:
-        one = one.astimezone(UTC)  # an hour that its zone repeats equals no time of another zone
+        one = one.astimezone(UTC)  # an ambiguous local time never equals a time in another zone
     return repr(one) == repr(other) or bool(one == other)  # NaN equals nothing
 
 
@@ -259,7 +259,7 @@ def _is_object(value: Any) -> bool:
 
 
 def with_defaults(value: Any) -> Any:
-    """Set the attributes that the dataclasses in a decoded value take from their class, and return the value.
+    """Copy class-level defaults onto the dataclass instances in a decoded value, and return the value.
 
     Msgspec does not set such an attribute when it decodes, and so leaves it out when it encodes the object again.
     """
@@ -288,7 +288,7 @@ def type_hints(owner: Any, title: str, names: dict[str, Any] | None = None) -> d
 
 
 def require_encodable(annotation: Any, title: str) -> None:
-    """Raise ConfigurationError, beginning with `title`, if values of a type cannot travel, or have no fixed order."""
+    """Raise ConfigurationError, prefixed with `title`, if a type cannot be serialized deterministically."""
     try:
         for part in _parts(annotation):
             if isinstance(part, types.SetType | types.FrozenSetType):
