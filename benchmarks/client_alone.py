@@ -30,9 +30,9 @@ from bftkit.app.execution.requests import (
 from bftkit.client.client import Client
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.ids import canonical
+from bftkit.host.platform import die_with_parent
 from bftkit.node.from_files import node_parts
 from bftkit.node.frontend.client_listener import ClientConnection
-from bftkit.node.process import die_with_parent
 from bftkit.protocol.wire.framing import Frame, FrameType, encode_frame
 
 COMMAND = b"c" * 128

@@ -26,9 +26,10 @@ import anyio
 
 from bftkit import Client, Replicated, Table, command, encode_call, query
 from bftkit.admin import Operator, SwapRequest
-from bftkit.admin.processes.cluster import LocalCluster, NodeProcess, cpu_seconds, node_folders
+from bftkit.admin.processes.cluster import LocalCluster, NodeProcess, node_folders
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.client.status.node_status import NodeStatus
+from bftkit.host.platform import cpu_seconds
 from bftkit.node import process
 from bftkit.node.state.in_database import StateInDatabase
 

@@ -17,10 +17,11 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from benchmarks.groups import BULK, checked, measured
-from bftkit.admin.processes.cluster import PROC, NodeProcess, cpu_seconds
+from bftkit.admin.processes.cluster import NodeProcess
 from bftkit.bench.load.environment import environment
 from bftkit.bench.run import ClusterSetup, RunPlan, run_once
 from bftkit.core.ids import MAX_GROUPS
+from bftkit.host.platform import cpu_seconds
 
 COSTS_FILE = Path(__file__).with_suffix(".json")
 PAGE = Path(__file__).parents[1] / "docs/explanation/scaling.md"
@@ -96,7 +97,7 @@ class Metered(ClusterSetup):
 
 def _read(pid: int, sockets: Sequence[str]) -> dict[str, float]:
     own = [line for line in sockets if f"pid={pid}," in line]
-    text = " ".join([*own, (PROC / f"{pid}/io").read_text(encoding="ascii")])
+    text = " ".join([*own, Path(f"/proc/{pid}/io").read_text(encoding="ascii")])
     names = ("bytes_acked", "bytes_received", "write_bytes")
     counts = {name: sum(map(int, re.findall(rf"\b{name}: ?(\d+)", text))) for name in names}
     if (cpu_s := cpu_seconds(pid)) is None:

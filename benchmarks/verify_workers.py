@@ -10,7 +10,7 @@ import time
 import anyio
 import anyio.lowlevel
 
-from bftkit.node.cores import cores
+from bftkit.host.platform import cores
 from bftkit.node.signature_workers import SignatureWorkers
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.replication.member.effects import Verified, Verify

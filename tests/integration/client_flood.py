@@ -27,7 +27,7 @@ import anyio
 
 from bftkit import Client
 from bftkit.errors import OutcomeUnknown, Overloaded
-from bftkit.node.process import die_with_parent
+from bftkit.host.platform import die_with_parent
 from tests.machines import add, delete, get, result
 
 ENOUGH = signal.SIGUSR1

@@ -34,8 +34,9 @@ from bftkit.host.network.addresses.record import AddressRecord
 from bftkit.host.network.connection import FramedConnection, NetworkTuning
 from bftkit.host.network.dialer import dial
 from bftkit.host.network.transport import LinkStatistics, PeerHandler, Transport
+from bftkit.host.platform import die_with_parent
 from bftkit.node.components import NodeComponents
-from bftkit.node.process import die_with_parent, log_refusal, run_node
+from bftkit.node.process import log_refusal, run_node
 from bftkit.protocol.wire.framing import CAPS, Frame, FrameType, frame_header
 from bftkit.replication.member.codec import PeerCodec
 from bftkit.replication.replica.messages import SnapshotChunk

@@ -41,9 +41,9 @@ import msgspec
 
 from bftkit import Client
 from bftkit.admin.observers import new_observer
-from bftkit.admin.processes.cluster import cpu_seconds
 from bftkit.client.config import cluster_of
 from bftkit.client.status.node_status import NodeStatus
+from bftkit.host.platform import cpu_seconds
 from bftkit.host.storage.wal.log import SEGMENT_BYTES
 from bftkit.node.history import store
 from bftkit.node.runtime import LOG_DIRECTORY

@@ -12,9 +12,9 @@ import msgspec
 import pytest
 
 from bftkit.core.statement import statement_bytes
+from bftkit.host.platform import cores
 from bftkit.node import signature_workers
 from bftkit.node.cluster import Cluster
-from bftkit.node.cores import cores
 from bftkit.node.signature_process import WorkerJob, serve, with_length
 from bftkit.node.signature_workers import SignatureWorkers, workers_for
 from bftkit.replication.member import signature_pipeline

@@ -29,7 +29,8 @@ from bftkit.host.network.credentials import (
     write_credentials,
     write_private_file,
 )
-from bftkit.host.storage.files import FileStorage, sync_directory
+from bftkit.host.platform import sync_directory
+from bftkit.host.storage.files import FileStorage
 from bftkit.host.storage.plain_file import read_private_file, reading_files, replace_file
 from bftkit.host.storage.snapshots.file import CHUNK_BYTES, read_snapshot
 from bftkit.host.storage.snapshots.store import SUFFIX

@@ -14,6 +14,7 @@ from typing import Self
 import msgspec
 
 SCHEMA = """
+PRAGMA fullfsync = ON;
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = FULL;
 CREATE TABLE IF NOT EXISTS entries (key TEXT PRIMARY KEY, value INTEGER NOT NULL);

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from bftkit.admin.processes.cluster import LocalCluster, process_age_s, temporary_testnet
+from bftkit.admin.processes.cluster import LocalCluster, temporary_testnet
 from bftkit.bench.engine_swaps import Swap, Swapper, commit_gap_ms, longest_pause_ms, successor_of
 from bftkit.bench.load.environment import environment, syncs_to_disk
 from bftkit.bench.load.generator import LoadConfig
@@ -21,6 +21,7 @@ from bftkit.bench.report.summary import acknowledged_after, all_synced, all_use_
 from bftkit.bench.results import DemoResult, LeaderKill, MemberReturn, RunEvent
 from bftkit.core.quorum import Quorum
 from bftkit.errors import BftkitError, NotReady
+from bftkit.host.platform import process_age_s
 from bftkit.plugins import load_engine
 
 # Times without another explanation count from the start of the process.

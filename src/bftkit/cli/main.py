@@ -27,6 +27,7 @@ from bftkit.errors import (
     StateDiverged,
     UnsupportedFormat,
 )
+from bftkit.host.platform import require_posix, use_utf8_streams
 
 FINE = 0
 CHECK_FAILED = 1
@@ -54,6 +55,11 @@ _CODES: tuple[tuple[type[BftkitError], int], ...] = (
 
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 """Errors of a disk. They name no file if it was open already."""
+_POSIX_ONLY = {
+    *(f"bftkit {name}" for name in ("demo", "up", "down", "doctor", "wal", "divergence", "check-app", "node run")),
+    *(f"bftkit {name}" for name in ("signer", "gateway", "snapshot restore", "bench swap", "bench saturation")),
+}
+"""Commands that fail on Windows before they do any work. The library guards the remaining uses of POSIX."""
 _LITERAL_HINT = "Write -- before arguments that begin with a hyphen."
 
 
@@ -73,6 +79,8 @@ class VerbGroup(click.RichGroup):
         if ctx.resilient_parsing:
             return super().resolve_command(ctx, args)
         if (verb := self.get_command(ctx, word)) is not None:
+            if (line := f"{ctx.command_path} {word}") in _POSIX_ONLY and not set(args) & set(ctx.help_option_names):
+                require_posix(f"`{line}`")
             return word, verb, _checked_arguments(verb.context_class(verb, parent=ctx, info_name=word), args[1:])
         root = ctx.find_root()
         own = [(name, f"{ctx.command_path} {name}") for name in self.list_commands(ctx)]
@@ -313,6 +321,7 @@ def main() -> None:
     if not sys.stdout:  # click would discard the result without an error
         sys.stderr.write("bftkit: standard output is closed: redirect it to /dev/null instead\n")
         sys.exit(USAGE)
+    use_utf8_streams()
     code = run(sys.argv[1:])
     try:
         sys.stdout.flush()

@@ -6,8 +6,8 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 
 from bftkit.errors import BftkitError
+from bftkit.host.platform import STOP_SIGNALS
 
-SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 CHANGE_MAY_COME = "the cluster may still make the requested change; `bftkit engine cancel` cancels it"
 """The outcome of an interrupted verb that changes the cluster."""
 
@@ -37,8 +37,8 @@ def ends_on_signals() -> Iterator[None]:
 
 
 def _handled_signals() -> list[signal.Signals]:
-    """Return `SIGNALS`, without SIGHUP if the process runs under `nohup`."""
-    return [each for each in SIGNALS if each != signal.SIGHUP or signal.getsignal(each) != signal.SIG_IGN]
+    """Return `STOP_SIGNALS`, without SIGHUP if the process runs under `nohup`."""
+    return [each for each in STOP_SIGNALS if each.name != "SIGHUP" or signal.getsignal(each) != signal.SIG_IGN]
 
 
 @contextmanager
@@ -80,6 +80,6 @@ def run_until_signal(function: Callable[[], Awaitable[None]]) -> None:
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
-    for stopping in SIGNALS:
+    for stopping in STOP_SIGNALS:
         signal.signal(stopping, signal.SIG_IGN)
     raise KeyboardInterrupt(number)

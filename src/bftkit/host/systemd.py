@@ -11,6 +11,7 @@ import anyio
 import anyio.lowlevel
 
 from bftkit.host.log_lines import log_event
+from bftkit.host.platform import require_posix
 
 _LOGGER = logging.getLogger("bftkit.process")
 
@@ -45,6 +46,7 @@ async def feed_watchdog(name: str, check: Callable[[], Awaitable[None]] = anyio.
 @contextmanager
 def ignoring_sighup() -> Iterator[None]:
     """Ignore SIGHUP, which would end the process, until a handler is set or the context ends."""
+    require_posix("running a server")
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         yield

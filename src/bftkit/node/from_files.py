@@ -46,12 +46,12 @@ from bftkit.host.network.credentials import (
 )
 from bftkit.host.network.hello import HelloFactory
 from bftkit.host.network.tcp import TcpTransport
+from bftkit.host.platform import cores
 from bftkit.host.storage.atomic_write import replace_file
 from bftkit.host.storage.files import FileStorage
 from bftkit.host.storage.plain_file import reading_files
 from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.components import AuditParts, NodeComponents
-from bftkit.node.cores import cores
 from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.reconfig.rotated_keys import KeyFiles, read_rotated_keys
 from bftkit.node.safety.data_folder import open_data_folder, prepare_data_folder

@@ -3,13 +3,11 @@
 `bftkit up` starts ``python -m bftkit.node.process net/n0``, which does not import the command line interface.
 """
 
-import ctypes
 import gc
 import importlib
 import importlib.util
 import logging
 import os
-import platform
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Sequence
@@ -37,6 +35,7 @@ from bftkit.host.config.observer_file import ObserverFile, is_observer, load_obs
 from bftkit.host.config.schema import keys_for_restart
 from bftkit.host.embedding.lifetime import BackgroundNode
 from bftkit.host.log_lines import JsonLines, defect_in, log_event, log_to_stderr
+from bftkit.host.platform import die_with_parent, use_one_heap
 from bftkit.host.storage.existing import check_folder
 from bftkit.host.systemd import feed_watchdog, ignoring_sighup, notify
 from bftkit.node.components import CustomizeComponents, NodeComponents
@@ -55,10 +54,6 @@ from bftkit.plugins import load_engines
 
 T = TypeVar("T")
 
-PR_SET_PDEATHSIG = 1
-"""From linux/prctl.h: sets the signal that this process gets when its parent dies."""
-M_ARENA_MAX = -8
-"""From glibc's malloc.h: sets the number of heaps that threads allocate from."""
 
 GC_THRESHOLD = 50_000
 """New objects between two garbage collections: the objects that a node creates in its loops have no cycles."""
@@ -163,7 +158,7 @@ def tune_process(config: NodeConfig, nodes: int = 1) -> None:
 
 def _tune(clients: int, settings: NodeConfig | ObserverFile) -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    _use_one_heap()
+    use_one_heap()
     raise_open_files(clients)
     _set_log_level(settings)
 
@@ -190,12 +185,6 @@ def propose_changes(tasks: anyio.abc.TaskGroup, node: Node, config: NodeConfig) 
     proposer = Proposer(node.runtime.changes, node.runtime.audit, has_key=has_key)
     tasks.start_soon(watch_genesis_file, genesis, proposer.propose_edit)
     tasks.start_soon(keep_schedule, genesis, proposer)
-
-
-def _use_one_heap() -> None:
-    """Let all threads share one heap. glibc keeps one for each, and each would grow to the largest commit."""
-    if platform.libc_ver()[0] == "glibc":
-        ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
 
 
 def _member(config: NodeConfig, application: StateMachine, adapt: CustomizeComponents, clock: Clock | None) -> _Role:
@@ -334,16 +323,6 @@ def log_refusal(error: Exception) -> int:
     }
     _LOGGER.error("the node cannot start: %s", error, extra=fields, exc_info=defect_in(error))
     return code
-
-
-def die_with_parent(parent: int) -> None:
-    """Let the kernel kill this process when its parent (a process id) ends; Linux only."""
-    if not sys.platform.startswith("linux"):
-        return
-    ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:
-        # The parent has ended before the call.
-        os._exit(1)
 
 
 def main(arguments: Sequence[str]) -> int:

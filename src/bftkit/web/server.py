@@ -5,7 +5,6 @@ a request's head or for a peer that does not read. So this module accepts the co
 """
 
 import logging
-import resource
 import socket
 import ssl
 from collections.abc import AsyncIterator
@@ -23,6 +22,7 @@ from uvicorn.server import ServerState
 from bftkit.errors import ConfigurationError, TemporaryProblem
 from bftkit.host.config.hosts import for_resolver, is_loopback
 from bftkit.host.embedding.background import BackgroundTask, asyncio_loop
+from bftkit.host.platform import open_file_limits
 from bftkit.web.connections import MAX_HEAD_BYTES, HttpConnection, ReaderConnection
 from bftkit.web.gateway import Gateway
 
@@ -69,8 +69,7 @@ async def serving(
     with listener:
         listener.setblocking(False)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BYTES)
-        files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        most = max_connections if files == resource.RLIM_INFINITY else min(max_connections, files * 3 // 4)
+        most = min(max_connections, open_file_limits()[0] * 3 // 4)
         server = _Server(gateway, listener, context, most)
         task = BackgroundTask(server.run)
         await task.start()

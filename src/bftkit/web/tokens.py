@@ -15,7 +15,8 @@ import msgspec
 from bftkit.client.config import find_client_file
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.file_format import read_json_file
-from bftkit.host.storage.plain_file import locked_directory, private_file_problem, reading_files, writing_private_file
+from bftkit.host.platform import private_file_problem
+from bftkit.host.storage.plain_file import locked_directory, reading_files, writing_private_file
 from bftkit.protocol.wire.auth import SEED_BYTES, SigningKey
 
 TOKENS_FILE = "tokens.json"

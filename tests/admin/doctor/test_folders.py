@@ -8,7 +8,7 @@ import threading
 import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from subprocess import CompletedProcess
+from types import SimpleNamespace
 
 import pytest
 
@@ -21,7 +21,6 @@ from bftkit.errors import ConfigurationError
 from bftkit.host.config.comparison import KEPT_SETTINGS
 from bftkit.host.config.loader import split_address
 from bftkit.host.network.credentials import create_authority, issue, read_authority
-from bftkit.host.storage import file_system
 from bftkit.host.storage.files import FileStorage
 from bftkit.host.storage.snapshots.store import SnapshotStore
 from bftkit.host.storage.wal.log import Log
@@ -172,17 +171,17 @@ def test_data_folder(node):
     expect("data-folder", node, "FAIL", "it is a file")
 
 
-def test_file_system_without_proc(node, monkeypatch):
-    monkeypatch.setattr(file_system, "MOUNT_TABLE", node / "none")
+def test_file_system(node, monkeypatch):
     move(node)
-    for line, status in (
-        (f"/dev/disk3s5 on {node} (apfs, local, journaled)", "PASS"),
-        (f"host:/x on {node} (nfs)", "WARN"),
-        (f"overlay on {node} type overlay (rw)", "WARN"),
-        (f"/dev/a on / type ext4 (rw)\ntmpfs on {node} type tmpfs (rw)", "FAIL"),
-        ("", "SKIP"),
+    for mounts, status in (
+        ([(node, "apfs")], "PASS"),
+        ([(node, "ext4"), (node, "nfs")], "WARN"),
+        ([(node, "overlay")], "WARN"),
+        ([(node, "tmpfs"), ("/", "ext4")], "FAIL"),
+        ([], "SKIP"),
     ):
-        monkeypatch.setattr("subprocess.run", lambda *_, line=line, **__: CompletedProcess([], 0, line))
+        listed = [SimpleNamespace(mountpoint=str(path), fstype=kind) for path, kind in mounts]
+        monkeypatch.setattr("psutil.disk_partitions", lambda listed=listed, **_: listed)
         expect("file-system", node, status)
 
 

@@ -9,18 +9,9 @@ import threading
 import msgspec
 import pytest
 
-from bftkit.admin.processes.cluster import (
-    PID_FILE,
-    ProcessRecord,
-    cpu_seconds,
-    node_folders,
-    process_age_s,
-    read_record,
-    record_of,
-    stop_recorded,
-)
-from bftkit.admin.processes.forked_process import can_fork
+from bftkit.admin.processes.cluster import PID_FILE, ProcessRecord, node_folders, read_record, record_of, stop_recorded
 from bftkit.errors import ConfigurationError
+from bftkit.host.platform import can_fork, cpu_seconds, process_age_s
 
 
 @pytest.fixture
@@ -102,7 +93,8 @@ def test_the_processor_time_of_a_process_is_that_of_its_children_too():
 
 FORKING = """
 import os, signal, sys
-from bftkit.admin.processes.forked_process import ForkedProcess, can_fork
+from bftkit.admin.processes.forked_process import ForkedProcess
+from bftkit.host.platform import can_fork
 assert can_fork()
 child = ForkedProcess(lambda: print("from the child") or 7, stdout=1, stderr=2)
 assert child.wait(10) == 7
@@ -112,6 +104,7 @@ endless = ForkedProcess(lambda: signal.pause() or 0, stdout=1, stderr=2)
 assert endless.poll() is None
 endless.send_signal(signal.SIGKILL)
 assert endless.wait(10) == -signal.SIGKILL
+ForkedProcess(lambda: signal.pause() or 0, stdout=1, stderr=2)  # must not keep the parent from exiting
 print("parent ends")
 """
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from bftkit.bench.load.environment import digest_of, environment, file_system, syncs_to_disk
-from bftkit.node.cores import cpu_limit
+from bftkit.host.platform import cpu_limit
 
 
 def test_the_fingerprint_is_plain_and_complete(tmp_path):

@@ -10,7 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from bftkit.errors import ConfigurationError
-from bftkit.host.storage.plain_file import create_file, private_file_problem, write_json
+from bftkit.host.platform import private_file_problem
+from bftkit.host.storage.plain_file import create_file, write_json
 
 
 def create_once(path) -> None:

@@ -17,7 +17,7 @@ from bftkit.core.epoch import Genesis, GroupDigests
 from bftkit.core.ids import DECODE_ERRORS, MAX_GROUPS
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.file_format import read_json_file
-from bftkit.host.storage.files import sync_directory
+from bftkit.host.platform import sync_directory
 from bftkit.host.storage.plain_file import reading_files, write_json
 from bftkit.node.backup.file import BackupFile
 

@@ -17,7 +17,7 @@ from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 
 from bftkit.errors import BftkitError, TemporaryProblem
-from bftkit.host.storage.files import sync_directory
+from bftkit.host.platform import sync_directory
 from bftkit.host.storage.plain_file import replace_file
 from bftkit.node.safety.data_folder import prepare_data_folder
 

@@ -12,9 +12,8 @@ from bftkit.admin.doctor.site import LocalNode
 from bftkit.admin.wal_inspect import inspect_folder
 from bftkit.client.status.machine_report import DiskUse
 from bftkit.errors import ConfigurationError, StorageError, UnsupportedFormat
+from bftkit.host.platform import IN_MEMORY, UNKNOWN, file_system, sync_file
 from bftkit.host.storage.existing import open_existing
-from bftkit.host.storage.file_system import IN_MEMORY, UNKNOWN, file_system
-from bftkit.host.storage.files import sync_file
 from bftkit.host.storage.interface import Storage
 from bftkit.host.storage.snapshots.file import read_snapshot
 from bftkit.host.storage.snapshots.store import SUFFIX

@@ -27,7 +27,7 @@ from bftkit.host.network.credentials import (
     credential_files,
     read_signing_key,
 )
-from bftkit.host.storage.plain_file import private_file_problem
+from bftkit.host.platform import private_file_problem
 from bftkit.node.from_files import EditedGenesis
 from bftkit.node.signing.channel import ChannelLost, SignerHello, dial_signer
 from bftkit.plugins import load_engines

@@ -1,9 +1,6 @@
 """Checks of this machine: its clock, its limits, and its network as a node will use it."""
 
-import ctypes
 import errno
-import fcntl
-import resource
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +11,7 @@ from bftkit.admin.doctor.site import LocalNode, Site
 from bftkit.host.config.addresses import address_hints
 from bftkit.host.config.hosts import address_key, is_loopback
 from bftkit.host.config.loader import split_address
+from bftkit.host.platform import clock_state, open_file_limits, try_lock
 from bftkit.node.from_files import own_chain
 from bftkit.node.safety.data_folder import WANTED
 
@@ -21,13 +19,6 @@ LEAST_OPEN_FILES = 256
 CONNECT_S = 3.0
 _TIME_ERROR = 5
 """Result of ntp_adjtime(3) for a clock that no service keeps right."""
-
-
-def clock_state() -> int:
-    """Return the result of ntp_adjtime(3), which Linux and macOS have; -1 if the system does not answer."""
-    call = getattr(ctypes.CDLL(None), "ntp_adjtime", None)
-    # All zeros, and longer than `struct timex` on any system: the call only reads the clock.
-    return -1 if call is None else int(call(ctypes.create_string_buffer(1024)))
 
 
 def clock_sync(site: Site) -> Iterator[Observation]:
@@ -44,8 +35,8 @@ def clock_sync(site: Site) -> Iterator[Observation]:
 
 def open_files(site: Site) -> Iterator[Observation]:
     """A node that is started from here can raise its limit of open files far enough."""
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    if hard == resource.RLIM_INFINITY or hard >= WANTED:
+    hard = open_file_limits()[1]
+    if hard >= WANTED:
         yield Observation("PASS", f"a node gets the {WANTED:,} that it wants")
     else:
         evidence = f"the hard limit is {hard:,}, which leaves room for {hard // 4:,} clients"
@@ -114,7 +105,7 @@ def _is_locked(data: Path) -> bool:
     """Return whether a node holds the lock of its log. Only for a port in use: the probe could delay a start."""
     try:
         with (data / "log" / "lock").open("rb") as file:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            try_lock(file.fileno(), shared=True)
     except BlockingIOError:
         return True
     except (FileNotFoundError, NotADirectoryError):

@@ -10,7 +10,6 @@ import subprocess
 import sys
 import tempfile
 import time
-import zlib
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -21,12 +20,13 @@ from typing import IO, Any
 import msgspec
 
 from bftkit.admin.node_folder import data_folder
-from bftkit.admin.processes.forked_process import ForkedProcess, can_fork
+from bftkit.admin.processes.forked_process import ForkedProcess
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.loader import NODE_FILE, refuse_retired
 from bftkit.host.config.observer_file import refuse_observer
+from bftkit.host.platform import can_fork, process_start, require_posix
 from bftkit.node import process as node_process
 from bftkit.node.safety.data_folder import prepare_data_folder
 
@@ -38,11 +38,6 @@ STOP_TIMEOUT_S = 5.0
 """How long a node may take to stop before it is killed."""
 LAST_LINES_BYTES = 65_536
 """How much of a log is read to find its last line."""
-PROC = Path("/proc")
-"""Where Linux describes processes. Elsewhere `ps` is asked, and processor times are unknown."""
-_STATE, _USER_TICKS, _SYSTEM_TICKS, _START_TICKS = 2, 13, 14, 21
-"""Indexes of fields in /proc/PID/stat; proc(5) counts them from 1."""
-_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 class ProcessRecord(msgspec.Struct, frozen=True):
@@ -55,7 +50,7 @@ class ProcessRecord(msgspec.Struct, frozen=True):
     @property
     def is_alive(self) -> bool:
         """Return whether this process still runs."""
-        return _started(self.pid) == self.started
+        return process_start(self.pid) == self.started
 
     def signal(self, number: int) -> None:
         """Send a signal if the process still runs."""
@@ -66,56 +61,9 @@ class ProcessRecord(msgspec.Struct, frozen=True):
                 return
 
 
-def _stat(pid: int) -> list[str] | None:
-    try:
-        text = (PROC / f"{pid}/stat").read_text(encoding="ascii", errors="replace")
-    except OSError:
-        return None
-    # The second field is the program's name in parentheses, which may contain spaces and parentheses itself.
-    head, _, tail = text.rpartition(")")
-    return [head.partition(" ")[0], head.partition("(")[2], *tail.split()]
-
-
-def _started(pid: int) -> int | None:
-    """Return `ProcessRecord.started` of a process; None if it has ended."""
-    if PROC.is_dir():
-        fields = _stat(pid)
-        return None if fields is None or fields[_STATE] == "Z" else int(fields[_START_TICKS])
-    command = ["ps", "-o", "stat=", "-o", "lstart=", "-p", str(pid)]
-    line = subprocess.run(command, capture_output=True, env={**os.environ, "LC_ALL": "C", "TZ": "UTC"}, check=False)
-    state, *time_of_day = line.stdout.split() or [b"Z"]
-    return None if state.startswith(b"Z") else zlib.crc32(b" ".join(time_of_day))
-
-
 def record_of(pid: int) -> ProcessRecord:
     """Return the record of a running process."""
-    return ProcessRecord(pid, _started(pid) or 0)
-
-
-def cpu_seconds(pid: int) -> float | None:
-    """Return the processor time of a process and its descendants; None if it has ended."""
-    fields = _stat(pid)
-    if fields is None:
-        return None
-    own = (int(fields[_USER_TICKS]) + int(fields[_SYSTEM_TICKS])) / _TICKS_PER_S
-    return own + sum(cpu_seconds(child) or 0.0 for child in _children(pid))
-
-
-def _children(pid: int) -> list[int]:
-
-    try:
-        lists = [path.read_text(encoding="ascii") for path in (PROC / f"{pid}/task").glob("*/children")]
-    except OSError:
-        return []
-    return [int(child) for text in lists for child in text.split()]
-
-
-def process_age_s() -> float:
-    """Return the seconds since this process started, including the start of the interpreter."""
-    fields = _stat(os.getpid())
-    if fields is None:
-        return 0.0
-    return time.clock_gettime(time.CLOCK_BOOTTIME) - int(fields[_START_TICKS]) / _TICKS_PER_S
+    return ProcessRecord(pid, process_start(pid) or 0)
 
 
 def node_folders(directory: Path) -> list[Path]:
@@ -146,6 +94,7 @@ def read_record(folder: Path) -> ProcessRecord | None:
 
 def _writable_place(folder: Path) -> Path:
     """Return the folder for the log and the process record of a node."""
+    require_posix("running node processes")
     return folder if os.access(folder, os.W_OK, effective_ids=True) else data_folder(folder)
 
 

@@ -21,7 +21,7 @@ from bftkit.bench.results import Run
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import ConfigurationError, NotReady
-from bftkit.node.cores import allowed_cores
+from bftkit.host.platform import allowed_cores
 from bftkit.node.safety.data_folder import raise_open_files
 from bftkit.plugins import load_engine
 

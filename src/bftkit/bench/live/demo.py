@@ -7,13 +7,14 @@ from contextlib import contextmanager
 import anyio
 import msgspec
 
-from bftkit.admin.processes.cluster import LocalCluster, process_age_s, temporary_testnet
+from bftkit.admin.processes.cluster import LocalCluster, temporary_testnet
 from bftkit.bench.demo import DemoPlan, chosen_successor, newest_view, no_kill_reason
 from bftkit.bench.live.owner import ProcessOwner, serving_page
 from bftkit.bench.live.payments import APPLICATION, AT_ONCE, PAYERS, RATE, PaymentLoad
 from bftkit.client.client import Client
 from bftkit.client.status.causes import diagnose
 from bftkit.errors import BftkitError
+from bftkit.host.platform import process_age_s
 from bftkit.web import Tour
 
 READ_S = 5.0

@@ -11,9 +11,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
-from bftkit.admin.processes.cluster import PROC
-from bftkit.host.storage.file_system import IN_MEMORY, file_system
-from bftkit.node.cores import allowed_cores, cpu_limit
+from bftkit.host.platform import IN_MEMORY, allowed_cores, cpu_limit, cpu_model, file_system, memory_and_load
 
 LIBRARIES = ("bftkit", "anyio", "msgspec", "cryptography", "uvloop")
 PLACE = ("cpu", "cores", "cores_usable", "cpu_limit", "system", "python", "libraries", "openssl", "file_system")
@@ -22,19 +20,20 @@ PLACE = ("cpu", "cores", "cores_usable", "cpu_limit", "system", "python", "libra
 
 def environment(data: Path) -> dict[str, Any]:
     """Return the description of this machine, with the file system of the path `data`."""
+    memory_bytes, load_average = memory_and_load()
     found = {
         "measured_at": datetime.now(UTC).isoformat(timespec="seconds"),
-        "cpu": _cpu_name(),
+        "cpu": cpu_model() or platform.processor() or platform.machine(),
         "cores": os.cpu_count(),
         "cores_usable": allowed_cores(),
         "cpu_limit": cpu_limit(),
-        "memory_bytes": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
+        "memory_bytes": memory_bytes,
         "system": f"{platform.system()} {platform.release()} {platform.machine()}",
         "python": f"{platform.python_implementation()} {platform.python_version()}",
         "libraries": {name: version_of(name) for name in LIBRARIES},
         "openssl": _openssl(),
         "file_system": file_system(data),
-        "load_average": os.getloadavg()[0],
+        "load_average": load_average,
         "isolation": "processes",
         "command": sys.argv[1:],
     }
@@ -57,18 +56,6 @@ def digest_of(environment: Mapping[str, Any]) -> str:
 def syncs_to_disk(path: Path) -> bool:
     """Return whether syncing a file at this path writes to a disk."""
     return file_system(path) not in IN_MEMORY
-
-
-def _lines(name: str) -> list[str]:
-    """Return the lines of a file in /proc; none on a system without it."""
-    return (PROC / name).read_text(encoding="utf-8", errors="replace").splitlines() if PROC.is_dir() else []
-
-
-def _cpu_name() -> str:
-    for line in _lines("cpuinfo"):
-        if line.startswith("model name"):
-            return line.partition(":")[2].strip()
-    return platform.processor() or platform.machine()
 
 
 def version_of(name: str) -> str | None:

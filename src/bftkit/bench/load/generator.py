@@ -24,7 +24,6 @@ import anyio
 import msgspec
 from anyio.abc import TaskStatus
 
-from bftkit.admin.processes.cluster import cpu_seconds
 from bftkit.bench.experiment.traffic import read_counts
 from bftkit.bench.load.arrivals import DueTimes, sleep_until
 from bftkit.bench.load.own_commands import OUTAGE_PAUSE_S, TIMEOUT_S, OwnCommands
@@ -34,8 +33,8 @@ from bftkit.bench.load.workload import SHORTEST_PAYLOAD, Lane, make_lanes
 from bftkit.client.client import Client
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.errors import BftkitError, ClientError, NotReady, OutcomeUnknown, Overloaded
+from bftkit.host.platform import cpu_seconds, die_with_parent
 from bftkit.node.monitoring.histograms import LogLinearHistogram
-from bftkit.node.process import die_with_parent
 from bftkit.node.safety.data_folder import raise_open_files
 
 ENVELOPE_COMMANDS = 100
@@ -45,8 +44,6 @@ PAUSE_MS = 150
 WATCH_S = 0.5
 LOOK_S = 1.5
 """Timeout for a status while members may be down."""
-ENOUGH = signal.SIGUSR1
-"""The signal that ends a load with `hold_s`, after `measured` was reported."""
 OPEN_S = 90.0
 """Timeout for opening the sessions; many nodes on few cores need so long to start."""
 
@@ -95,7 +92,7 @@ class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
     """When to report the status as `look`, ahead of faults. Costs are measured until the first look, and commands
     that no member can take are submitted again."""
     hold_s: float = 0.0
-    """How long the load continues after the measurement, unless `ENOUGH` arrives earlier."""
+    """How long the load continues after the measurement, unless SIGUSR1 arrives earlier."""
     parent: int = 0
     """This process ends when that one does; 0: none."""
 
@@ -244,9 +241,9 @@ class LoadGenerator:
         await anyio.sleep(self.config.warm_up_s)
 
     async def _wait_for_signal(self, *, task_status: TaskStatus[anyio.Event]) -> None:
-        """Pass an event to the starter, and set it when `ENOUGH` arrives."""
+        """Pass an event to the starter, and set it when SIGUSR1 arrives."""
         enough = anyio.Event()
-        with anyio.open_signal_receiver(ENOUGH) as signals:
+        with anyio.open_signal_receiver(signal.SIGUSR1) as signals:
             task_status.started(enough)
             async for _ in signals:
                 enough.set()

@@ -20,18 +20,12 @@ from bftkit.admin.processes.cluster import LocalCluster, NodeProcess, node_folde
 from bftkit.core.engine import EngineSpec
 from bftkit.host.config.loader import NodeConfig, load_node_config
 from bftkit.host.log_lines import JsonLines, log_to_stderr
+from bftkit.host.platform import allowed_cores, die_with_parent
 from bftkit.node.components import CustomizeComponents
-from bftkit.node.cores import allowed_cores
 from bftkit.node.from_files import node_parts
 from bftkit.node.load_application import load_application
 from bftkit.node.node import Node
-from bftkit.node.process import (
-    SWITCH_INTERVAL_S,
-    die_with_parent,
-    freeze_heap,
-    log_refusal,
-    run_node,
-)
+from bftkit.node.process import SWITCH_INTERVAL_S, freeze_heap, log_refusal, run_node
 from bftkit.node.safety.data_folder import raise_open_files
 from bftkit.plugins import load_engines
 

@@ -3,6 +3,7 @@
 import json
 import os
 import queue
+import signal
 import subprocess
 import sys
 import threading
@@ -11,10 +12,11 @@ from typing import IO, Any
 
 import msgspec
 
-from bftkit.admin.processes.forked_process import ForkedProcess, can_fork
+from bftkit.admin.processes.forked_process import ForkedProcess
 from bftkit.bench.load import generator as load
 from bftkit.bench.load.generator import LoadConfig
 from bftkit.errors import NotReady
+from bftkit.host.platform import can_fork, require_posix
 
 END_TIMEOUT_S = 5.0
 
@@ -23,6 +25,7 @@ class LoadProcess:
     """A running load generator. Use it as a context manager, which ends the process."""
 
     def __init__(self, config: LoadConfig) -> None:
+        require_posix("the load generator")
         encoded = msgspec.json.encode(msgspec.structs.replace(config, parent=os.getpid())).decode()
         reading, writing = os.pipe()
         if can_fork():
@@ -57,7 +60,7 @@ class LoadProcess:
     def enough(self) -> None:
         """End the load; only with `hold_s`, and after the event `measured`."""
         if self._process.poll() is None:
-            self._process.send_signal(load.ENOUGH)
+            self._process.send_signal(signal.SIGUSR1)
 
     def next_event(self, timeout: float) -> dict[str, Any] | None:
         """Return the next event, or None after `timeout` seconds; NotReady if the generator has failed or ended."""

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import anyio
 import msgspec
 
-from bftkit.admin.processes.cluster import cpu_seconds, temporary_testnet
+from bftkit.admin.processes.cluster import temporary_testnet
 from bftkit.bench.load.generator import OPEN_S
 from bftkit.bench.load.multi_node import hosted_cluster, long_timeouts
 from bftkit.bench.load.tally import APPLICATION
@@ -17,6 +17,7 @@ from bftkit.bench.load.workload import Lane
 from bftkit.client.client import Client
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.errors import ConfigurationError, NotReady
+from bftkit.host.platform import cpu_seconds
 from bftkit.plugins import load_engine
 from bftkit.protocol.wire.auth import SigningKey, verify
 

@@ -1,8 +1,6 @@
 """`bftkit gateway`: serve a cluster over HTTP, and manage the tokens of its users."""
 
-import resource
 import signal
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +12,7 @@ from bftkit.cli.cluster.location import ClusterLocation, cluster_option, cluster
 from bftkit.cli.main import FINE, VerbGroup
 from bftkit.cli.options import SECONDS, Integer, Number, emit, json_option, print_progress, refuse_options, table
 from bftkit.errors import BftkitError, TemporaryProblem
+from bftkit.host.platform import raise_open_file_limit
 
 if TYPE_CHECKING:
     from bftkit.web import GatewaySettings, Tokens
@@ -89,10 +88,7 @@ def gateway(
         "hosts": (*settings["hosts"], host)
     }
     chosen = GatewaySettings(require_token=require_token or is_public, **given)
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= soft < OPEN_FILES:
-        with suppress(ValueError):  # the system has a lower limit of its own, and the server keeps to the present one
-            resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES if hard < 0 else min(OPEN_FILES, hard), hard))
+    raise_open_file_limit(OPEN_FILES)
     options = {"tls": certificate and key and (certificate, key), "max_connections": max_connections or MAX_CONNECTIONS}
     with log_to_stderr(READABLE), ignoring_sighup(), cluster.pointing_to_explain():
         try:

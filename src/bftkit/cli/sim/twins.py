@@ -137,7 +137,7 @@ def _play_numbered(
     *,
     as_json: bool,
 ) -> int:
-    from bftkit.node.cores import cores
+    from bftkit.host.platform import cores
     from bftkit.plugins import load_engine
     from bftkit.testing.campaign.process_pool import worker_pool
     from bftkit.testing.engines.twins import CHUNK, run_twins

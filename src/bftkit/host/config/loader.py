@@ -57,8 +57,9 @@ from bftkit.host.config.render import consensus_settings, render_genesis, render
 from bftkit.host.config.schema import split_address
 from bftkit.host.config.toml_file import ConfigFile, Values, dotted
 from bftkit.host.config.toml_positions import KeyPath
+from bftkit.host.platform import private_file_problem
 from bftkit.host.storage.existing import check_folder
-from bftkit.host.storage.plain_file import private_file_problem, reading_files
+from bftkit.host.storage.plain_file import reading_files
 
 __all__ = [
     "AuditSection",

@@ -7,10 +7,8 @@ could not start again.
 
 import os
 from contextlib import suppress
-from pathlib import Path
 
-_FOLDERS = (Path("/proc/self/fd"), Path("/dev/fd"))
-"""Where the system lists the open descriptors of a process: on Linux, and elsewhere."""
+from bftkit.host.platform import OPEN_DESCRIPTORS, call_after_fork
 
 _ancestors: list[int] = []
 """Process ids of the Python processes that this one was forked from."""
@@ -26,9 +24,12 @@ def fork_count() -> int:
 def close_in_children(descriptor: int) -> tuple[int, int]:
     """Let forked children close a file or socket, and its duplicates; return the argument for `forget`."""
     # An event loop may close its descriptor at any time, and the system reuses the number. The inode stays unique.
-    status = os.fstat(descriptor)
-    _private.add(file := (status.st_dev, status.st_ino))
-    return file
+    with suppress(OSError):  # on Windows, a socket is not a file descriptor
+        status = os.fstat(descriptor)
+        if status.st_ino:  # macOS may report 0 for all TCP sockets, including those of the application
+            _private.add(file := (status.st_dev, status.st_ino))
+            return file
+    return 0, 0
 
 
 def forget(file: tuple[int, int]) -> None:
@@ -42,9 +43,8 @@ def _after_fork() -> None:
     _private.clear()
     if not files:
         return
-    folder = next(folder for folder in _FOLDERS if folder.exists())
     nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
-    for descriptor in [int(entry.name) for entry in folder.iterdir()]:
+    for descriptor in [int(entry.name) for entry in OPEN_DESCRIPTORS.iterdir()]:
         with suppress(OSError):
             status = os.fstat(descriptor)
             if (status.st_dev, status.st_ino) in files:
@@ -53,5 +53,4 @@ def _after_fork() -> None:
     os.close(nothing)
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
+call_after_fork(_after_fork)

@@ -22,6 +22,7 @@ from bftkit.host.log_lines import log_event
 from bftkit.host.network.authenticator import ADDRESSES_KEPT, HANDSHAKE_BYTES, Authenticator, NoHandshake
 from bftkit.host.network.claim import CLAIM_WITHIN_BYTES, NO_ROOM_ALERT, Claim, claim_in
 from bftkit.host.network.connection import FramedConnection, NetworkTuning, loss_reason
+from bftkit.host.platform import HAS_DEFERRED_ACCEPT
 
 _LOGGER = logging.getLogger("bftkit.node")
 
@@ -305,7 +306,7 @@ class Listener:
     async def _bind(self) -> None:
         self._listeners = await self._port.enter_async_context(listening(self._listen_address))
         self.address = _address_text(self._listeners[0].extra(SocketAttribute.local_address))
-        if self._reads_claims and hasattr(socket, "TCP_DEFER_ACCEPT"):
+        if self._reads_claims and HAS_DEFERRED_ACCEPT:
             # Linux then holds a connection back until its claim has arrived, for about a second at most.
             for listener in self._listeners:
                 listener.extra(SocketAttribute.raw_socket).setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)

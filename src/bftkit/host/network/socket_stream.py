@@ -8,6 +8,7 @@ from the loop's read event straight to a function.
 import errno
 import math
 import os
+import socket
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -31,10 +32,11 @@ class DirectStream:
         self._stream = stream
         # The event loop may close its own descriptor at any time, and the system may reuse the number at once.
         try:
-            self._descriptor = os.dup(stream.extra(SocketAttribute.raw_socket).fileno())
+            self._socket = socket.socket(fileno=socket.dup(stream.extra(SocketAttribute.raw_socket).fileno()))
         except (AttributeError, ValueError):  # uvloop drops the socket of a closed connection, or sets it to -1.
             raise OSError(errno.EBADF, os.strerror(errno.EBADF)) from None
-        self._file = close_in_children(self._descriptor)
+        self._socket.setblocking(False)
+        self._file = close_in_children(self._socket.fileno())
         self._left: deque[bytes] = deque()
         # anyio has no public way to asyncio's transport and protocol. Without them, as under trio, a task reads.
         self._transport: Any = getattr(stream, "_transport", None)
@@ -53,7 +55,7 @@ class DirectStream:
         # Bytes of an earlier write may still wait. New ones must not overtake them.
         if not self._left:
             try:
-                written = os.write(self._descriptor, item)
+                written = self._socket.send(item)
             except BlockingIOError:
                 written = 0
             if written == len(item):
@@ -112,9 +114,7 @@ class DirectStream:
 
     async def aclose(self) -> None:
         """Close at once."""
-        descriptor, self._descriptor = self._descriptor, -1
-        if descriptor >= 0:
-            os.close(descriptor)
+        self._socket.close()
         try:
             await self._stream.aclose()
         finally:

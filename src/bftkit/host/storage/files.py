@@ -2,7 +2,6 @@
 
 import builtins
 import errno
-import fcntl
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -10,6 +9,7 @@ from typing import NoReturn
 
 from bftkit.errors import StorageError, StorageFull, StorageLocked
 from bftkit.host.embedding.forks import close_in_children, forget
+from bftkit.host.platform import require_posix, sync_directory, sync_file, try_lock
 from bftkit.host.storage.interface import Buffer
 from bftkit.protocol.state.database import Database
 
@@ -19,8 +19,6 @@ BUFFERS_PER_WRITE = 1024
 """The system's limit on buffers in one writev (IOV_MAX on Linux)."""
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
-# O_NOFOLLOW refuses a symbolic link in the place of a file: through it, writes could reach files outside the storage.
-_OPEN_FLAGS = os.O_CLOEXEC | os.O_NOFOLLOW
 
 
 @contextmanager
@@ -41,10 +39,14 @@ def check_path(path: str) -> None:
 
 
 class FileStorage:
-    """Files below one root directory, which only their owner may read."""
+    """A `Storage` in a directory, with files that only their owner can read.
+
+    Files are opened with `O_NOFOLLOW`, so that a symbolic link cannot redirect writes outside the directory.
+    """
 
     def __init__(self, root: str | os.PathLike[str]) -> None:
         """Open the directory `root`, created with its parents if missing."""
+        require_posix("a node's data directory")
         self.root: str = os.path.abspath(os.fspath(root))
         """Absolute path of the directory."""
         self._poisoned: set[str] = set()
@@ -61,14 +63,14 @@ class FileStorage:
         if full in self._poisoned:
             raise StorageError(f"cannot open {path!r}: an earlier sync of it failed", path)
         with _translated("open", path, self.root):
-            descriptor = os.open(full, os.O_WRONLY | os.O_APPEND | os.O_CREAT | _OPEN_FLAGS, FILE_MODE)
+            descriptor = os.open(full, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, FILE_MODE)
         return PosixAppendFile(descriptor, path, self.root, on_poison=lambda: self._poisoned.add(full))
 
     def read(self, path: str, offset: int, length: int) -> bytes:
         """Return up to `length` bytes from `offset`."""
         full = self._resolve(path)
         with _translated("read", path, self.root):
-            descriptor = os.open(full, os.O_RDONLY | _OPEN_FLAGS)
+            descriptor = os.open(full, os.O_RDONLY | os.O_NOFOLLOW)
             try:
                 data = os.pread(descriptor, length, offset)
                 # A signal may interrupt a read. Only an empty result means the end of the file.
@@ -128,11 +130,11 @@ class FileStorage:
         with _translated("open", path, self.root):
             # The file stays when the lock is released. If it were removed, two nodes could each lock a file that once
             # had this name.
-            descriptor = os.open(full, os.O_RDWR | os.O_CREAT | _OPEN_FLAGS, FILE_MODE)
+            descriptor = os.open(full, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, FILE_MODE)
         lock = PosixLock(descriptor)
         try:
             with _translated("lock", path, self.root):
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                try_lock(descriptor)
         except StorageError as error:
             lock.release()
             if isinstance(error.__cause__, BlockingIOError):
@@ -248,22 +250,3 @@ class PosixLock:
         if descriptor >= 0:
             os.close(descriptor)
             forget(self._file)
-
-
-def sync_file(descriptor: int) -> None:
-    """Make the content and the length of an open file durable; OSError if that fails."""
-    # macOS has no fdatasync, and its fsync leaves the data in the cache of the drive.
-    full_sync = getattr(fcntl, "F_FULLFSYNC", None)
-    if full_sync is None:
-        os.fdatasync(descriptor)
-    else:
-        fcntl.fcntl(descriptor, full_sync)
-
-
-def sync_directory(full: str) -> None:
-    """Make durable which files a directory holds; OSError if that fails."""
-    descriptor = os.open(full, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

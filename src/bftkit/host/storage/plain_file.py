@@ -5,10 +5,9 @@ for the old content or the new one. The log and snapshots go through `Storage`: 
 """
 
 import errno
-import fcntl
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -16,9 +15,16 @@ import msgspec
 
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
-from bftkit.host.storage.files import sync_directory
+from bftkit.host.platform import (
+    copy_permissions,
+    directory_lock,
+    private_file_problem,
+    rename_over,
+    sync_directory,
+    sync_file,
+)
 
-_NO_HARD_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
+_NO_HARD_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL)
 """Errors of file systems without hard links, such as FAT and some network file systems."""
 
 
@@ -62,10 +68,8 @@ def replace_file(path: Path, content: bytes) -> None:
         old = target.stat() if target.exists() else None
         with _temporary_file(target, content, 0o666 if old is None else old.st_mode & 0o777) as temporary:
             if old is not None:
-                with suppress(PermissionError):  # only root can give a file away
-                    os.chown(temporary, old.st_uid, old.st_gid)
-                temporary.chmod(old.st_mode & 0o777)  # the umask has removed some of these permissions
-            temporary.replace(target)
+                copy_permissions(old, temporary)
+            rename_over(temporary, target)
 
 
 @contextmanager
@@ -79,8 +83,8 @@ def writing_private_file(path: Path) -> Iterator[BinaryIO]:
         with temporary.open("r+b") as file:
             yield file
             file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
+            sync_file(file.fileno(), metadata=True)
+        rename_over(temporary, path)
 
 
 def write_json(path: Path, value: Any) -> None:
@@ -93,13 +97,8 @@ def locked_directory(path: Path) -> Iterator[None]:
     """Create a directory if it is missing, and exclude other callers; raise ConfigurationError for each `OSError`."""
     with _configuration_errors(path):
         path.mkdir(exist_ok=True)
-        descriptor = os.open(path, os.O_RDONLY)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        with directory_lock(path):
             yield
-        finally:
-            fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child may have a copy of the descriptor
-            os.close(descriptor)
 
 
 def read_private_file(path: Path) -> bytes:
@@ -112,27 +111,6 @@ def read_private_file(path: Path) -> bytes:
             return file.read()
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
-
-
-def private_file_problem(path: Path, status: os.stat_result) -> tuple[str, str] | None:
-    """Return why a file with a secret is not private, and the command that mends it; None if it is private.
-
-    It belongs to this process's user or to root, and other users have no access. Its group may read it if root owns it
-    or it is read-only: platforms mount secrets like that.
-    """
-    if status.st_uid not in (os.geteuid(), 0):
-        return f"the private file {path} belongs to another user", f"chown {os.geteuid()} {path}"
-    is_shared = status.st_mode & 0o040 and status.st_uid != 0 and status.st_mode & 0o200
-    if status.st_mode & 0o037 or (is_shared and not _is_mounted_read_only(path)):
-        return f"others may read or change the private file {path}", f"chmod 600 {path}"
-    return None
-
-
-def _is_mounted_read_only(path: Path) -> bool:
-    try:
-        return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
-    except OSError:
-        return False
 
 
 @contextmanager
@@ -171,10 +149,10 @@ def _temporary_file(path: Path, content: bytes, mode: int) -> Iterator[Path]:
     temporary = path.parent / f"{path.name}.{os.getpid()}.temporary"
     temporary.unlink(missing_ok=True)  # from a killed process with the same process id
     try:
-        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+        with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             file.write(content)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno(), metadata=True)
         yield temporary
     finally:
         temporary.unlink(missing_ok=True)

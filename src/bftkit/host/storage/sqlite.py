@@ -14,12 +14,14 @@ from typing import Any
 from urllib.parse import quote
 
 from bftkit.errors import StateDamaged, StorageError, StorageFull
-from bftkit.host.storage.files import FILE_MODE, sync_directory, sync_file
+from bftkit.host.platform import sync_directory, sync_file
+from bftkit.host.storage.files import FILE_MODE
 
 ROWS_AT_ONCE = 256
 """Rows in one statement. Python gives up the interpreter lock for each statement, and may wait long to get it back."""
 
 _SETTINGS = """
+PRAGMA fullfsync = ON;
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = NORMAL;
 PRAGMA secure_delete = OFF;

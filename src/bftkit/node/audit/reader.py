@@ -1,12 +1,11 @@
 """Find and read audit logs in folders, and owners and digests of the files that the log watches; nothing is written."""
 
-import os
-import pwd
 from collections.abc import Iterator, Mapping
 from hashlib import sha256
 from pathlib import Path
 
 from bftkit.errors import ConfigurationError
+from bftkit.host.platform import account
 from bftkit.node.audit.file import DIRECTORY, first_sequence
 
 
@@ -37,15 +36,6 @@ def read_log(log: Path) -> Iterator[tuple[str, bytes]]:
 
 def _files(folder: Path) -> list[Path]:
     return sorted(file for file in folder.glob("*.jsonl") if first_sequence(file.name) is not None)
-
-
-def account(user_id: int | None = None) -> str:
-    """Return name and number of a user account; by default, that of this process."""
-    user_id = os.getuid() if user_id is None else user_id
-    try:
-        return f"{pwd.getpwuid(user_id).pw_name} (uid {user_id})"
-    except KeyError:
-        return f"uid {user_id}"
 
 
 def owner_of(path: Path) -> str | None:

@@ -32,7 +32,8 @@ from bftkit.host.log_lines import log_event
 from bftkit.host.network.addresses.book import AddressBook
 from bftkit.host.network.addresses.exchange import ADDRESSES_FILE, AddressExchange
 from bftkit.host.network.certificate_watch import CertificateWatch
-from bftkit.host.storage.files import DIRECTORY_MODE, sync_directory
+from bftkit.host.platform import sync_directory
+from bftkit.host.storage.files import DIRECTORY_MODE
 from bftkit.host.storage.plain_file import write_json
 from bftkit.node.from_files import (
     ABSENT_FILE,

@@ -18,8 +18,8 @@ from bftkit.errors import ConfigurationError, NotReady, TemporaryProblem
 from bftkit.host.config.loader import NodeConfig, group_config, load_node_config
 from bftkit.host.embedding.lifetime import BackgroundNode
 from bftkit.host.log_lines import log_event
+from bftkit.host.platform import cores, require_posix
 from bftkit.host.systemd import watchdog_s
-from bftkit.node.cores import cores
 from bftkit.node.from_files import is_placed
 from bftkit.node.groups.messages import GroupState, WorkerLog, WorkerReport, WorkerRequest
 from bftkit.node.monitoring.http import MonitoringServer
@@ -186,6 +186,7 @@ class ShardedNode(BackgroundNode):
 
     def __init__(self, path: str | Path) -> None:
         """Prepare, as `open` does."""
+        require_posix("a sharded node")
         config = self._config = load_node_config(path, load_engines())
         if not config.genesis.groups:
             raise ConfigurationError(f"{config.node.genesis} has no [[groups]]: open this member with Node.open")

@@ -23,6 +23,7 @@ from bftkit.errors import NotReady
 from bftkit.host.clock import SystemClock
 from bftkit.host.config.loader import NodeConfig, group_config, load_node_config
 from bftkit.host.log_lines import defect_in, log_event
+from bftkit.host.platform import die_with_parent
 from bftkit.node.from_files import is_placed, parts_of
 from bftkit.node.groups.arrival import GroupPlace
 from bftkit.node.groups.messages import GroupState, WorkerLog, WorkerReport, WorkerRequest
@@ -32,7 +33,6 @@ from bftkit.node.load_application import load_application
 from bftkit.node.node import Node
 from bftkit.node.process import (
     armed_failpoints,
-    die_with_parent,
     freeze_heap,
     log_refusal,
     propose_changes,

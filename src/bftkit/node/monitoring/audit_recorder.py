@@ -20,6 +20,7 @@ from bftkit.core.ids import ZERO_DIGEST
 from bftkit.core.votes import Evidence
 from bftkit.errors import StorageError
 from bftkit.host.config.chain_file import GENESIS_FILE
+from bftkit.host.platform import account
 from bftkit.node.apply_result import ApplyResult
 from bftkit.node.audit.entry import Actor, Anchor, AuditAction, AuditEntry, Event, Result, control_of
 from bftkit.node.audit.events import (
@@ -31,7 +32,7 @@ from bftkit.node.audit.events import (
     start_anchor,
 )
 from bftkit.node.audit.file import AuditFile
-from bftkit.node.audit.reader import account, digests_of, owner_of
+from bftkit.node.audit.reader import digests_of, owner_of
 from bftkit.node.audit.throttle import Throttle
 from bftkit.node.audit.writer import AuditWriter
 from bftkit.node.components import NodeComponents

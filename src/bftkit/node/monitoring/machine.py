@@ -3,9 +3,9 @@
 import socket
 from functools import cache
 from hashlib import sha256
-from pathlib import Path
 
 from bftkit.client.status.machine_report import DiskUse, MachineReport
+from bftkit.host.platform import boot_id
 from bftkit.node.components import NodeComponents
 from bftkit.replication.replica.replica import Replica
 
@@ -13,10 +13,7 @@ from bftkit.replication.replica.replica import Replica
 @cache
 def host_digest() -> str:
     """Return a digest of this boot of the kernel, which containers share; without Linux, of the host name."""
-    try:
-        identity = Path("/proc/sys/kernel/random/boot_id").read_bytes()
-    except OSError:
-        identity = socket.gethostname().encode()
+    identity = (boot_id() or socket.gethostname()).encode()
     return sha256(b"bftkit/host\x00" + identity).hexdigest()[:12]
 
 

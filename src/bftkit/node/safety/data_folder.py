@@ -1,11 +1,11 @@
 """The data folder of a node: open it, report damage that was found in it, and leave file descriptors for it."""
 
 import os
-import resource
 from pathlib import Path
 from typing import Final
 
 from bftkit.errors import ConfigurationError, TemporaryProblem
+from bftkit.host.platform import open_file_limits, raise_open_file_limit, require_posix
 from bftkit.host.storage.existing import check_folder
 from bftkit.host.storage.files import DIRECTORY_MODE, FileStorage
 from bftkit.host.storage.interface import Storage
@@ -25,6 +25,7 @@ def prepare_data_folder(path: Path) -> None:
     Raises ConfigurationError if the path is a file; TemporaryProblem if this user may not read and write there, as
     before its volume is mounted; and UnsupportedFormat if another release has written the folder.
     """
+    require_posix("a node's data directory")
     check_folder(path)
     try:
         path.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
@@ -76,11 +77,7 @@ WANTED: Final = 4096
 
 def raise_open_files(clients: int = 0) -> None:
     """Raise the limit of open files of this process to `WANTED`, or for more clients, as far as the system allows."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = max(WANTED, 4 * clients)
-    wanted = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    raise_open_file_limit(max(WANTED, 4 * clients))
 
 
 def room_for_clients(most: int) -> int:
@@ -90,5 +87,4 @@ def room_for_clients(most: int) -> int:
     Otherwise, too many clients could keep the log from opening a segment; and since they connect to each member, all
     members would stop together.
     """
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return most if soft == resource.RLIM_INFINITY else min(most, soft // 4)
+    return min(most, open_file_limits()[0] // 4)

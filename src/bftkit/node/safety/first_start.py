@@ -11,7 +11,7 @@ from pathlib import Path
 
 from bftkit.core.epoch import Genesis
 from bftkit.errors import ConfigurationError
-from bftkit.host.storage.files import sync_directory
+from bftkit.host.platform import sync_directory
 from bftkit.host.storage.interface import Storage
 from bftkit.host.storage.plain_file import replace_file
 from bftkit.host.storage.wal.log import SEGMENT_BYTES, Log

@@ -20,7 +20,7 @@ import msgspec
 from bftkit.core.engine import EngineSpec
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import BftkitError, ConfigurationError, EngineError
-from bftkit.node.cores import cores
+from bftkit.host.platform import cores
 from bftkit.testing.byzantine.attacks import ATTACKS
 from bftkit.testing.byzantine.behaviours import BEHAVIOURS
 from bftkit.testing.byzantine.members import BYZANTINE_HIT, TWINS

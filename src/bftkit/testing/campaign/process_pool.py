@@ -9,10 +9,12 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from typing import ParamSpec, TypeVar
+
+from bftkit.host.platform import MAX_POOL_WORKERS, block_sigint
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -34,7 +36,7 @@ def worker_pool(jobs: int, prepare: Callable[[], object] = tuple) -> Iterator[Pr
     """
     context = get_context("spawn")
     reader, writer = context.Pipe(duplex=False)
-    pool = _Pool(jobs, mp_context=context, initializer=_begin, initargs=(reader, prepare))
+    pool = _Pool(min(jobs, MAX_POOL_WORKERS), mp_context=context, initializer=_begin, initargs=(reader, prepare))
     try:
         yield pool
     except BaseException:
@@ -52,18 +54,18 @@ class _Pool(ProcessPoolExecutor):
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Submit a call. A worker that is started for it inherits the blocked signal."""
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+        before = block_sigint(True)
         try:
             return super().submit(function, *args, **kwargs)
         finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+            block_sigint(before)
 
 
 def _begin(lifeline: Connection, prepare: Callable[[], object]) -> None:
     """Initialise a worker process."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     # From here on the worker ignores SIGINT, so it need not stay blocked.
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+    block_sigint(False)
     threading.Thread(target=_end_with, args=(lifeline,), name="lifeline", daemon=True).start()
     prepare()
     gc.collect()
@@ -73,5 +75,6 @@ def _begin(lifeline: Connection, prepare: Callable[[], object]) -> None:
 
 def _end_with(lifeline: Connection) -> None:
     """Exit when the parent closes its end of the pipe, or dies."""
-    lifeline.poll(None)
+    with suppress(BrokenPipeError):  # how Windows reports the closed pipe
+        lifeline.poll(None)
     os._exit(ENDED)

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from random import Random
 from typing import Self
@@ -13,6 +14,7 @@ import msgspec
 
 from bftkit.core.genesis_arguments import EncodedArguments
 from bftkit.errors import ApplicationError
+from bftkit.host.platform import require_posix
 from bftkit.testing.determinism.group import first_config
 from bftkit.testing.determinism.runs import ApplicationRun, Interruption, Trace, read_message, write_message
 
@@ -46,6 +48,7 @@ class Laboratory:
 
     def __init__(self, application: str, arguments: EncodedArguments, callers: list[bytes]) -> None:
         """`callers` has the key of each command's client, however the commands are split into batches."""
+        require_posix("the determinism check")
         self._callers = callers
         self._arguments = arguments
         self._application = application
@@ -56,7 +59,7 @@ class Laboratory:
 
     def __exit__(self, *_: object) -> None:
         for process in self._processes.values():
-            with process:
+            with process, suppress(PermissionError, ProcessLookupError):  # macOS raises if the group has exited
                 # Kill the whole process group, including the child that executes a run.
                 os.killpg(process.pid, signal.SIGKILL)
 

@@ -1,0 +1,334 @@
+"""Everything that differs between Linux, macOS and Windows (decision 0104).
+
+No other module tests for an operating system. Code that needs a data directory or supervises processes calls
+`require_posix` first, and may then use any call that Linux and macOS share. All other code must also run on Windows.
+
+Most dependencies are imported on first use, because every client and every command imports this module.
+"""
+
+import io
+import math
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from bftkit.errors import ConfigurationError
+
+with suppress(ImportError):  # Windows has none of these modules
+    import fcntl
+    import pwd
+    import resource
+
+_LINUX, _MACOS, _WINDOWS = (sys.platform == name for name in ("linux", "darwin", "win32"))
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, *(() if _WINDOWS else (signal.SIGHUP,)))
+"""The signals that ask a command to stop."""
+MAX_POOL_WORKERS = 61 if _WINDOWS else sys.maxsize
+"""Maximum number of workers that a `ProcessPoolExecutor` supports."""
+HAS_DEFERRED_ACCEPT = _LINUX
+"""Whether listening sockets support the option `TCP_DEFER_ACCEPT`."""
+OPEN_DESCRIPTORS = Path("/proc/self/fd" if _LINUX else "/dev/fd")
+"""The directory that lists the open file descriptors of this process (POSIX only)."""
+IN_MEMORY = frozenset({"tmpfs", "ramfs", "devtmpfs"})
+"""File system types that keep their data in memory, so that a sync makes nothing durable."""
+UNKNOWN = "unknown"
+"""The result of `file_system` for a path that is not on any listed mount."""
+
+_PR_SET_PDEATHSIG = 1  # linux/prctl.h
+_M_ARENA_MAX = -8  # malloc.h of glibc
+_MACOS_OPEN_MAX = 10_240  # sys/syslimits.h
+
+
+def require_posix(feature: str) -> None:
+    """Raise `ConfigurationError` on Windows, with the advice to use WSL for `feature`."""
+    if _WINDOWS:
+        raise ConfigurationError(f"{feature} needs Linux or macOS, so on Windows use WSL")
+
+
+def use_utf8_streams() -> None:
+    """Switch the standard streams to UTF-8 on Windows, where redirected streams default to a legacy code page."""
+    for stream in (sys.stdin, sys.stdout, sys.stderr):
+        if _WINDOWS and isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(encoding="utf-8", errors=stream.errors)
+
+
+# --- Files -------------------------------------------------------------------------------------------------------
+
+
+def sync_file(descriptor: int, *, metadata: bool = False) -> None:
+    """Make the content and size of an open file durable, and with `metadata` also its other attributes.
+
+    On macOS, `fsync` leaves the data in the drive's cache, where a power failure would lose a vote that was already
+    sent. This function uses `F_FULLFSYNC` there, and never falls back to a weaker call.
+
+    Raises:
+        OSError: The sync failed, or the file system does not support it.
+    """
+    if _MACOS:
+        fcntl.fcntl(descriptor, vars(fcntl)["F_FULLFSYNC"])
+    elif metadata or _WINDOWS:
+        os.fsync(descriptor)
+    else:
+        os.fdatasync(descriptor)
+
+
+def sync_directory(path: str) -> None:
+    """Make the entries of a directory durable, or raise `OSError`. Does nothing on Windows, which lacks the call."""
+    if not _WINDOWS:
+        with _opened_directory(path) as descriptor:
+            sync_file(descriptor, metadata=True)
+
+
+@contextmanager
+def _opened_directory(path: str | Path) -> Iterator[int]:
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def try_lock(descriptor: int, *, shared: bool = False) -> None:
+    """Lock an open file until it is closed, or raise `BlockingIOError` if it is already locked (POSIX only)."""
+    fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+
+
+@contextmanager
+def directory_lock(path: Path) -> Iterator[None]:
+    """Hold an exclusive lock on a directory, waiting for other threads and processes to release it."""
+    if _WINDOWS:
+        from filelock import FileLock
+
+        with FileLock(path / ".lock"):
+            yield
+        return
+    # Lock the directory itself: a lock file that root has left behind would shut out the service's user.
+    with _opened_directory(path) as descriptor:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        try:
+            yield
+        finally:
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child may hold a copy of the descriptor
+
+
+def rename_over(source: Path, target: Path) -> None:
+    """Replace `target` with `source`. Windows refuses while a reader has `target` open, so retry there for a second."""
+    for _ in range(50 if _WINDOWS else 0):
+        with suppress(PermissionError):
+            source.replace(target)
+            return
+        time.sleep(0.02)
+    source.replace(target)
+
+
+def copy_permissions(status: os.stat_result, path: Path) -> None:
+    """Give a file the mode in `status` and, if this user is allowed to, the owner and group."""
+    if not _WINDOWS:
+        with suppress(PermissionError):
+            os.chown(path, status.st_uid, status.st_gid)
+        path.chmod(status.st_mode & 0o777)
+
+
+def private_file_problem(path: Path, status: os.stat_result) -> tuple[str, str] | None:
+    """Return why a file that holds a secret is not private and the command that fixes it, or None if it is private.
+
+    The file must belong to this user or to root, and other users must have no access. Its group may read it if root
+    owns it or if it is read-only, because container platforms mount secrets that way.
+
+    Every file passes on Windows: modes are meaningless there, and access control lists are not inspected.
+    """
+    if _WINDOWS:
+        return None
+    if status.st_uid not in (os.geteuid(), 0):
+        return f"the private file {path} belongs to another user", f"chown {os.geteuid()} {path}"
+    is_shared = status.st_mode & 0o040 and status.st_uid != 0 and status.st_mode & 0o200
+    if status.st_mode & 0o037 or (is_shared and not _is_mounted_read_only(path)):
+        return f"others may read or change the private file {path}", f"chmod 600 {path}"
+    return None
+
+
+def _is_mounted_read_only(path: Path) -> bool:
+    with suppress(OSError):
+        return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+    return False
+
+
+def file_system(path: Path) -> str:
+    """Return the type of the file system that holds a path, such as ext4 or tmpfs, or `UNKNOWN`."""
+    import psutil
+
+    # A later mount hides an earlier mount at the same mount point.
+    types = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
+    path = path.resolve()
+    return next((types[each] for each in (path, *path.parents) if each in types), UNKNOWN)
+
+
+def open_file_limits() -> tuple[int, int]:
+    """Return the soft and hard limits on open files. `sys.maxsize` means unlimited."""
+    soft, hard = (-1, -1) if _WINDOWS else resource.getrlimit(resource.RLIMIT_NOFILE)
+    return (sys.maxsize if soft < 0 else soft), (sys.maxsize if hard < 0 else hard)
+
+
+def raise_open_file_limit(wanted: int) -> None:
+    """Raise the soft limit on open files to `wanted`, or as far as the system allows."""
+    soft, hard = open_file_limits()
+    wanted = min(wanted, hard, _MACOS_OPEN_MAX if _MACOS else hard)
+    if soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, resource.RLIM_INFINITY if hard == sys.maxsize else hard))
+
+
+# --- Processes ---------------------------------------------------------------------------------------------------
+
+
+def account(user_id: int | None = None) -> str:
+    """Return the name and ID of a user account, by default the account that runs this process."""
+    if _WINDOWS:
+        return os.environ.get("USERNAME", UNKNOWN)
+    user_id = os.getuid() if user_id is None else user_id
+    with suppress(KeyError):
+        return f"{pwd.getpwuid(user_id).pw_name} (uid {user_id})"
+    return f"uid {user_id}"
+
+
+def process_start(pid: int) -> int | None:
+    """Return the start time of a process in hundredths of a second, or None if the process has exited.
+
+    On Linux the time counts from boot, so that it still identifies the process after the system clock is set.
+    """
+    import psutil
+
+    with suppress(psutil.Error, ValueError, OverflowError):  # the ID may come from a damaged file
+        if (process := psutil.Process(pid)).status() != psutil.STATUS_ZOMBIE:
+            return round(100 * (process.create_time() - (psutil.boot_time() if _LINUX else 0)))
+    return None
+
+
+def process_age_s() -> float:
+    """Return the seconds since this process started, including the interpreter's startup."""
+    now = time.clock_gettime(time.CLOCK_BOOTTIME) if _LINUX else time.time()
+    return now - started / 100 if (started := process_start(os.getpid())) else 0.0
+
+
+def cpu_seconds(pid: int) -> float | None:
+    """Return the CPU time of a process and its running descendants, or None if the process has exited."""
+    import psutil
+
+    with suppress(psutil.Error):
+        process = psutil.Process(pid)
+        return sum(process.cpu_times()[:2]) + sum(cpu_seconds(child.pid) or 0.0 for child in process.children())
+    return None
+
+
+def can_fork() -> bool:
+    """Return whether this process can safely fork without `exec`.
+
+    The child of a multithreaded process could inherit a lock that is never released. On macOS, system libraries start
+    threads that Python does not see.
+    """
+    return _LINUX and threading.active_count() == 1
+
+
+def call_after_fork(function: Callable[[], None]) -> None:
+    """Register a function to be called in every forked child."""
+    if not _WINDOWS:
+        os.register_at_fork(after_in_child=function)
+
+
+def die_with_parent(parent: int) -> None:
+    """Terminate this process as soon as its parent, the process with ID `parent`, exits (POSIX only)."""
+
+    def watch() -> None:
+        while os.getppid() == parent:
+            time.sleep(0.2)
+        os._exit(1)
+
+    if _LINUX:
+        _call_libc("prctl", _PR_SET_PDEATHSIG, signal.SIGKILL)
+    else:
+        threading.Thread(target=watch, name="parent watcher", daemon=True).start()
+    if os.getppid() != parent:
+        os._exit(1)
+
+
+def block_sigint(blocked: bool) -> bool:
+    """Block or unblock SIGINT in this thread, and return whether it was blocked before. Does nothing on Windows."""
+    if _WINDOWS:
+        return False
+    return signal.SIGINT in signal.pthread_sigmask(signal.SIG_BLOCK if blocked else signal.SIG_UNBLOCK, {signal.SIGINT})
+
+
+def use_one_heap() -> None:
+    """Make all threads share one heap. glibc keeps one per thread, and each would grow to fit the largest commit."""
+    _call_libc("mallopt", _M_ARENA_MAX, 1)
+
+
+def _call_libc(name: str, *arguments: int | bytes) -> int:
+    """Call a function of the C library, passing bytes as writable buffers. Return -1 if the function is missing."""
+    import ctypes
+
+    function = None if _WINDOWS else getattr(ctypes.CDLL(None), name, None)
+    values = [ctypes.create_string_buffer(each) if isinstance(each, bytes) else each for each in arguments]
+    return -1 if function is None else int(function(*values))
+
+
+# --- The machine -------------------------------------------------------------------------------------------------
+
+
+def clock_state() -> int:
+    """Return the clock's synchronisation state as reported by ntp_adjtime(3), or -1 if it is unavailable."""
+    return _call_libc("ntp_adjtime", bytes(1024))  # a zeroed `struct timex` only queries the clock
+
+
+def boot_id() -> str:
+    """Return the kernel's boot ID, which all containers on a host share, or an empty string outside Linux."""
+    return _kernel_file(Path("/proc/sys/kernel/random/boot_id"))
+
+
+def cpu_model() -> str:
+    """Return the model name of the CPU, or an empty string if the kernel does not report it."""
+    lines = _kernel_file(Path("/proc/cpuinfo")).splitlines()
+    return next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), "")
+
+
+def memory_and_load() -> tuple[int, float]:
+    """Return the size of physical memory in bytes, and the load average over the last minute."""
+    import psutil
+
+    return psutil.virtual_memory().total, psutil.getloadavg()[0]
+
+
+def allowed_cores() -> int:
+    """Return the number of cores that this process may run on."""
+    return len(os.sched_getaffinity(0)) if _LINUX else os.cpu_count() or 1
+
+
+def cores() -> int:
+    """Return the number of cores that this process can keep busy, given its CPU affinity and its CPU quota."""
+    return math.ceil(min(allowed_cores(), cpu_limit() or math.inf))
+
+
+def cpu_limit(groups: Path = Path("/sys/fs/cgroup"), own: Path = Path("/proc/self/cgroup")) -> float | None:
+    """Return the CPU quota of this process in cores (cgroup v2), or None if it has no quota.
+
+    A container may see 64 cores and have a quota of one. The quotas of all enclosing groups apply.
+    """
+    limits: list[float] = []
+    for line in _kernel_file(own).splitlines():
+        if line.startswith("0::/"):
+            inner = Path(line.removeprefix("0::/"))
+            for group in (inner, *inner.parents):
+                quota, _, period = _kernel_file(groups / group / "cpu.max").partition(" ")
+                limits += [int(quota) / int(period)] if quota.isdecimal() else []
+    return min(limits, default=None)
+
+
+def _kernel_file(path: Path) -> str:
+    """Return the content of a Linux kernel file, or an empty string if it cannot be read."""
+    with suppress(OSError):
+        return path.read_text(encoding="utf-8", errors="replace")
+    return ""
