@@ -126,7 +126,7 @@ def test_positions_out_of_order_are_detected():
 
 
 def test_work_that_nobody_does_is_found():
-    assert any("no timer or operation that continues" in text for text in violations_of(Idle, 3, "calm"))
+    assert any("no timer or operation to resume" in text for text in violations_of(Idle, 3, "calm"))
 
 
 def test_an_exception_is_detected():
@@ -159,7 +159,7 @@ def test_a_forgotten_vote_is_detected(monkeypatch):
 
     monkeypatch.setattr(restart, "_REPLAYS", {kind: lambda state, record: None for kind in restart._REPLAYS})
     found = [run_schedule(seed, engine="pbft", profile="crash").violations for seed in range(40)]
-    assert any("signs two contents" in text or "decides" in text for texts in found for text in texts)
+    assert any("signs conflicting statements" in text or "decides" in text for texts in found for text in texts)
 
 
 def test_a_group_without_progress_is_detected():
@@ -219,4 +219,4 @@ def test_a_nondeterministic_state_machine_is_reported_as_the_cause():
             return b"%d" % (int(super().apply(command)) + self.offset)
 
     outcome = simulate(Wayward, seed=7, faults="calm")
-    assert any("other results" in text and "raised" not in text for text in outcome.violations)
+    assert any("different results" in text and "raised" not in text for text in outcome.violations)

@@ -63,7 +63,7 @@ def test_a_violation_exits_with_4_and_names_the_replay_command(capsys, broken, m
         (["sim", "run", "--shard", "3/2", "--seeds", "0:1"], "I/N"),
         (["sim", "run", "--engine", "paxos", "--seeds", "0:1"], "not installed"),
         (["sim", "run", "--profile", "stormy", "--seeds", "0:1"], "no profile"),
-        (["sim", "replay", "1", "--profile", "stormy"], "no profile"),
+        (["sim", "replay", "1", "--profile", "stormy"], "unknown profile"),
         (["sim", "replay", "1", "--replicas", "32"], "32"),
         (["sim", "replay", "1", "--engine", "solo", "--replicas", "4"], "solo refuses a group of 4"),
         (["sim", "replay", "1", "--engine", "pbft", "--replicas", "3"], "has 4 to 31 replicas, not 3"),

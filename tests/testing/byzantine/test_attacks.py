@@ -119,5 +119,5 @@ def test_attacks_are_a_part_of_ordinary_runs(engine):
 
 
 def test_an_unknown_attack_is_refused_with_the_names():
-    with pytest.raises(ConfigurationError, match=r"no attack 'bribery'.*full batches"):
+    with pytest.raises(ConfigurationError, match=r"unknown attack 'bribery'.*full batches"):
         World(0, byzantine={0: ("bribery",)})

@@ -32,7 +32,7 @@ def says_nothing(to, message):
         ({"byzantine": {0: "silent"}, "engine": "solo", "replicas": 1}, "solo tolerates 0 Byzantine"),
         ({"byzantine": {4: "silent"}}, "member 4 cannot be Byzantine: the group has members 0 to 3"),
         ({"byzantine": {-1: "silent"}}, "member -1 cannot be Byzantine"),
-        ({"byzantine": {1: "polite"}}, "there is no behaviour 'polite': use one of "),
+        ({"byzantine": {1: "polite"}}, "unknown behaviour 'polite': use one of "),
     ],
 )
 def test_too_many_or_unknown_byzantine_members_are_rejected(arguments, says):

@@ -19,11 +19,11 @@ VOTE = Statement("vote", 0, 1, b"d" * 32)
 
 def test_members_enter_each_epoch_with_the_same_genesis_and_skip_none():
     watch = EpochWatch(FIRST, None)
-    assert "no member was in the epoch before" in str(watch.entered(THIRD))
+    assert "no member was in the previous epoch" in str(watch.entered(THIRD))
     assert watch.entered(SECOND) is None
     assert watch.entered(SECOND) is None
     elsewhere = replace(CHAIN[0].genesis(), start=replace(CHAIN[0].start, state_root=b"x" * 32))
-    assert "another genesis" in str(watch.entered(FIRST.after(elsewhere, SPECS["other"])))
+    assert "disagree on the genesis" in str(watch.entered(FIRST.after(elsewhere, SPECS["other"])))
     assert watch.entered(THIRD) is None
     assert watch.changes == 2
 

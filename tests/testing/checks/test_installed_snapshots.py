@@ -19,7 +19,7 @@ def test_only_the_height_of_an_unreported_snapshot_is_excused(monkeypatch, then)
         height += 1
     else:
         node.application.unreported_snapshot = None
-    with pytest.raises(Violation, match="n0 has executed what is not decided"):
+    with pytest.raises(Violation, match="n0 has executed undecided batches"):
         checkers.stepped(node)
 
 

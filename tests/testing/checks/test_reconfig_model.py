@@ -71,13 +71,13 @@ BAD = {
     "a change that the log does not have": ([ModelStep(0, "prepares", 0, 4, "x")], "the log has"),
     "a second change": ([*PREPARED, ModelStep(0, "prepares", 0, 3, "x")], "is in progress"),
     "ready for nothing": ([ModelStep(0, "is ready", 0, 3, "y")], "the log has"),
-    "an end of its own": ([*PREPARED, *READY, ModelStep(0, "ends", 0, 6, "x")], r"ends with \(5, 'x'\)"),
-    "on behind the end": ([*PREPARED, *READY, ModelStep(0, "executes", 0, 6)], r"ends with \(5, 'x'\)"),
+    "an end of its own": ([*PREPARED, *READY, ModelStep(0, "ends", 0, 6, "x")], r"epoch at \(5, 'x'\)"),
+    "on behind the end": ([*PREPARED, *READY, ModelStep(0, "executes", 0, 6)], r"epoch at \(5, 'x'\)"),
     "back to an earlier height": (
         [ModelStep(0, "executes", 0, 2), ModelStep(0, "executes", 0, 2)],
         "it was at height 2",
     ),
-    "handed over before the end": ([*PREPARED, ModelStep(0, "hands over", 0, genesis="g")], "has not ended for it"),
+    "handed over before the end": ([*PREPARED, ModelStep(0, "hands over", 0, genesis="g")], "has not reached the end"),
     "handed over before it is executed": ([*ENDED, ModelStep(0, "hands over", 0, genesis="g")], "executed up to 0"),
     "handed over twice": ([*BEFORE, ModelStep(0, "hands over", 0, genesis="h")], "it has signed g"),
     "a vote after the handoff": ([*BEFORE, ModelStep(0, "votes", 0)], "handed that epoch over"),
@@ -85,16 +85,19 @@ BAD = {
         [*BEFORE, ModelStep(0, "restarts", 0), ModelStep(0, "votes", 0)],
         "handed that epoch over",
     ),
-    "too few signatures": ([*BEFORE, *entering(signers=(0, 1))], "2 members of the epoch before"),
+    "too few signatures": ([*BEFORE, *entering(signers=(0, 1))], "2 members of the previous epoch"),
     "a signature that was never given": ([*BEFORE, *entering(signers=(0, 1, 3))], r"\[3\] never signed that"),
     "another beginning": ([*BEFORE, *entering(genesis="h")], "never signed that"),
-    "a beginning elsewhere": ([*BEFORE, *entering(height=4)], r"ends with \(5, 'x'\)"),
+    "a beginning elsewhere": ([*BEFORE, *entering(height=4)], r"epoch at \(5, 'x'\)"),
     "no member was ready": (
         [*PREPARED, *ENDED, *EXECUTED, *HANDED_OVER, *entering()],
-        "0 of its members were ready",
+        "0 members of the new epoch were ready",
     ),
-    "an epoch left out": ([ModelStep(0, "enters", 2, 5, "x", "g", MEMBERS, FOUR)], "no member was in the epoch before"),
-    "back to an earlier epoch": ([*WHOLE, ModelStep(0, "restarts", 0)], "it had come to epoch 1"),
+    "an epoch left out": (
+        [ModelStep(0, "enters", 2, 5, "x", "g", MEMBERS, FOUR)],
+        "no member was in the previous epoch",
+    ),
+    "back to an earlier epoch": ([*WHOLE, ModelStep(0, "restarts", 0)], "it had reached epoch 1"),
     "a step of an epoch that it has left": ([*WHOLE, ModelStep(0, "executes", 0, 5)], "it is in epoch 1"),
 }
 
@@ -171,9 +174,9 @@ def test_what_the_model_refuses_is_a_violation(monkeypatch):
 @pytest.mark.parametrize(
     ("broken", "reason"),
     [
-        ("epochs: the end is wherever a member is", "by the log it ends with"),
-        ("epochs: the whole position is kept", "by the log it ends with"),
-        ("handoff: one signature is enough", "1 members of the epoch before have signed"),
+        ("epochs: the end is wherever a member is", "the log ends the epoch at"),
+        ("epochs: the whole position is kept", "the log ends the epoch at"),
+        ("handoff: one signature is enough", "1 members of the previous epoch have signed"),
     ],
 )
 def test_the_model_finds_by_itself_what_checkers_find(broken, reason, monkeypatch):

@@ -56,7 +56,7 @@ def test_a_downgrade_needs_consent(changed):
     public_key = changed.settings.genesis.config.operators.keys[0]
     signature = changed.signatures.sign(public_key, statement_bytes(changed.settings.domain, change.statement()))
     authority = QuorumCertificate.of(change.statement(), {0: signature}, 1)
-    assert "does not allow that" in doubt(changed, replace(link, request=ChangeRequest(change, authority)))
+    assert "does not set allow_downgrade" in doubt(changed, replace(link, request=ChangeRequest(change, authority)))
 
 
 def under_way(changed, prepared_at: int, expires: int = 100, over: tuple[Change, ...] = ()) -> ChangeState:
@@ -101,7 +101,7 @@ def test_an_epoch_has_one_end():
     assert watch.ends(0, (12, 9)) is None
     assert watch.ends(1, (20, 15)) is None
     assert watch.ends(0, (12, 9)) is None
-    assert "another member at (12, 9)" in (watch.ends(0, (12, 10)) or "")
+    assert "another member ended it at (12, 9)" in (watch.ends(0, (12, 10)) or "")
 
 
 def test_no_undecided_batch_outlasts_its_epoch(changed, monkeypatch):

@@ -46,6 +46,6 @@ class Careless(Sum):
 def test_a_state_that_all_members_have_alike_and_the_log_does_not_give_is_found():
     calm = Profile(snapshot_positions=4, checkpoint_interval=2, clients=2, envelopes=20)
     (violation,) = simulate(Careless, seed=1, faults=calm).violations
-    assert "another state at height" in violation
-    assert "than another run of the same log" in violation
+    assert "different states at height" in violation
+    assert "and the reference machine" in violation
     assert simulate(Sum, seed=1, faults=calm).ok

@@ -81,7 +81,7 @@ def test_equal_decisions_without_a_gap_are_fine_and_counted_once():
 def test_another_decision_for_a_position_is_found(other):
     checkers = Checkers()
     checkers.executing(0, execute(1, 1, ref(1)))
-    with pytest.raises(Violation, match="another decided"):
+    with pytest.raises(Violation, match="another member decided"):
         checkers.executing(1, other)
 
 
@@ -116,9 +116,9 @@ def test_commands_are_executed_once_alike_and_only_if_submitted():
         apply(checkers, 0, 3, [b"1"], [b"2"])
     with pytest.raises(Violation, match="twice at height 4"):
         apply(checkers, 0, 4, [b"2", b"2"], [b"3", b"5"])
-    with pytest.raises(Violation, match="where another had"):
+    with pytest.raises(Violation, match="another member had"):
         apply(checkers, 1, 1, [b"2"], [b"2"])
-    with pytest.raises(Violation, match="other results"):
+    with pytest.raises(Violation, match="different results"):
         apply(checkers, 1, 1, [b"1"], [b"7"])
 
 
@@ -128,7 +128,7 @@ def test_a_machine_that_depends_on_more_than_the_log_is_found():
     for command in commands:
         checkers.submitted(command)
     apply(checkers, 0, 1, commands[:1], [b"1"])
-    with pytest.raises(Violation, match="another run of the same log"):
+    with pytest.raises(Violation, match="and the reference machine"):
         apply(checkers, 0, 2, commands[1:], [b"4"])
 
 
@@ -148,10 +148,10 @@ def test_an_acknowledged_command_must_be_where_the_reply_says():
 def test_what_was_refused_for_good_is_executed_neither_before_nor_afterwards():
     checkers = checkers_with(b"1", b"2")
     apply(checkers, 0, 1, [b"1"], [b"1"])
-    with pytest.raises(Violation, match="refused for good, but was executed"):
+    with pytest.raises(Violation, match="permanently refused, but was executed"):
         checkers.acknowledged(Refusal(SESSION, 1, 1, Reason.invalid("no")), ((b"1",),))
     checkers.acknowledged(Refusal(SESSION, 2, 1, Reason.invalid("no")), ((b"2",),))
-    with pytest.raises(Violation, match="was refused for good"):
+    with pytest.raises(Violation, match="was permanently refused"):
         apply(checkers, 0, 2, [b"2"], [b"3"])
 
 
@@ -202,7 +202,7 @@ def test_a_session_is_opened_anew_only_where_others_may_have_taken_its_place():
     few = Checkers(settings=settings())
     few.asks_for_session(b"0")
     few.answered(0, SessionOpened(b"0", (0, 0)))
-    with pytest.raises(Violation, match="where another answered"):
+    with pytest.raises(Violation, match="another member answered"):
         few.answered(1, again)
 
 
@@ -269,12 +269,12 @@ def test_roots_are_compared_and_the_log_root_is_recomputed():
     checkers = Checkers()
     checkers.executing(0, execute(1, 1, ref(1), ref(2)))
     checkers.roots_at_position(0, 1, (b"s", b"c"))
-    with pytest.raises(Violation, match="other roots at height 2"):
+    with pytest.raises(Violation, match="different roots at height 2"):
         checkers.roots(1, 2, (b"s", b"d"))
     root = extend_log_root(extend_log_root(bytes(32), 1, ref(1).digest), 2, ref(2).digest)
     checkers.log_root(0, 2, root)
     checkers.log_root(0, 0, bytes(32))
-    with pytest.raises(Violation, match="another log root"):
+    with pytest.raises(Violation, match="incorrect log root"):
         checkers.log_root(1, 2, bytes(32))
     with pytest.raises(Violation, match="no member has executed 3"):
         checkers.log_root(1, 3, root)
@@ -286,7 +286,7 @@ def test_a_slot_is_signed_once_by_each_member():
     checkers.signs(0, vote)
     checkers.signs(0, vote)
     checkers.signs(1, Statement("vote", 1, 2, b"b" * 32))
-    with pytest.raises(Violation, match="signs two contents"):
+    with pytest.raises(Violation, match="signs conflicting statements"):
         checkers.signs(0, Statement("vote", 1, 2, b"b" * 32))
 
 
@@ -297,7 +297,7 @@ def test_a_slot_is_signed_once_by_each_member():
         (((b"9", b"8"), (b"1", b"2")), (b"1", b"3"), None),
         (((b"1", b"2"), (b"1", b"2")), (b"1", b"3"), "was not executed there"),
         (((b"1", b"3"),), (b"1", b"6"), "not executed together"),
-        (((b"1", b"2"),), (b"1", b"4"), "other results"),
+        (((b"1", b"2"),), (b"1", b"4"), "incorrect results"),
     ],
 )
 def test_what_a_client_was_told_is_what_was_executed(versions, results, found):
@@ -356,12 +356,12 @@ def test_a_decision_needs_the_votes_of_a_quorum_truly_given():
         checkers.executing(0, decided(votes))
 
     judge(votes)
-    with pytest.raises(Violation, match="a vote of n2 for what it never voted for"):
+    with pytest.raises(Violation, match="a vote that n2 never cast"):
         judge(votes, voters=2)
     judge(votes, voters=2, suspects=(2,))
-    with pytest.raises(Violation, match="takes 2 votes"):
+    with pytest.raises(Violation, match="accepts only 2 votes"):
         judge({index: votes[index] for index in (0, 1)})
-    with pytest.raises(Violation, match="a vote that n2 never gave"):
+    with pytest.raises(Violation, match="an invalid signature of n2"):
         judge({**votes, 2: bytes(64)})
 
 
@@ -390,15 +390,15 @@ def test_a_checkpoint_needs_the_votes_of_a_quorum_and_the_roots_of_the_log():
 
     for event in (StableReport, CaughtUpReport):
         judge(event, right)
-        with pytest.raises(Violation, match="n1 takes 2 votes for a checkpoint at position 1"):
+        with pytest.raises(Violation, match="n1 accepts only 2 votes for a checkpoint at position 1"):
             judge(event, right, signers=2)
         with pytest.raises(Violation, match="without its certificate"):
             judge(event, right, signers=0)
         with pytest.raises(Violation, match="without its certificate"):
             judge(event, right, about=msgspec.structs.replace(right, height=2))
-        with pytest.raises(Violation, match="other roots at height 1"):
+        with pytest.raises(Violation, match="different roots at height 1"):
             judge(event, msgspec.structs.replace(right, state_root=bytes(32)))
-        with pytest.raises(Violation, match="another log root"):
+        with pytest.raises(Violation, match="incorrect log root"):
             judge(event, msgspec.structs.replace(right, log_root=bytes(32)))
 
 
@@ -457,7 +457,7 @@ def test_only_a_suspect_may_be_accused_and_rejected():
     checkers.reported(0, RejectedReport("nonsense", 1))
     with pytest.raises(Violation, match="who is honest"):
         checkers.reported(0, AccusedReport("two votes", evidence(2)))
-    with pytest.raises(Violation, match="rejects what n2 sent"):
+    with pytest.raises(Violation, match="rejects a message from n2"):
         checkers.reported(0, RejectedReport("nonsense", 2))
     with pytest.raises(Violation, match="halted"):
         checkers.reported(0, HaltedReport("another log"))

@@ -52,10 +52,10 @@ def test_one_side_ends_the_epoch_before_the_other_learns_of_it(monkeypatch):
 @pytest.mark.parametrize(
     ("broken", "says"),
     [
-        ("epochs: the end is wherever a member is", "in epoch 1, and it belongs to 0"),
+        ("epochs: the end is wherever a member is", "in epoch 1 instead of epoch 0"),
         ("epochs: the engine goes on after the end", "after the end of the epoch"),
         ("handoff: one signature is enough", "only 1 members"),
-        ("epochs: everything is said once", "no timer that repeats it"),
+        ("epochs: everything is said once", "no timer to retry it"),
     ],
 )
 def test_a_broken_rule_of_the_change_is_caught(broken, says):

@@ -43,7 +43,7 @@ def test_a_crash_takes_the_place_of_an_output_and_comes_once(left):
     for _ in range(left):
         plan.performing()
     assert not hits, "it counts what happens, not what is planned"
-    with pytest.raises(SimulatedCrash, match="in the middle of a step's outputs"):
+    with pytest.raises(SimulatedCrash, match="between two outputs of a step"):
         plan.performing()
     assert hits == {"crashes_at_output": 1}
     assert plan.fault is FAULT

@@ -123,7 +123,7 @@ def test_a_short_write_fails_and_leaves_a_part():
         disk = new_disk(seed)
         file = disk.open_append("file")
         disk.short_write(path="file")
-        with pytest.raises(StorageError, match="after a part") as caught:
+        with pytest.raises(StorageError, match="after a partial write") as caught:
             file.write((b"ab", b"cd"))
         assert not isinstance(caught.value, StorageFull)
         found.add(disk.contents()["file"])

@@ -238,7 +238,7 @@ def test_a_machine_that_raises_on_a_query_is_a_violation():
     for node in world.nodes:
         node.start = Failing(node)
     (violation,) = finish(world).violations
-    assert "a read was not answered: the state machine has raised ZeroDivisionError" in violation
+    assert "a read was not answered: the state machine raised ZeroDivisionError" in violation
 
 
 class Failing:

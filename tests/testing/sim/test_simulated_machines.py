@@ -111,7 +111,7 @@ def test_a_check_that_depends_on_more_than_the_command_is_detected():
 
     profile = Profile(clients=2, envelopes=10, think_ms=20, repeat=1.0)
     outcome = simulate(Moody, faults=profile, engine="pbft")
-    assert "where another said" in outcome.violations[0]
+    assert "on another member" in outcome.violations[0]
 
 
 def test_a_check_that_raises_is_detected():

@@ -58,7 +58,7 @@ def test_a_run_is_recorded_and_replayed():
 @pytest.mark.parametrize(
     ("arguments", "error", "says"),
     [
-        ({"profile": "stormy"}, ConfigurationError, "no profile 'stormy'"),
+        ({"profile": "stormy"}, ConfigurationError, "unknown profile 'stormy'"),
         ({"engine": "paxos"}, EngineError, "not installed"),
         ({"engine": "solo"}, ConfigurationError, "solo refuses a group of 4"),
         ({"replicas": 0}, ConfigurationError, "not 0"),
@@ -324,7 +324,7 @@ class Hashed(Sum):
 
 @pytest.mark.parametrize("machine", [Clocked, Hashed])
 def test_a_machine_that_depends_on_more_than_the_log_is_detected(machine):
-    assert any("other results" in violation for violation in simulate(machine, seed=1, faults="calm").violations)
+    assert any("different results" in violation for violation in simulate(machine, seed=1, faults="calm").violations)
 
 
 @pytest.mark.slow

@@ -1,1 +1,5 @@
-"""Simulates Byzantine members of a cluster, and builds the messages that they send."""
+"""Simulate Byzantine members.
+
+This package owns the behaviours that alter a member's messages, the attacks on throughput, and message mutation. Start
+with `behaviours.py`, which lists every behaviour.
+"""

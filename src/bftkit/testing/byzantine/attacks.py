@@ -1,7 +1,7 @@
-"""Attacks on throughput: a Byzantine member floods the others, keeps its track full, or leads badly.
+"""Attacks on throughput: a Byzantine member floods the others, keeps its track full, or misbehaves as leader.
 
-A behaviour only changes the messages that the member sends anyway. An attack acts by itself, in virtual time, until the
-faults end; and the attacker's own work takes no time. Any number of attacks can be combined.
+A behaviour only changes the messages that the member sends anyway. An attack also generates its own traffic, in virtual
+time, until the faults end. The attacker's own work takes no time. Any number of attacks can be combined.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -33,13 +33,13 @@ _CHUNK = messages.SnapshotChunk(1, MerkleRoot(1, 1, bytes(DIGEST_BYTES)), 0, byt
 
 
 def idle_commands(number: int, count: int) -> bytes:
-    """Return an envelope for a session that does not exist: it has a price in virtual time, and no effect."""
+    """Return an envelope for a nonexistent session, which costs CPU time but has no effect."""
     commands = msgspec.Raw(canonical([b""] * count))
     return canonical(SignedCommands(_NO_SESSION, number, count, 0, commands, bytes(SIGNATURE_BYTES)))
 
 
 def keep_backlog(node: "SimulatedNode", data: bytes, count: int, requests: int) -> None:
-    """Submit copies of a request with `count` commands, until so many requests wait in a member's mempool."""
+    """Fill a member's mempool to `requests` entries with copies of a request that has `count` commands."""
     missing, name = requests - node.replica.mempool.waiting_requests, (node.incarnation, node.context.events.taken)
     if missing > 0:
         submissions = tuple(Submission(0, canonical((*name, place)), data, count) for place in range(missing))
@@ -50,7 +50,7 @@ class Attacker:
     """One Byzantine member that runs some of `ATTACKS`."""
 
     def __init__(self, node: "SimulatedNode", names: Iterable[str], random: Random, flood: int) -> None:
-        """A flood sends each other member `flood` messages in a tick, unless that one has stopped to read them."""
+        """Create an attacker. `flood` is the number of messages per tick for each peer that is still reading."""
         self.node = node
         self.random = random
         self.names: tuple[str, ...] = tuple(names)
@@ -60,11 +60,11 @@ class Attacker:
             settings.spec, node.index, len(settings.membership), random, node.batch_signer
         )
         self.last: dict[str, Any] = {}
-        """Its newest message of each kind."""
+        """The attacker's latest message of each kind."""
         self.timeout_us: int = 1_000 * getattr(settings.context.options, "view_timeout_ms", 1_000)
 
     def start(self) -> None:
-        """Begin the attacks; the member has to be faulty, with `behave` as its behaviour."""
+        """Start the attacks. The member must already be marked faulty, with `behave` as its behaviour."""
         self.node.is_tireless = True
         self.node.delay_of = self._delay_of
         self.node.context.events.after(TICK_US, self._tick)
@@ -86,7 +86,7 @@ class Attacker:
                 node.send_signed(readers, message)
 
     def behave(self, to: ReplicaIndex, message: Any) -> Said:
-        """Return what is sent in place of a message."""
+        """Return the messages to send instead of `message`."""
         self.last[kind_of(message)] = message
         self.member.note(message)
         said = [(to, message)]
@@ -101,7 +101,7 @@ class Attacker:
         return self.timeout_us // 12 if is_held else 0
 
     def batch(self, ahead: int, requests: Sequence[bytes], count: int, origin: int | None = None) -> BatchBody:
-        """Return a batch that this member has signed, `ahead` of the numbers that are used."""
+        """Return a batch signed by this member, numbered `ahead` above the origin's low watermark."""
         replica, origin = self.node.replica, self.node.index if origin is None else origin
         number, signer = replica.commits.used.low[origin] + ahead, self.node.batch_signer()
         return make_batch(replica.settings.epoch, origin, requests, count, number=number, signer=signer)
@@ -112,7 +112,7 @@ class Attacker:
         return () if newest is None else newest.refs
 
     def later(self, part: float, to: ReplicaIndex, message: Any) -> Said:
-        """Send a message after a part of the engine's timeout."""
+        """Send a message after the fraction `part` of the engine's view timeout."""
         self.node.later(int(part * self.timeout_us), self.node.send_signed, (to,), message)
         return []
 
@@ -183,14 +183,14 @@ def _unless_requested(attacker: Attacker, to: ReplicaIndex, body: BatchBody) -> 
 
 
 _HALF_FULL = 2_400
-"""Short commands of which two envelopes fill a batch."""
+"""Number of empty commands that fill half of a batch."""
 
 BACKLOGS: dict[str, tuple[bytes, int, int]] = {
     "full batches": (idle_commands(1, _HALF_FULL), _HALF_FULL, 16),
     "batches of one command": (idle_commands(1, 1), 1, 1),
     "batches with wrong signatures": (canonical(OpenSession(bytes(32), bytes(NONCE_BYTES), bytes(64))), 40, 256),
 }
-"""What keeps its track busy: a request, the commands that it claims, and how many copies wait."""
+"""Attacks that keep the attacker's track full: a request, its claimed command count, and the queue depth."""
 
 FLOODS: dict[str, Callable[[Attacker], list[Any]]] = {
     "votes far ahead": _votes_ahead,
@@ -216,7 +216,7 @@ FLOODS: dict[str, Callable[[Attacker], list[Any]]] = {
     "malformed messages": lambda one: [messages.FetchBodies(())],
     "probes": lambda one: [messages.Probe(0), messages.Ping(asks=True), messages.FetchVotedPosition(0)],
 }
-"""What it sends as fast as the others read; false values are left out."""
+"""Flooding attacks. Each function returns the messages to send; falsy entries are skipped."""
 
 TACTICS: dict[str, tuple[str, Callable[[Attacker, ReplicaIndex, Any], Said] | None]] = {
     "batches to all but one": ("body", lambda one, to, body: [] if to == one.member.one else [(to, body)]),
@@ -231,14 +231,14 @@ TACTICS: dict[str, tuple[str, Callable[[Attacker, ReplicaIndex, Any], Said] | No
     "withholding votes": ("vote", lambda one, to, vote: []),
     "favouring itself": ("", None),
 }
-"""How it changes one kind of its own messages. The last one delays the batches of others on their way in."""
+"""Attacks that alter one kind of outgoing message. "favouring itself" delays incoming batches instead."""
 
 ATTACKS = (*BACKLOGS, *FLOODS, *TACTICS)
 """The names of all attacks."""
 
 
 def draw_attacks(random: Random) -> tuple[str, ...]:
-    """Return a random combination, mostly with a backlog: tactics with bodies need batches."""
+    """Return a random combination of attacks. It always includes a backlog, because some tactics need batches."""
     backlog = random.choice(("full batches", *BACKLOGS))
     return (
         backlog,

@@ -1,8 +1,8 @@
 """Byzantine behaviours: what a faulty member sends in place of each message.
 
 A Byzantine member runs the same code as a correct one, and its *behaviour* changes each message on its way out. Changed
-messages are signed with the member's own key; it cannot alter what others have signed without detection. Behaviours
-know no engine: they classify messages by their fields and type names.
+messages are signed with the member's own key; it cannot alter what others have signed without detection. Behaviours are
+engine-independent: they classify messages by their fields and type names.
 """
 
 from collections import deque
@@ -39,31 +39,31 @@ from bftkit.testing.byzantine.sync_replies import (
 from bftkit.testing.engines.twins_scenarios import PROPOSALS, VIEW_CHANGES, VOTES
 
 Said = list[tuple[ReplicaIndex, Any]]
-"""Messages with their receivers."""
+"""Outgoing messages, as `(receiver, message)` pairs."""
 
 Behaviour = Callable[[ReplicaIndex, Any], Said]
-"""Takes a receiver and the unsigned message for it; returns what is sent instead."""
+"""A function that takes a receiver and an unsigned message, and returns the messages to send instead."""
 
 BatchSigner = Callable[[], tuple[bytes, Callable[[bytes], bytes]] | None]
-"""Returns the `signer` of `make_batch` for the member's present epoch."""
+"""Returns the `signer` argument of `make_batch` for the member's current epoch."""
 
 HELD = 24
-"""How many messages a delaying member holds back; then it sends the oldest one."""
+"""Number of messages that a delaying member holds back before it sends the oldest."""
 
 DEEPEST_NUMBER = 2
-"""Numbers nested deeper in a message belong to batches and certificates, and are not shifted."""
+"""Maximum nesting depth of the integers to shift. Deeper integers belong to batches and certificates."""
 
 FLOOD = 6
-"""How many messages a flooding member makes of one."""
+"""Number of messages that a flooding member sends per original message."""
 
 REPETITIONS_UNTIL_SENT = 3
-"""How often a message must be repeated until a reluctant member sends it."""
+"""Number of attempts after which `ByzantineMember.send_late` lets a message through."""
 
 MESSAGES_PER_BEHAVIOUR = 20
-"""After so many messages, a wavering member draws another behaviour."""
+"""Number of messages after which a wavering member switches to another behaviour."""
 
 MOST_DIGESTS = 4
-"""Batches whose bodies a member requests again and again."""
+"""Number of recent batches whose bodies a member requests repeatedly."""
 
 _REPLICA_TYPES = frozenset(AnyReplicaMessage.__args__)
 _QUESTIONS = (FetchBodies, FetchCommits, FetchSnapshot, FetchState, FetchVotedPosition)
@@ -97,7 +97,7 @@ class ByzantineMember:
     ) -> None:
         self.signer = signer
         self.number: int = 0
-        """The number of its last batch."""
+        """Sequence number of this member's latest batch."""
         self.spec = spec
         self.own = own
         self.others: list[int] = [index for index in range(members) if index != own]
@@ -118,13 +118,13 @@ class ByzantineMember:
         """The first message of each type."""
         self.variants: dict[Any, Any] = {}
         self.replaced_contents: dict[bytes, bytes] = {}
-        """For contents of proposals, those that half of the members receive instead."""
+        """Maps the content digest of a proposal to the conflicting digest that half of the members receive."""
         self.times: dict[tuple[ReplicaIndex, Any], int] = {}
-        """How often each message was due to each receiver."""
+        """Number of send attempts, by receiver and message."""
         self.recent_digests: deque[bytes] = deque(maxlen=MOST_DIGESTS)
         """Digests of proposed batches."""
         self.extra_bodies: dict[bytes, list[BatchBody]] = {}
-        """For digests of batches, the batches fabricated from them."""
+        """Fabricated batches, by the digest of the original batch."""
         self.flooded: set[bytes] = set()
         """Digests of batches that were fabricated from others."""
         self.endless_snapshots: dict[ReplicaIndex, UniformState] = {}
@@ -143,7 +143,7 @@ class ByzantineMember:
                 self.before[kind] = self.last[kind]
             self.last[kind] = message
 
-    # -- not saying it ------------------------------------------------------------------------------
+    # -- withholding messages ----------------------------------------------------------------------
 
     def drop(self, to: ReplicaIndex, message: Any) -> Said:
         """Send nothing."""
@@ -162,7 +162,7 @@ class ByzantineMember:
         return [(to, message)] if self.random.random() < 0.3 else []
 
     def delay(self, to: ReplicaIndex, message: Any) -> Said:
-        """Hold the message back until `HELD` others wait behind it."""
+        """Hold the message back until `HELD` newer messages are queued."""
         self.held.append((to, message))
         return [self.held.pop(0)] if len(self.held) > HELD else []
 
@@ -180,25 +180,25 @@ class ByzantineMember:
         return said
 
     def send_late(self, to: ReplicaIndex, message: Any) -> Said:
-        """Send only messages that were due several times: about as late as a leader can without being replaced."""
+        """Send a message only after several attempts, about as late as a leader can without being replaced."""
         return [(to, message)] if self.count(to, message) >= REPETITIONS_UNTIL_SENT else []
 
     def batch_like(self, model: BatchBody, requests: list[bytes], count: int, reach: int) -> BatchBody:
-        """Return a signed batch in the epoch of another, with its last number or one of the `reach` next ones."""
+        """Return a signed batch in the epoch of `model`, numbered at most `reach` above this member's latest batch."""
         ref, number = model.ref, self.number + self.random.randint(not self.number, reach)
         return make_batch(
             ref.epoch, self.own, requests, count, control=ref.control, number=number, signer=self.signer()
         )
 
     def count(self, to: ReplicaIndex, message: Any) -> int:
-        """Return how often a message was due to this receiver, including this time."""
+        """Count an attempt to send a message to a receiver, and return the total."""
         times = self.times[to, message] = self.times.get((to, message), 0) + 1
         return times
 
-    # -- saying it wrongly --------------------------------------------------------------------------
+    # -- altering messages -------------------------------------------------------------------------
 
     def variant(self, message: Any) -> Any:
-        """Return a conflicting message for the same slot, always the same one for the same message."""
+        """Return a conflicting message for the same slot. The result is cached, except for batch bodies."""
         known = self.variants.get(message) if not isinstance(message, BatchBody) else None
         if known is None:
             known = self._make_variant(message)
@@ -271,26 +271,26 @@ class ByzantineMember:
         return [(to, msgspec.structs.replace(message, signature=self.random.randbytes(64)))]
 
     def shifted(self, message: Any, change: Callable[[int], int]) -> Any:
-        """Return a message with other views and positions."""
+        """Return the message with `change` applied to its views, positions and other outer integer fields."""
         for path, value in list(leaves(message)):
             if isinstance(value, int) and not isinstance(value, bool) and len(path) <= DEEPEST_NUMBER:
                 message = with_value(message, path, change(value))
         return message
 
     def overstate_progress(self, to: ReplicaIndex, message: Any) -> Said:
-        """Add 1,000 to every number."""
+        """Add 1,000 to the message's views and positions."""
         return [(to, self.shifted(message, lambda value: value + 1_000))]
 
     def exaggerate(self, to: ReplicaIndex, message: Any) -> Said:
-        """Add an impossible amount to every number."""
+        """Add an implausibly large amount to the message's views and positions."""
         return [(to, self.shifted(message, lambda value: value + LARGE))]
 
     def understate_progress(self, to: ReplicaIndex, message: Any) -> Said:
-        """Reduce every number to 1 at most."""
+        """Cap the message's views and positions at 1."""
         return [(to, self.shifted(message, lambda value: min(value, 1)))]
 
     def flood(self, to: ReplicaIndex, message: Any) -> Said:
-        """Send the message also for many later views and positions."""
+        """Send the message, plus copies for several later views and positions."""
         future = [
             (to, self.shifted(message, lambda value, step=step: value + step))  # type: ignore[misc]
             for step in range(1, FLOOD)
@@ -305,10 +305,10 @@ class ByzantineMember:
         """Send the message to a random member instead."""
         return [(self.random.choice(self.others), message)]
 
-    # -- changes of particular messages ----------------------------------------------------------------
+    # -- altering specific message types -----------------------------------------------------------
 
     def wrong_body(self, to: ReplicaIndex, message: Any) -> Said:
-        """Send other bytes under the digest of a batch."""
+        """Send a batch body that does not match its digest."""
         blob = bytes(message.blob)
         return [(to, BatchBody(message.ref, message.header, blob[:-1] + bytes([blob[-1] ^ 1])))]
 
@@ -423,7 +423,7 @@ BEHAVIOURS: Mapping[str, tuple[tuple[str, ...], Way]] = {
     "proposing invented batches": (("proposal",), unasked.propose_invented),
     "feigning stops": (_SIGNED, unasked.feign_stops),
 }
-"""For each behaviour, the kinds of messages that it changes, and how."""
+"""Maps each behaviour's name to the message kinds that it affects and the function that alters them."""
 
 
 def draw_behaviour(random: Random) -> str:
@@ -434,7 +434,22 @@ def draw_behaviour(random: Random) -> str:
 def make_behaviour(
     name: str, *, spec: EngineSpec, own: ReplicaIndex, members: int, random: Random, signer: BatchSigner = lambda: None
 ) -> Behaviour:
-    """Return the behaviour of this name for one member. Raises KeyError if it is not in `BEHAVIOURS`."""
+    """Create a named behaviour for one member.
+
+    Args:
+        name: A key of `BEHAVIOURS`.
+        spec: The engine that the member runs.
+        own: Index of the Byzantine member.
+        members: Number of members in the group.
+        random: Random generator for the behaviour's decisions.
+        signer: Returns the domain and signing function for fabricated batches, or None to leave them unsigned.
+
+    Returns:
+        A function that maps a receiver and a message to the messages to send instead.
+
+    Raises:
+        KeyError: If the name is unknown.
+    """
     kinds, way = BEHAVIOURS[name]
     member = ByzantineMember(spec, own, members, random, signer)
 

@@ -1,6 +1,7 @@
 """False replies of Byzantine members to clients: invented results, sessions that do not exist, false refusals.
 
-All Byzantine members of a group send the same ones, so that a client that accepts one reply too few accepts them.
+All Byzantine members of a group send identical false replies, which exposes a client that requires too few matching
+replies.
 """
 
 from bftkit.app.execution.requests import (
@@ -32,19 +33,19 @@ FALSE_REASON = Reason.invalid("this was invented")
 """The reason in a false refusal."""
 
 FALSE_HEIGHT = 1
-"""A height too low for any command: the first session was opened at it."""
+"""A height at which no command can have executed, because it opens the first session."""
 
 
 MISSING_SESSION = 10_000
-"""Index of a session that cannot exist, as no batch holds so many requests."""
+"""Index of a session that cannot exist, as no batch holds this many requests."""
 
 
 FOR_EVER_MS = LARGEST_NUMBER - 1
-"""A retry delay that would keep a client away for ever."""
+"""A retry delay that would stall a client indefinitely."""
 
 
 def false_replies(message: AnyRequest | AnyReply) -> tuple[AnyReply, ...]:
-    """Return the false replies to a request, or in place of a correct reply to it."""
+    """Return possible false replies, given either a request or the correct reply to it."""
     match message:
         case OpenSession() | SessionOpened():
             return (

@@ -16,10 +16,10 @@ from bftkit.core.statement import SignedMessage, Statement
 from bftkit.replication.replica.messages import FetchBodies, FetchCommits, FetchSnapshot, PeerStatus
 
 FULL_BATCH_BYTES = 4_000
-"""Length of batches with wrongly signed requests: as long as the limits of a usual run allow."""
+"""Size of a batch of requests with invalid signatures, just below the default simulated limit."""
 
 _FILLED = (int, bytes)
-"""Types of fields that can be filled in."""
+"""Field types for which values can be fabricated."""
 
 
 @lru_cache
@@ -35,7 +35,7 @@ def _plain_types(messages: Any) -> tuple[tuple[type, tuple[tuple[str, type], ...
 
 
 def fabricated_messages(spec: EngineSpec, about: Statement, to: ReplicaIndex) -> Iterator[Any]:
-    """Yield one message of each short, unsigned type of an engine, about the subject of a statement.
+    """Yield one message of each short, unsigned type of an engine, with field values taken from `about`.
 
     For every engine, these include a suspicion of its leader, and the requests that its members send to each other.
     """
@@ -45,7 +45,7 @@ def fabricated_messages(spec: EngineSpec, about: Statement, to: ReplicaIndex) ->
 
 
 def fabricated_requests(position: int, digests: tuple[bytes, ...]) -> Iterator[Any]:
-    """Yield requests for everything that replicas serve: all commits, a snapshot, batch bodies, and their status."""
+    """Yield requests foreverything that replicas serve: all commits, a snapshot, batch bodies, and their status."""
     yield FetchCommits(0)
     yield FetchSnapshot(max(1, position), MerkleRoot(1, 1, bytes(DIGEST_BYTES)), 0)
     yield FetchBodies((*digests, bytes(DIGEST_BYTES)))
@@ -56,7 +56,7 @@ _requests = msgspec.msgpack.Decoder(list[msgspec.Raw])
 
 
 def duplicate_batch(body: BatchBody, random: Random) -> tuple[list[bytes], int]:
-    """Return the requests of a batch, and its number of commands: well-formed, signed by the clients, and redundant."""
+    """Return the requests and command count for a duplicate of a batch, with valid client signatures."""
     return [bytes(request) for request in _requests.decode(body.blob)], body.ref.count
 
 
@@ -74,7 +74,7 @@ def wrongly_signed_batch(body: BatchBody, random: Random) -> tuple[list[bytes], 
 
 
 def fabricated_batch(body: BatchBody, random: Random) -> tuple[list[bytes], int]:
-    """Return a well-formed batch of requests that clients could have sent and did not, in open sessions.
+    """Return a well-formed batch of forged requests for open sessions.
 
     Changed requests keep the signature of the original, or have a random one. Sometimes a request is unchanged, and
     sometimes the batch declares a wrong number of commands. Reconfiguration commands are only repeated.
@@ -107,5 +107,5 @@ def _fabricated_request(request: AnyRequest, random: Random) -> AnyRequest:
 
 
 def _another(command: bytes) -> bytes:
-    """Return a command that differs in its first bit, so that a state machine accepts it too."""
+    """Return the command with its first bit flipped. That bit is in the tag, so the command remains valid."""
     return bytes([command[0] ^ 0x80]) + command[1:] if command else b"\0"

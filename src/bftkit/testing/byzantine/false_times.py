@@ -13,7 +13,7 @@ from bftkit.replication.replica.messages import ClockReading
 from bftkit.testing.byzantine.behaviours import Said
 
 FALSE_TIMES = "false times"
-"""Name of the behaviour."""
+"""Name of the `FalseTimes` behaviour."""
 
 LIE_MS = 86_400_000
 """How far a false reading is from the member's clock."""
@@ -27,16 +27,16 @@ class FalseTimes:
     def __init__(
         self, own: ReplicaIndex, random: Random, signer: Callable[[], tuple[bytes, Callable[[bytes], bytes]]]
     ) -> None:
-        """`signer` returns the domain of the member's present epoch, and the function that signs in it."""
+        """Create the behaviour. `signer` returns the domain and the signing function of the current epoch."""
         self._own = own
         self._random = random
         self._signer = signer
         self._oldest: tuple[SignedReading, ...] = ()
         self._bodies: dict[bytes, BatchBody] = {}
-        """What all members get in place of each own batch."""
+        """The altered version of each of this member's batches, by digest."""
 
     def __call__(self, to: ReplicaIndex, message: Any) -> Said:
-        """Return what is sent in place of a message."""
+        """Return the messages to send instead of `message`."""
         if isinstance(message, ClockReading):
             lie = self._signed(message.time_ms + self._random.choice((-LIE_MS, LIE_MS)))
             return [(to, ClockReading(lie.time_ms, message.asks, lie.signature))]

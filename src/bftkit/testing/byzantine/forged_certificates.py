@@ -1,8 +1,8 @@
-"""Byzantine members that move the signatures of others to another statement.
+"""Byzantine behaviours that attach other members' signatures to a different statement.
 
-A signature covers the kind, view and position of its statement. If one of them were not covered, votes for one thing
-would prove another: a PREPARE could prove a commit, or a vote of one round count in the next. Only the statement is
-forged here, never a signature.
+A signature covers the kind, view and position of its statement. If one of them were not covered, votes for one
+statement would prove another: a PREPARE could prove a commit, or a vote of one round count in the next. Only the
+statement is forged here, never a signature.
 """
 
 from collections.abc import Iterator
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from bftkit.testing.byzantine.behaviours import ByzantineMember, Said
 
 FORGED_AT_ONCE = 24
-"""How many forged commits or certificates one message gives rise to at most."""
+"""Maximum number of forged commits or certificates derived from one message."""
 
 
 def relabel(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
     """Send the message, a copy with one forged certificate, and the commits that forged certificates would prove.
 
-    Does so once for each message and receiver.
+    The forgeries are sent only once per message and receiver.
     """
     if member.count(to, message) > 1:
         return [(to, message)]
@@ -43,7 +43,7 @@ def relabel(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said"
 
 
 def flood_certificates(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
-    """Also send copies whose last certificate ends with an invalid signature: all before it are verified first."""
+    """Send the message, plus copies in which only the last signature is invalid, to maximise verification work."""
     certificates = [(path, value) for path, value in leaves(message) if isinstance(value, QuorumCertificate)]
     if not certificates or member.count(to, message) > 1:
         return [(to, message)]
@@ -65,7 +65,7 @@ def _labels(spec: EngineSpec, certificate: QuorumCertificate) -> Iterator[Quorum
 
 
 def _decisions(spec: EngineSpec, message: Any) -> Iterator[Commits]:
-    """Yield forged commits from all certificates in a message that stand beside the batches that they are about."""
+    """Yield forged commits for each part of a message that contains both a certificate and its batches."""
     for _, part in leaves(message):
         refs, certificate, links = _proof_in(part)
         if certificate is None or refs is None:

@@ -28,7 +28,7 @@ TWINS = "twins"
 """Name of the behaviour in which a member is two correct instances with one key (Twins, Bano et al., OPODIS 2021)."""
 
 OF_ITS_OWN = "a behaviour of its own"
-"""Name under which behaviours that are functions are counted."""
+"""Name under which custom behaviour functions are counted."""
 
 
 def tolerated_byzantine(settings: ReplicaSettings) -> int:
@@ -43,16 +43,17 @@ def choose_byzantine_members(
     choices: Choices,
     among: slice,
 ) -> ByzantineMembers:
-    """Add random members of `among` to the given ones, up to the number in the profile and the engine's tolerance.
+    """Add random members from `among` to `given`, up to the profile's count and the engine's fault tolerance.
 
-    Raises ConfigurationError if more are given than the engine tolerates, for an index outside the group, and for an
-    unknown behaviour.
+    Raises:
+        ConfigurationError: If `given` exceeds the fault tolerance, or contains an index outside the group or an unknown
+            behaviour.
     """
     given = {index: how if isinstance(how, str) or callable(how) else tuple(how) for index, how in given.items()}
     tolerated, members = tolerated_byzantine(settings), len(settings.membership)
     _expect_possible(given, settings.spec, members, tolerated)
     chosen = {index: given[index] for index in sorted(given)}
-    # The names of random sources are part of the seed: with other names, known seeds would give other runs.
+    # The generator's name is part of its seed. Renaming it would change the runs of known seeds.
     random = choices.random("liars")
     honest = [index for index in range(members)[among] if index not in given]
     most = max(0, min(profile.byzantine, tolerated) - len(given))
@@ -72,10 +73,10 @@ def _expect_possible(given: ByzantineMembers, spec: EngineSpec, members: int, to
             raise ConfigurationError(f"member {index} cannot be Byzantine: the group has members 0 to {members - 1}")
         if isinstance(how, str) and how not in BEHAVIOURS and how not in (TWINS, FALSE_TIMES):
             raise ConfigurationError(
-                f"there is no behaviour {how!r}: use one of {', '.join(sorted(BEHAVIOURS))}, or attacks in a tuple"
+                f"unknown behaviour {how!r}: use one of {', '.join(sorted(BEHAVIOURS))}, or attacks in a tuple"
             )
         if isinstance(how, tuple) and (unknown := [name for name in how if name not in ATTACKS]):
-            raise ConfigurationError(f"there is no attack {unknown[0]!r}: use some of {', '.join(sorted(ATTACKS))}")
+            raise ConfigurationError(f"unknown attack {unknown[0]!r}: choose from {', '.join(sorted(ATTACKS))}")
 
 
 def make_byzantine(

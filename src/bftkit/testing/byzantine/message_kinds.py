@@ -1,4 +1,4 @@
-"""Classify messages of any engine by their type names, and describe them for people."""
+"""Classify the messages of any engine by type name, and format them for display."""
 
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
@@ -15,7 +15,7 @@ from bftkit.testing.engines.twins_scenarios import PROPOSALS, VIEW_CHANGES, VOTE
 
 NAMES_OF_VIEW_CHANGES = ("ViewChange", "NewView", "Suspect", "Timeout", "RequestVote", "PreVote", "Election")
 NAMES_OF_PROPOSALS = ("PrePrepare", "Propos", "Append", "Block")
-"""Parts of type names that identify a kind of message. All other messages are votes."""
+"""Substrings of type names that identify proposals. Messages that match neither list are votes."""
 
 
 def sort_of(message_type: type) -> str:
@@ -53,7 +53,7 @@ _SHORT = {"view": "v", "term": "t", "round": "r", "position": "p", "index": "i",
 
 
 def describe_batches(refs: Sequence[BatchRef], names: Mapping[bytes, str]) -> str:
-    """Return batches by name, or by the first digits of their digests: `[a b]`."""
+    """Format batches by name or by digest prefix, for example `[a b]`."""
     return "[" + " ".join(names.get(ref.digest, ref.digest[:3].hex()) for ref in refs) + "]"
 
 

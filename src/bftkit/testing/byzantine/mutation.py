@@ -23,15 +23,15 @@ Path = tuple[str | int, ...]
 
 _SIGNATURES = ("signature", "signatures")
 _EXTREMES: dict[type, tuple[Any, ...]] = {int: (-1, 2**31, 2**53 - 1, 2**63 - 1), bytes: (b"",), str: ("",)}
-"""Values that the type of a field may refuse, so that only a test which encodes its messages can use them."""
+"""Extreme values that a field's type may reject. Only tests that encode their messages can use them."""
 _SWAPS = 3
-"""How many other values of a message are tried in place of one."""
+"""Maximum number of values from other fields that are substituted for each field."""
 
 
 def leaves(message: Any, path: Path = (), *, every: bool = False) -> Iterator[tuple[Path, Any]]:
     """Yield the path and value of each field in a message, and of its nested parts and tuples as a whole.
 
-    Of a long tuple, only the first, second and last element are visited, unless `every` is set.
+    Only the first, second and last elements of a tuple are visited, unless `every` is set.
     """
     if isinstance(message, msgspec.Struct):
         if path:
@@ -51,9 +51,9 @@ def leaves(message: Any, path: Path = (), *, every: bool = False) -> Iterator[tu
 
 
 def with_value(message: Any, path: Path, value: Any) -> Any:
-    """Return the message with another value at a path.
+    """Return a copy of the message with the value at `path` replaced.
 
-    The value may be one that the message's type refuses: a Byzantine member can send any bytes.
+    The value is not validated, because a Byzantine member can send arbitrary bytes.
     """
     if not path:
         return value
@@ -82,7 +82,7 @@ def without_a_signer(value: Any) -> Any:
 
 
 def _changes(value: Any) -> list[Any]:
-    """Return the changed values to try for a number, bytes, a text or a tuple."""
+    """Return the mutations of a boolean, integer, byte string, string or tuple."""
     match value:
         case bool():
             return [not value]
@@ -115,7 +115,7 @@ def _optional_parts(message: Any, path: Path = ()) -> Iterator[Path]:
 
 
 def mutations(message: Any, earlier: Any = None) -> list[Callable[[], Any]]:
-    """Return all single mutations of a message, each as a function that makes it.
+    """Return all single-field mutations of a message, each as a function that builds the mutated message.
 
     `earlier` is an older message of the same type, whose values serve as stale ones. Stale or swapped parts may carry
     valid signatures of others, as a certificate does.
@@ -133,7 +133,10 @@ def mutations(message: Any, earlier: Any = None) -> list[Callable[[], Any]]:
 
 
 def alterations(message: Any) -> Iterator[Any]:
-    """Yield the message with each value at any depth changed a little, or to an extreme. Some do not decode."""
+    """Yield copies of the message with one nested value changed slightly or set to an extreme.
+
+    Some copies cannot be decoded.
+    """
     for path, value in leaves(message, every=True):
         for other in _different(value, [*_changes(value), *_EXTREMES.get(type(value), ())]):
             if not isinstance(other, int) or other < 2**63:

@@ -22,7 +22,7 @@ ENORMOUS = 1 << 31
 """Claimed size of an enormous snapshot, in bytes."""
 
 FED = 4
-"""Chunks of it that are sent along with each message."""
+"""Number of chunks of the oversized snapshot that accompany each message."""
 
 
 def cut_answers(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
@@ -48,7 +48,7 @@ def cut_answers(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "S
 
 
 def drip_states(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
-    """Answer every second request for a snapshot chunk, with a single byte of it."""
+    """Drop half of the snapshot chunks at random, and truncate the others to one byte."""
     if not isinstance(message, SnapshotChunk):
         return [(to, message)]
     return [] if member.random.random() < 0.5 else [(to, replace(message, data=message.data[:1]))]
@@ -66,7 +66,7 @@ def feed_enormous_states(member: "ByzantineMember", to: ReplicaIndex, message: A
         state = UniformState(message.certificate.position, message.head.chunk_bytes)
         known = member.endless_snapshots.get(to)
         if known is not None and message.gone == known.head:
-            known.number = max(0, known.number - CHUNKS_AHEAD)  # some of it was lost on the way
+            known.number = max(0, known.number - CHUNKS_AHEAD)  # some chunks were lost in transit
         else:
             member.endless_snapshots[to] = state
             return [(to, replace(message, head=state.head))]

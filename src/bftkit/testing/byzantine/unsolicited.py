@@ -26,20 +26,20 @@ if TYPE_CHECKING:
     from bftkit.testing.byzantine.behaviours import ByzantineMember, Said
 
 MakeBody = Callable[[BatchBody, Random], tuple[list[bytes], int]]
-"""Makes the requests of a batch, and the number of commands to claim, from another batch."""
+"""A function that derives the requests and claimed command count of a fabricated batch from a real batch."""
 
 FLOOD_OF_BODIES = 12
-"""How many batches a flooding member makes from one of its own."""
+"""Number of batches that a flooding member derives from each of its own batches."""
 
 FLOOD_OF_CHECKPOINTS = 24
-"""For how many positions it votes at once: three times as many as a replica counts votes for."""
+"""Number of checkpoints that a flooding member votes for: three times as many as a replica tracks."""
 
 
 # --- Bodies ---------------------------------------------------------------------------------------------------------
 
 
 def _extra_bodies(member: "ByzantineMember", body: BatchBody, make: MakeBody, count: int) -> list[BatchBody]:
-    """Return `count` batches made from one, the same for all receivers; none for reconfiguration commands."""
+    """Return `count` batches derived from `body`, identical for all receivers. A control batch yields none."""
     if body.ref.control:
         return []
     if body.ref.digest not in member.extra_bodies:
@@ -50,12 +50,12 @@ def _extra_bodies(member: "ByzantineMember", body: BatchBody, make: MakeBody, co
 
 
 def invent(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
-    """Also send a batch of requests that no client has made."""
+    """Send the batch, plus a batch of forged requests."""
     return [(to, message), *((to, body) for body in _extra_bodies(member, message, fabricated_batch, 1))]
 
 
 def propose_invented(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
-    """Put a batch of requests that no client has made in place of the last proposed one, and send its body after it.
+    """Replace the last batch of a proposal with a batch of forged requests, then send the forged body.
 
     For about every other batch, only half of the members get this proposal, so that it may fail.
     """
@@ -72,12 +72,12 @@ def propose_invented(member: "ByzantineMember", to: ReplicaIndex, message: Any) 
 
 
 def flood_bodies(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
-    """Also send the same requests in many more batches, also beyond its window."""
+    """Send the batch, plus many duplicates, some of them numbered beyond the member's window."""
     return _flood(member, to, message, duplicate_batch)
 
 
 def flood_wrong_signatures(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
-    """Also send many batches full of wrongly signed requests."""
+    """Send the batch, plus many batches of requests with invalid signatures."""
     return _flood(member, to, message, wrongly_signed_batch)
 
 
@@ -94,7 +94,7 @@ def _flood(member: "ByzantineMember", to: ReplicaIndex, message: Any, make: Make
 
 
 def flood_checkpoints(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
-    """Also vote for checkpoints at many later positions that the group has not reached."""
+    """Send the checkpoint vote, plus votes for many positions that the group has not reached."""
     before = member.before.get(type(message), message)
     position = message.checkpoint.position
     interval = abs(position - before.checkpoint.position) or position
@@ -109,14 +109,14 @@ def flood_checkpoints(member: "ByzantineMember", to: ReplicaIndex, message: Any)
 
 
 def nag(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
-    """Also suspect every leader and request everything that the engine serves, once for each message."""
+    """Send the message and, on the first attempt, a leader suspicion and every request that the engine serves."""
     if member.count(to, message) > 1:
         return [(to, message)]  # repeated messages must not trigger more of them
     return [(to, message), *((to, talk) for talk in fabricated_messages(member.spec, message.statement(), to))]
 
 
 def feign_stops(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
-    """Also say to some members that it is away, and to others that it is back and far ahead, by chance each time."""
+    """Send the message, plus a status that randomly claims that this member is either away or far ahead."""
     if member.count(to, message) > 1:
         return [(to, message)]
     far = member.random.choice((0, 1 << 40))
@@ -124,7 +124,7 @@ def feign_stops(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "S
 
 
 def ask_for_all(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
-    """Also request everything that replicas serve, once for each message."""
+    """Send the message and, on the first attempt, requests for commits, a snapshot, bodies and the peer's status."""
     if member.count(to, message) > 1:
         return [(to, message)]
     for ref in proposed_batches(message)[1]:

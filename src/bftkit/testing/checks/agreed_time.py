@@ -10,10 +10,11 @@ from bftkit.replication.replica.settings import ReplicaSettings
 def early_batch(
     settings: ReplicaSettings, refs: Sequence[BatchRef], shown_ms: Mapping[ReplicaIndex, int]
 ) -> str | None:
-    """Return which decided batch of an epoch has a time that fewer than f + 1 of its clocks have shown, or None.
+    """Describe the first decided batch whose time fewer than f + 1 clocks have reached, or return None.
 
-    `shown_ms` has the latest time that the clock of each correct member has shown; the others may claim any. So with
-    at most f wrong clocks or Byzantine members, a good one has shown the time of each batch.
+    `shown_ms` maps each correct member to the latest time that its clock has shown; Byzantine members may claim any
+    time. With at most f faulty clocks or Byzantine members, the rule implies that a good clock has reached the time of
+    every batch.
     """
     membership = settings.membership
     for ref in refs:

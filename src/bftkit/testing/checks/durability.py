@@ -1,6 +1,6 @@
 """Check that a replica performs an output only after the log records before it are durable.
 
-It computes this on its own, so a bug in `DurabilityGate` cannot hide itself.
+The check shares no code with `DurabilityGate`, so it can detect bugs in the gate.
 """
 
 from typing import Any
@@ -27,7 +27,7 @@ class DurabilityAudit:
         """For each output that must wait, by `id`, the log index that must be durable first."""
 
     def offered(self, outputs: list[Any], durable_index: int) -> None:
-        """Take the outputs of one step of the replica, in order, before the gate receives them."""
+        """Record the outputs of one step of the replica, in order, before the gate receives them."""
         for output in outputs:
             kind = type(output)
             if kind is Append:

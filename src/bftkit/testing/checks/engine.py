@@ -10,14 +10,14 @@ from bftkit.testing.checks.engine_invariants import EngineInvariants, JudgesProo
 from bftkit.testing.checks.watched_member import WatchedMember
 
 LOOK_AGAIN = 16
-"""Steps of a member after which its engine is checked even if its landmarks have not changed."""
+"""Maximum number of steps between two checks of an engine whose landmarks have not changed."""
 
 PROOFS_AT_ONCE = 64
-"""The most decided positions whose proofs are checked after one step; no step decides more."""
+"""Maximum number of commit proofs checked after one step. No step decides more positions."""
 
 
 class _Look:
-    """What is known from the last check of a member's engine."""
+    """State saved from the last check of a member's engine."""
 
     __slots__ = ("judged", "landmarks", "steps")
 
@@ -25,15 +25,15 @@ class _Look:
         self.judged = 0
         """The last position whose proof was checked."""
         self.landmarks: Any = None
-        """The landmarks at that time; None to check after the next step in any case."""
+        """The landmarks at the last check; None forces a check after the next step."""
         self.steps = 0
-        """Steps of the member since that check."""
+        """Number of steps since the last check."""
 
 
 class EngineWatch:
     """Applies an engine's own invariants to all honest members of one run.
 
-    Each method returns the broken rule, or None.
+    Each method returns a description of the violation, or None.
     """
 
     def __init__(self, invariants: EngineInvariants, start: int = 0) -> None:
@@ -94,11 +94,11 @@ class EngineWatch:
         return None
 
     def recorded(self, node: WatchedMember) -> None:
-        """Note that all records of a member's engine are durable."""
+        """Record that all records of a member's engine are durable."""
         if self._remembering is not None:
             self._remembering.recorded(node.index, node.replica.engine)
 
     def restarted(self, member: ReplicaIndex) -> None:
-        """Note that a member has restarted and lost what was not durable."""
+        """Record that a member has restarted and lost its volatile state."""
         self._looks[member].landmarks = None
         self._invariants.restarted(member)

@@ -20,37 +20,65 @@ ENTRY_POINT_GROUP = "bftkit.invariants"
 
 
 class EngineInvariants(Protocol):
-    """Invariants of one engine. Each method returns the broken rule, or None."""
+    """Invariants of one engine. Each method returns a description of the violation, or None."""
 
     def signs(self, member: ReplicaIndex, statement: Statement) -> str | None:
-        """Check a statement that an honest member is about to sign."""
+        """Check a statement that an honest member is about to sign.
+
+        Args:
+            member: Index of the signing member.
+            statement: The statement to be signed.
+
+        Returns:
+            A description of the violation, or None.
+        """
         ...
 
     def decided(self, position: int, certificate: QuorumCertificate) -> str | None:
-        """Check the proof of a decision when the first honest member accepts it."""
+        """Check the proof of a decision when the first honest member accepts it.
+
+        Args:
+            position: The decided log position.
+            certificate: The votes that prove the decision.
+
+        Returns:
+            A description of the violation, or None.
+        """
         ...
 
     def stepped(self, member: ReplicaIndex, engine: Any) -> str | None:
-        """Check the engine of an honest member after some of its steps."""
+        """Check the state of an honest member's engine. The simulator calls this after some steps, not all.
+
+        Args:
+            member: Index of the member.
+            engine: The member's engine, which must not be modified.
+
+        Returns:
+            A description of the violation, or None.
+        """
         ...
 
     def restarted(self, member: ReplicaIndex) -> None:
-        """Note that a member has restarted and lost what was not durable; `RemembersRecords` reports what was."""
+        """Record that a member has restarted and lost its volatile state.
+
+        Args:
+            member: Index of the member.
+        """
         ...
 
 
 @runtime_checkable
 class RemembersRecords(EngineInvariants, Protocol):
-    """Optional: receives the durable state of an engine, to check that a restart does not go back behind it."""
+    """Optional extension that observes an engine's durable state, to check that a restart does not lose it."""
 
     def recorded(self, member: ReplicaIndex, engine: Any) -> None:
-        """Note that all records of an honest member's engine are durable."""
+        """Record that all records of an honest member's engine are durable."""
         ...
 
 
 @runtime_checkable
 class NamesLandmarks(EngineInvariants, Protocol):
-    """Optional: names events after which `stepped` must be called."""
+    """Optional extension that identifies the state changes after which `stepped` must be called."""
 
     def landmarks(self, engine: Any) -> Any:
         """Return a value that changes with every event that `stepped` must not miss.
@@ -62,20 +90,20 @@ class NamesLandmarks(EngineInvariants, Protocol):
 
 @runtime_checkable
 class KnowsItsTimers(EngineInvariants, Protocol):
-    """Optional: knows which timer must run for each kind of pending work."""
+    """Optional extension that checks that a timer is running for each kind of pending work."""
 
     def forgotten(self, engine: Any, running: Container[str]) -> str | None:
-        """Return the pending work that no running timer will continue, or None.
+        """Describe pending work that no running timer will resume, or return None.
 
-        The next message may never arrive, so each kind of work needs its own timer: a leader's heartbeat repeats
-        entries that followers lack, but not a read of a follower.
+        The next message may never arrive, so each kind of work needs its own timer. For example, a leader's heartbeat
+        resends missing entries but does not retry a follower's read.
         """
         ...
 
 
 @runtime_checkable
 class JudgesProofs(EngineInvariants, Protocol):
-    """Optional: verifies decisions by the rules of the protocol, without the engine's code."""
+    """Optional extension that verifies commit proofs independently of the engine's code."""
 
     def proved(self, member: ReplicaIndex, engine: Any, entry: CommitEntry) -> str | None:
         """Check a decided position and its proof when an honest member accepts it, from its engine or from a peer."""

@@ -1,4 +1,4 @@
-"""Apply the checks of a simulated run per epoch: the engine's invariants, the members, and one genesis for all."""
+"""Per-epoch checks of a simulated run: engine invariants, membership, and agreement on the genesis."""
 
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import Checkpoint
@@ -34,7 +34,7 @@ class _Epoch:
 
 
 class EpochWatch:
-    """Checks each member with the rules of its own epoch. Methods return the broken rule, or None."""
+    """Checks each member with the rules of its own epoch. Methods return a description of the violation, or None."""
 
     def __init__(
         self, settings: ReplicaSettings | None, invariants: EngineInvariants | None, changes: ChangeWatch | None = None
@@ -67,10 +67,10 @@ class EpochWatch:
             invariants = load_invariants(settings.spec.name, len(settings.membership))
             self._epochs.append(_Epoch(settings, invariants))
         elif epoch > len(self._epochs):
-            return f"epoch {epoch} begins, but no member was in the epoch before"
+            return f"epoch {epoch} begins, but no member was in the previous epoch"
         first = self._epochs[epoch].settings
         if first is not None and first.genesis != settings.genesis:
-            return f"epoch {epoch} begins with another genesis than on another member"
+            return f"members disagree on the genesis of epoch {epoch}"
         before = self._epochs[epoch - 1].settings if epoch else None
         # An epoch may only be abandoned (and the next one start from the same position) if it has executed nothing.
         if before is not None and before.start == settings.start and epoch - 1 in self._alive:
@@ -87,7 +87,7 @@ class EpochWatch:
         self._alive.add(epoch)
         known = [each.settings.genesis for each in self._epochs if each.settings is not None]
         expected = max((genesis.config.epoch for genesis in known if genesis.start.height < height), default=0)
-        return None if epoch == expected else f"executes height {height} in epoch {epoch}, and it belongs to {expected}"
+        return None if epoch == expected else f"executes height {height} in epoch {epoch} instead of epoch {expected}"
 
     def _of(self, node: WatchedMember) -> _Epoch:
         epoch = node.replica.settings.epoch
@@ -103,7 +103,10 @@ class EpochWatch:
         return self._epochs[0].settings
 
     def lists_signatures(self, position: int) -> bool:
-        """Return whether proofs of a position list one signature per signer; others only the engine can verify."""
+        """Return whether a position's proof lists one signature per signer.
+
+        Only the engine can verify other formats.
+        """
         settings = self.settings_at(position)
         return settings is None or settings.spec.proof_claims is certificate_claims
 
@@ -112,7 +115,10 @@ class EpochWatch:
         return any(epoch.settings.genesis.start == checkpoint for epoch in self._epochs if epoch.settings is not None)
 
     def signs(self, member: ReplicaIndex, statement: Statement, epoch: int) -> str | None:
-        """Check what an honest member is about to sign: after the end of an epoch it signs nothing else in it."""
+        """Check a statement that an honest member is about to sign.
+
+        After signing an epoch's handoff, a member must not sign anything else in that epoch.
+        """
         if statement.kind == HANDOFF_KIND:
             self._ended_by.add((member, epoch))
         elif (member, epoch) in self._ended_by:
@@ -139,17 +145,17 @@ class EpochWatch:
         return problem if problem is not None or watch is None else watch.stepped(node)
 
     def forgotten(self, node: WatchedMember) -> str | None:
-        """Return the pending work of a member that nothing will continue, or None."""
+        """Describe a member's pending work that no timer or operation will resume, or return None."""
         return self._of(node).pending_work.problem(node)
 
     def recorded(self, node: WatchedMember) -> None:
-        """Note that all records of a member's engine are durable."""
+        """Record that all records of a member's engine are durable."""
         watch = self._of(node).watch_of(node.index)
         if watch is not None:
             watch.recorded(node)
 
     def restarted(self, member: ReplicaIndex) -> None:
-        """Note that a member has restarted and lost what was not durable."""
+        """Record that a member has restarted and lost its volatile state."""
         for epoch in self._epochs:
             watch = epoch.watch_of(member)
             if watch is not None:

@@ -1,7 +1,7 @@
-"""Check that each kind of pending work has a timer or an operation that will continue it.
+"""Check that each kind of pending work has a timer or an operation that will resume it.
 
 The next message may never arrive, so a member must not depend on one. Each kind of work needs its own trigger: a timer
-that repeats a request, a batch that is being executed, or a write that is under way. Other timers do not count.
+that repeats a request, a batch that is being executed, or a write in flight. Other timers do not count.
 """
 
 from bftkit.replication.replica.batching.dissemination import FETCH_TIMER
@@ -15,17 +15,17 @@ from bftkit.testing.checks.watched_member import WatchedMember
 
 
 class PendingWorkCheck:
-    """Finds pending work that nothing will continue."""
+    """Detects pending work that no timer or operation will resume."""
 
     def __init__(self, invariants: EngineInvariants | None) -> None:
         self._forgotten = invariants.forgotten if isinstance(invariants, KnowsItsTimers) else None
 
     def problem(self, node: WatchedMember) -> str | None:
-        """Return the pending work of a member that nothing will continue, or None."""
+        """Describe a member's pending work that no timer or operation will resume, or return None."""
         if node.replica.halted or node.member.context.settings is not node.replica.settings:
             return None  # a new epoch sets its timers once its first record is durable
         waits = self._replica_side(node)
-        return f"{waits} pending, and no timer or operation that continues them" if waits else self._engine_side(node)
+        return f"{waits} pending, and no timer or operation to resume them" if waits else self._engine_side(node)
 
     def _replica_side(self, node: WatchedMember) -> str:
         replica, timers = node.replica, node.member.context.timers
@@ -34,28 +34,28 @@ class PendingWorkCheck:
         if FETCH_TIMER not in timers and replica.bodies.is_fetching:
             return "missing bodies"
         if commits.lacks_state and not installing:
-            return "" if SYNC_TIMER in timers else "states that are missing"
+            return "" if SYNC_TIMER in timers else "state transfers"
         if commits.executed < commits.position or installing:
             executes = node.application.busy or node.member.disk.is_syncing
             if not executes and (installing or not replica.bodies.is_fetching):
-                return "decided positions" if not installing else "states to be taken over"
+                return "decided positions" if not installing else "snapshot installations"
         asks_again = replica.dissemination.held_since is not None and READINGS_TIMER in timers
         if mempool.waiting_requests and replica.dissemination.next_number() and not asks_again:
             return "requests"
         if ALARM_TIMER not in timers and replica.alarm.awaited_ms is not None:
-            return "timers of the application"
+            return "application timers"
         if FETCH_TIMER not in timers and replica.dissemination.requested:
             return "batches that the engine waits for"
         if FETCH_TIMER not in timers and any(map(replica.tracks.has_place, replica.tracks.closed.values())):
-            return "batches that have a place"
+            return "admissible batches"
         if SYNC_TIMER not in timers:
             if transfer.download is not None:
-                return "parts of a state"
+                return "snapshot chunks"
             # Positions that peers decided after the end of the epoch are discarded.
             ahead = replica.peers.status if replica.epoch_end.position is None else ()
             for claim in ahead:
                 if claim is not None and claim.position > commits.position and not installing:
-                    return "decisions of others"
+                    return "commit fetches"
         # The checkpoint at the end of an epoch replaces the earlier ones.
         if PROGRESS_TIMER not in timers and not replica.guard.epoch_closed and replica.checkpoints.unstable_votes():
             return "checkpoint votes"
@@ -65,14 +65,18 @@ class PendingWorkCheck:
         if node.replica.guard.epoch_closed:
             is_over = node.replica.epoch_end.position is not None or node.replica.fallback.genesis() is not None
             waits = is_over and EPOCH_TIMER not in node.member.context.timers
-            return "the end of its epoch, and no timer that repeats it" if waits else None
+            return "an epoch handoff pending, and no timer to retry it" if waits else None
         if node.replica.host.is_pending:
             names, connected = node.replica.settings.membership, node.replica.peers.connected
             asks = any(
                 connected[peer] and node.replica.incarnations.lacks_mark_from(names.name(peer))
                 for peer in range(len(names))
             )
-            return "an engine that has not begun" if asks and PROGRESS_TIMER not in node.member.context.timers else None
+            return (
+                "an engine that has not started, and no progress timer"
+                if asks and PROGRESS_TIMER not in node.member.context.timers
+                else None
+            )
         if node.replica.stall.voting_paused:
             return None if EPOCH_TIMER in node.member.context.timers else "an engine whose voting is paused"
         if not node.replica.settings.has_vote:
@@ -84,5 +88,5 @@ class PendingWorkCheck:
             if problem is not None:
                 return f"{problem} pending, and no timer for them"
         if node.replica.tracks.pending and not (running or node.member.disk.is_syncing or node.application.busy):
-            return "batches pending, and no timer or operation that continues them"
+            return "batches pending, and no timer or operation to resume them"
         return None

@@ -17,22 +17,22 @@ from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.watched_member import WatchedMember
 
 VOTES_OF_A_POSITION = 3
-"""The most statements that a member signs about one position in one view."""
+"""Maximum number of statements that a member signs for one position in one view."""
 
 VOTES_OF_A_VIEW = 3
-"""The most statements that it signs about a view as a whole."""
+"""Maximum number of statements that a member signs for a view as a whole."""
 
 VIEWS_AT_ONCE = 4
-"""Views whose votes are kept, each for a whole window."""
+"""Number of views for which a full window of votes may be retained."""
 
 VIEWS_ASKED_FOR = 12
-"""Views in which a Byzantine member may name batches that do not exist, before requests for the first are dropped."""
+"""Number of views for which a replica may keep requesting nonexistent batches proposed by a Byzantine member."""
 
 OUTPUTS_OF_A_POSITION = 40
-"""Outputs per member and position that may wait for a slow disk, repetitions included."""
+"""Maximum number of outputs per member and position that may wait for a slow disk, including retransmissions."""
 
 LOST_SNAPSHOTS = 2
-"""Consecutive snapshots that may be missing: not kept, waiting for disk space, or skipped while a member catches up."""
+"""Maximum number of consecutive snapshots that may be dropped, delayed by a full disk, or skipped during catch-up."""
 
 RECORDS_OF_A_POSITION = 16
 """Log records per decided position and batch: the body, the decision, and the votes."""
@@ -45,42 +45,42 @@ CHUNKS_IN_MEMORY = 16
 RESULT_OVERHEAD = 8
 PORTION = 256
 UNEXECUTED = 256
-"""Limits of the product, repeated here on purpose: a limit imported from the code under test would change with it."""
+"""Production limits, duplicated on purpose: an imported limit would change along with the code under test."""
 
 
 class Bounds:
-    """The bounds of one group. What a member found on its disk when it started is added to its own."""
+    """The resource bounds of one group. Data that a member recovers at startup is added to that member's bounds."""
 
     def __init__(self, settings: ReplicaSettings) -> None:
         self._tuning = settings.tuning
         self._limits = settings.limits
         self._members = len(settings.membership)
         self._span = settings.window + settings.limits.checkpoint_interval
-        """Positions about which a member may sign or receive messages."""
+        """Number of positions for which a member may sign or receive messages."""
         self._between = settings.tuning.snapshot_positions + self._span + settings.window
-        """Decided positions kept between two snapshots, including those kept for the window."""
+        """Number of decided positions kept between two snapshots, including those kept for the window."""
         self._position_at_start: dict[ReplicaIndex, int] = {}
         self._decided_at_start: dict[ReplicaIndex, int] = {}
         self._records_at_start: dict[ReplicaIndex, int] = {}
         self._snapshots_at_start: dict[ReplicaIndex, int] = {}
         self.widest: int = 1
-        """Batches of the largest position decided so far."""
+        """Largest number of batches in any decided position so far."""
         self._decided: set[BatchRef] = set()
 
     def on_decided(self, refs: Sequence[BatchRef]) -> None:
-        """Note the batches of a position that the group has decided."""
+        """Record the batches of a position that the group has decided."""
         self.widest = max(self.widest, len(refs))
         self._decided.update(refs)
 
     def begins(self, node: WatchedMember) -> None:
-        """Note the sizes with which a member starts, from its disk or from a snapshot."""
+        """Record a member's baseline sizes after recovery or after it installs a snapshot."""
         self._position_at_start[node.index] = node.replica.commits.position
         self._decided_at_start[node.index] = node.replica.bodies.decided_count
         self._records_at_start[node.index] = _span(node)
         self._snapshots_at_start[node.index] = _snapshot_files(node)
 
     def problem(self, node: WatchedMember) -> str | None:
-        """Return the first size of a member that exceeds its bound, or None."""
+        """Describe the first bound that a member exceeds, or return None."""
         groups = (
             self._engine_side,
             self._batches,
@@ -93,7 +93,7 @@ class Bounds:
         for sizes in groups:
             for what, size, limit in sizes(node):
                 if size > limit:
-                    return f"{size} {what}, and the bound is {limit}"
+                    return f"{size} {what}, but the bound is {limit}"
         return None
 
     def _engine_side(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
@@ -121,7 +121,7 @@ class Bounds:
             named += (1 + LOST_SNAPSHOTS) * self._between * self.widest
         decided = payloads.decided_count
         yield "decided batches", decided, named + self._decided_at_start.get(node.index, 0)
-        # Batches behind the end of an epoch stay until the next one begins. `widest` may never have counted them.
+        # Batches after the end of an epoch stay until the next one begins. `widest` may never have counted them.
         stored = self._members * STORED_WINDOWS * self._limits.open_batches
         cut_off = 0 if replica.epoch_end.takes_commits else stored + self.widest * self._span
         yield "bodies", len(payloads), decided + len(replica.tracks.undecided) + cut_off
@@ -147,14 +147,14 @@ class Bounds:
         yield "requests in flight", mempool.known_requests, mempool.waiting_requests + mempool.batched_requests
         yield "readers", len(node.member.reads), READERS_AT_ONCE
         if download is not None:
-            yield "chunks of a state in memory", download.waiting, CHUNKS_IN_MEMORY
+            yield "snapshot chunks in memory", download.waiting, CHUNKS_IN_MEMORY
 
     def _disk(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         needless = sum(first <= node.trimmed_below for first in node.log.segments[1:])
         yield "segments that could be deleted", needless, 0
         positions = (2 + LOST_SNAPSHOTS) * self._between
         records = RECORDS_OF_A_POSITION * self.widest * positions + VOTES_OF_A_VIEW * (node.replica.engine.view + 1)
-        yield "records of the log", _span(node), records + self._records_at_start.get(node.index, 0)
+        yield "log records", _span(node), records + self._records_at_start.get(node.index, 0)
         files = max(SNAPSHOT_FILES, self._snapshots_at_start.get(node.index, 0))
         yield "snapshots on the disk", _snapshot_files(node), files
 
@@ -179,7 +179,7 @@ class Bounds:
 
 
 def _span(node: WatchedMember) -> int:
-    """Return the number of log records, without the oldest segment: part of that one may be trimmed."""
+    """Return the number of log records, excluding the oldest segment, which may be partly trimmed."""
     return node.log.next_index - (node.log.segments[1:2] or (node.log.next_index,))[0]
 
 

@@ -1,8 +1,8 @@
-"""A reference model of reconfiguration: which step of a member may follow which.
+"""A reference model of reconfiguration, which defines the valid sequences of steps for a member.
 
-The model shares no code with the implementation that it judges: it has its own quorums, and neither digests nor
+The model shares no code with the implementation under test: it has its own quorums, and neither digests nor
 replicas. A trace lists what honest members did, in order. The model reads from the log where each epoch ends, follows
-the trace, and refuses the first step that breaks a rule. `docs/explanation/swap-model.md` describes the SPIN
+the trace, and rejects the first step that breaks a rule. `docs/explanation/swap-model.md` describes the SPIN
 model.
 
 prepares -> is ready -> ends -> executes up to the end -> hands over -> enters the next epoch
@@ -22,16 +22,16 @@ class Group(NamedTuple):
 
     @property
     def faults(self) -> int:
-        """Return how many may be faulty: the most for which the others still form a quorum."""
+        """The largest number of faulty members for which the remaining members still form a quorum."""
         return max(count for count in range(self.members) if self._deciding(count) <= self.members - count)
 
     @property
     def quorum(self) -> int:
-        """Return how many members decide."""
+        """The number of members required for a decision."""
         return self._deciding(self.faults)
 
     def _deciding(self, faulty: int) -> int:
-        """Return the smallest quorum size with so many faulty members.
+        """Return the smallest quorum size for the given number of faulty members.
 
         Any two quorums must share a member that is not Byzantine.
         """
@@ -44,10 +44,10 @@ class Command(NamedTuple):
 
     height: int
     what: str
-    """"prepare", "cancel" or "seal"."""
+    """The kind of command: "prepare", "cancel" or "seal"."""
     epoch: int
     change: str
-    """Digest of the change, shortened."""
+    """Abbreviated digest of the reconfiguration."""
     expires: int = 0
     """PREPARE only: the height at which it expires."""
     at: int = 0
@@ -57,7 +57,7 @@ class Command(NamedTuple):
 
 
 class EpochInLog(NamedTuple):
-    """What the log says about one epoch."""
+    """The reconfigurations that the log records for one epoch."""
 
     prepared: set[tuple[str, int]]
     """Each change that was in progress, with the height of its PREPARE."""
@@ -66,10 +66,10 @@ class EpochInLog(NamedTuple):
 
 
 def read_log(log: Iterable[Command]) -> list[EpochInLog]:
-    """Return what a log says about each epoch.
+    """Derive the reconfigurations and the end of each epoch from a log.
 
-    A PREPARE is in progress until it expires, its first SEAL counts, and a CANCEL revokes both. A change that is
-    requested in the meantime never begins, nor does one that was cancelled before.
+    A PREPARE stays in progress until it expires. Only its first SEAL counts, and a CANCEL revokes both. A
+    reconfiguration never begins if it was requested while another was in progress, or if it was already cancelled.
     """
     epochs = [EpochInLog(set(), None)]
     open_change: Command | None = None
@@ -84,7 +84,7 @@ def read_log(log: Iterable[Command]) -> list[EpochInLog]:
             over.add(open_change.change)
             open_change = None
         while command.epoch >= len(epochs) > 1 and epochs[-1] == EpochInLog(set(), None):
-            epochs.append(EpochInLog(set(), None))  # the epoch before was abandoned
+            epochs.append(EpochInLog(set(), None))  # the previous epoch was abandoned
         # A command that was signed for another epoch has no effect.
         if command.epoch != len(epochs) - 1:
             continue
@@ -111,38 +111,42 @@ class ModelStep(NamedTuple):
 
     member: int
     what: str
-    """"prepares", "drops", "is ready", "ends", "executes", "hands over", "gives up", "votes", "enters", "restarts"."""
+    """The kind of step.
+
+    One of "prepares", "drops", "is ready", "ends", "executes", "hands over", "gives up", "votes", "enters" and
+    "restarts".
+    """
     epoch: int
     """The epoch that the step is about; for "enters", the new one."""
     height: int = 0
-    """For "prepares" and "is ready", the height of the PREPARE; otherwise the last height that is concerned."""
+    """For "prepares" and "is ready", the height of the PREPARE; otherwise the last height that the step covers."""
     change: str = ""
     """Digest of the change, shortened; empty for "executes", "votes" and "restarts"."""
     genesis: str = ""
     """Digest of the next epoch's genesis, shortened, for "hands over", "gives up" and "enters"."""
     signers: tuple[int, ...] = ()
-    """Members that have signed that genesis, for "enters"."""
+    """For "enters", the members that signed the new genesis."""
     group: Group | None = None
     """The members of the new epoch, for "enters"."""
     given_up: bool = False
-    """Whether the epoch before was abandoned without a decision, for "enters"."""
+    """For "enters", whether the previous epoch was abandoned without a decision."""
 
 
 class _Epoch:
-    """What the model knows about one epoch."""
+    """The model's state for one epoch."""
 
     def __init__(self, in_log: EpochInLog, group: Group, genesis: str, start: int = 0) -> None:
         self.in_log = in_log
         self.start = start
         """The last height before this epoch."""
         self.is_alive = False
-        """Whether a member has executed a batch in it."""
+        """Whether any member has executed a batch in this epoch."""
         self.group = group
         self.genesis = genesis
         self.ready: dict[str, set[int]] = {}
         """For each change, the members that were ready for it."""
         self.handed_over: dict[int, str] = {}
-        """For each member that has signed the end, the genesis that it signed. It survives restarts."""
+        """The next genesis that each member signed in its handoff. Entries survive restarts."""
 
 
 class _Member:
@@ -157,11 +161,11 @@ class _Member:
 
 
 class StepRefused(ValueError):
-    """A step breaks a rule of the model."""
+    """Raised when a step violates a rule of the model."""
 
 
 class ChangeModel:
-    """Follows a chain of epochs. Members in `doubtful` may do and sign anything; the trace has no steps of theirs."""
+    """Validates steps along a chain of epochs. Members in `doubtful` may sign anything and are not traced."""
 
     def __init__(self, log: Sequence[Command], group: Group, doubtful: Iterable[int] = ()) -> None:
         self.log: list[EpochInLog] = read_log(log)
@@ -182,7 +186,7 @@ class ChangeModel:
         }
 
     def take(self, step: ModelStep) -> None:
-        """Apply a step; StepRefused names the rule that it breaks."""
+        """Apply a step, or raise StepRefused with the rule that it violates."""
         member = self.members.setdefault(step.member, _Member(0))
         if step.what not in ("enters", "restarts"):
             _expect(step.epoch == member.epoch, f"it is in epoch {member.epoch}")
@@ -212,13 +216,13 @@ class ChangeModel:
 
     def _ends(self, step: ModelStep, member: _Member) -> None:
         end = self.epochs[step.epoch].in_log.end
-        _expect(end == (step.height, step.change), f"by the log it ends with {end}")
+        _expect(end == (step.height, step.change), f"the log ends the epoch at {end}")
         member.ended = True
 
     def _executes(self, step: ModelStep, member: _Member) -> None:
         end = self.epochs[step.epoch].in_log.end
         _expect(step.height > member.executed, f"it was at height {member.executed}")
-        _expect(end is None or step.height <= end[0], f"by the log it ends with {end}")
+        _expect(end is None or step.height <= end[0], f"the log ends the epoch at {end}")
         member.executed = step.height
         self.epochs[step.epoch].is_alive |= step.height > self.epochs[step.epoch].start
 
@@ -226,7 +230,7 @@ class ChangeModel:
 
     def _hands_over(self, step: ModelStep, member: _Member) -> None:
         epoch = self.epochs[step.epoch]
-        _expect(member.ended, "the epoch has not ended for it")
+        _expect(member.ended, "it has not reached the end of the epoch")
         _expect((member.executed,) == (epoch.in_log.end or ())[:1], f"it has executed up to {member.executed}")
         self._signs_the_end(step, epoch)
 
@@ -246,16 +250,16 @@ class ChangeModel:
 
     def _enters(self, step: ModelStep, member: _Member) -> None:
         _expect(member.epoch < step.epoch, f"it was in epoch {member.epoch}")
-        _expect(0 < step.epoch <= len(self.epochs) and step.group is not None, "no member was in the epoch before")
+        _expect(0 < step.epoch <= len(self.epochs) and step.group is not None, "no member was in the previous epoch")
         if step.group is None:
             return
         before = self.epochs[step.epoch - 1]
         if step.given_up:
-            _expect(not before.is_alive, "a member has executed a batch in the epoch before")
-            _expect(step.height == before.start, f"the epoch before began after height {before.start}")
+            _expect(not before.is_alive, "a member has executed a batch in the previous epoch")
+            _expect(step.height == before.start, f"the previous epoch began after height {before.start}")
         else:
             end = before.in_log.end
-            _expect(end == (step.height, step.change), f"by the log the epoch before ends with {end}")
+            _expect(end == (step.height, step.change), f"the log ends the previous epoch at {end}")
         self._expect_certified(step, before, step.group)
         if step.epoch == len(self.epochs):
             in_log = self.log[step.epoch] if step.epoch < len(self.log) else EpochInLog(set(), None)
@@ -270,19 +274,19 @@ class ChangeModel:
         """Check that quorums of the old and the new members have signed, and that the new members were ready."""
         signers = set(step.signers)
         false = [one for one in signers - self.doubtful if before.handed_over.get(one) != step.genesis]
-        _expect(not false, f"{sorted(false)} never signed that")
+        _expect(not false, f"members {sorted(false)} never signed that genesis")
         old = {one for one in signers if one < before.group.members}
-        _expect(len(old) >= before.group.quorum, f"{len(old)} members of the epoch before have signed")
+        _expect(len(old) >= before.group.quorum, f"{len(old)} members of the previous epoch have signed")
         enough = group.members - group.faults
         new = {one for one in signers if one < group.members}
-        _expect(len(new) >= enough, f"{len(new)} of its members have signed")
+        _expect(len(new) >= enough, f"only {len(new)} members of the new epoch have signed")
         if step.given_up:
-            return  # the fallback was agreed with the change that began the epoch before
+            return  # the fallback was agreed with the change that began the previous epoch
         ready = {one for one in before.ready.get(step.change, set()) | self.doubtful if one < group.members}
-        _expect(len(ready) >= enough, f"{len(ready)} of its members were ready")
+        _expect(len(ready) >= enough, f"only {len(ready)} members of the new epoch were ready")
 
     def _restarts(self, step: ModelStep, member: _Member) -> None:
-        _expect(step.epoch == member.epoch, f"it had come to epoch {member.epoch}")
+        _expect(step.epoch == member.epoch, f"it had reached epoch {member.epoch}")
         self.members[step.member] = _Member(step.epoch)
 
 

@@ -15,7 +15,7 @@ from bftkit.testing.checks.safety import Checkers
 from bftkit.testing.checks.watched_member import WatchedMember
 
 EVERY = 100
-"""One seed in so many is also checked against the reference model."""
+"""Runs whose seed is a multiple of this number are also checked against the reference model."""
 
 
 class ChangeTrace:
@@ -39,7 +39,7 @@ class ChangeTrace:
         """Members that have voted in an epoch since their last recorded step."""
 
     def restarted(self, member: ReplicaIndex) -> None:
-        """Note that a member has restarted."""
+        """Record that a member has restarted."""
         if member in self._nodes:
             self._restarted.add(member)
 
@@ -143,7 +143,7 @@ class TracingCheckers(Checkers):
         self.trace: ChangeTrace = ChangeTrace()
 
     def refusal(self) -> str | None:
-        """Return what the reference model objects to, or None."""
+        """Describe the first step that the reference model rejects, or return None."""
         if self._settings is None:
             return None
         doubtful = {**self.suspects, **self.rolled_back}
@@ -151,7 +151,7 @@ class TracingCheckers(Checkers):
         return refusal(steps, tuple(self.trace.log.values()), _group(self._settings.genesis.config), doubtful)
 
     def lost_memory(self, member: ReplicaIndex) -> None:
-        """Note that a member has restarted and lost what was not durable."""
+        """Record that a member has restarted and lost its volatile state."""
         self.trace.restarted(member)
         super().lost_memory(member)
 
@@ -166,7 +166,7 @@ class TracingCheckers(Checkers):
         super().signs(member, statement, epoch)
 
     def entered(self, member: ReplicaIndex, settings: ReplicaSettings) -> None:
-        """Note that a member has entered an epoch."""
+        """Record that a member has entered an epoch."""
         self.trace.entered(member, settings.epoch)
         super().entered(member, settings)
 
@@ -179,7 +179,7 @@ class TracingCheckers(Checkers):
 def _is_dead(replica: Replica, epoch: int) -> bool:
     """Return whether a member abandons the epoch whose end it signs.
 
-    It may have entered the next one in the same step, and then `links` has the answer.
+    If the member entered the next epoch in the same step, `replica.transitions` holds the answer.
     """
     return replica.fallback.has_signed if replica.settings.epoch == epoch else replica.transitions[epoch].fell_back
 

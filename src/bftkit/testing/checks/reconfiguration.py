@@ -17,7 +17,7 @@ from bftkit.testing.checks.watched_member import WatchedMember
 
 
 def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify: VerifySignature) -> str | None:
-    """Return why a link does not prove the transition from the epoch with these settings, or None."""
+    """Return why `link` does not prove the transition from the epoch with these settings, or None."""
     if link.fell_back:
         return _fallback_problem(settings, link, verify)
     old, new, epoch = settings.genesis.config, link.config, link.config.epoch
@@ -32,7 +32,7 @@ def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify:
     elif len(asked) < old.operators.threshold:
         return f"epoch {epoch} begins, but only {len(asked)} operators have signed the request"
     if (old.fault_model, new.fault_model) == (FaultModel.BYZANTINE, FaultModel.CRASH) and not change.allow_downgrade:
-        return f"epoch {epoch} tolerates no Byzantine members any more, and the change does not allow that"
+        return f"epoch {epoch} gives up Byzantine fault tolerance, but the request does not set allow_downgrade"
     if link.start.height < change.at:
         return f"epoch {epoch} begins after height {link.start.height}, but the change is scheduled for {change.at}"
     statement = Statement("handoff", 0, 0, link.genesis().digest())
@@ -40,7 +40,7 @@ def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify:
     successors = [member.public_key for member in new.membership().members]
     signed = _signers(settings, statement, link.certificate, keys, verify)
     if len(signed) < settings.membership.quorum.quorum:
-        return f"epoch {epoch} begins, but only {len(signed)} members of the epoch before have signed"
+        return f"epoch {epoch} begins, but only {len(signed)} members of the previous epoch have signed"
     if link.successors is not None:
         signed |= _signers(settings, statement, link.successors, successors, verify)
     # The next epoch can only make progress if enough of its members have the state from which it starts.
@@ -53,13 +53,13 @@ def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify:
 
 
 def _fallback_problem(settings: ReplicaSettings, link: EpochTransition, verify: VerifySignature) -> str | None:
-    """Return why a link does not prove that the epoch with these settings was abandoned, or None."""
+    """Return why `link` does not prove that the epoch with these settings was abandoned, or None."""
     agreed, new = settings.genesis.config.fallback, link.config
     if agreed is None or (agreed.engine, agreed.options) != (new.engine, new.options):
         return f"epoch {settings.epoch} is abandoned for {new.engine}, which is not its agreed fallback"
     keys = [member.public_key for member in settings.membership.members]
     if [member.public_key for member in new.membership().members] != keys or link.start != settings.genesis.start:
-        return f"epoch {settings.epoch} is abandoned, but the next one has other members or another start"
+        return f"epoch {settings.epoch} is abandoned, but the next epoch has a different membership or start"
     statement = Statement("handoff", 0, 0, link.genesis().digest())
     signed = _signers(settings, statement, link.certificate, keys, verify)
     if len(signed) < settings.membership.quorum.quorum:
@@ -83,7 +83,7 @@ def _signers(
 
 
 def stray_batch(replica: Replica) -> str | None:
-    """Return a batch that a member still holds on entering an epoch, although it has no height; None without one."""
+    """Describe an undecided batch from an earlier epoch that the replica still holds, or return None."""
     own = {ref.digest for ref in replica.tracks.undecided if ref.epoch == replica.settings.epoch}
     strays = (
         digest for digest, _ in replica.bodies.indices() if replica.bodies.is_undecided(digest) and digest not in own
@@ -92,7 +92,7 @@ def stray_batch(replica: Replica) -> str | None:
 
 
 class ChangeWatch:
-    """Checks the change in progress at each member, and that all members end an epoch at the same position."""
+    """Checks each member's current reconfiguration, and that all members end an epoch at the same position."""
 
     def __init__(
         self,
@@ -100,13 +100,13 @@ class ChangeWatch:
         is_time_reached: Callable[[int], bool] | None = None,
     ) -> None:
         self._log_observed = log_observed
-        """Called with a member's epoch and height, and whether its log shows a change under way."""
+        """Called with a member's epoch and height, and whether its log shows a reconfiguration in progress."""
         self._is_time_reached = is_time_reached
-        """Whether a correct member's wall clock has shown a time."""
+        """Returns whether any correct member's wall clock has reached the given time."""
         self._prepared: dict[tuple[int, bytes], tuple[int, int]] = {}
-        """For each change of an epoch, the height of its PREPARE and the height at which it expires."""
+        """PREPARE height and expiry height of each reconfiguration, by epoch and digest."""
         self._sealed: dict[tuple[int, int], bytes] = {}
-        """For each end of an epoch in the log, by epoch and height of the PREPARE, the change that it belongs to."""
+        """Digest of each sealed reconfiguration, by epoch and PREPARE height."""
         self._last: dict[ReplicaIndex, ChangeState] = {}
         self._epochs: dict[ReplicaIndex, int] = {}
         """For each member, the epoch of its last step."""
@@ -135,10 +135,10 @@ class ChangeWatch:
     def ends(self, epoch: int, last: tuple[int, int]) -> str | None:
         """Check that an epoch ends at the same position and height at all members."""
         first = self._ends.setdefault(epoch, last)
-        return None if first == last else f"ends epoch {epoch} at {last}, and another member at {first}"
+        return None if first == last else f"ends epoch {epoch} at {last}, but another member ended it at {first}"
 
     def problem(self, member: ReplicaIndex, state: ChangeState, height: int) -> str | None:
-        """Check the change in progress after `height`: only one at a time, and none begins twice."""
+        """Check that at most one reconfiguration is in progress after `height`, and that none begins twice."""
         if self._last.get(member) is state:
             return None
         self._last[member] = state
@@ -149,10 +149,10 @@ class ChangeWatch:
         if known[0] != prepared_at:
             return f"begins a change at height {prepared_at} that had already begun at {known[0]}"
         if state.open.ends_at and self._sealed.setdefault((state.epoch, prepared_at), digest) != digest:
-            return f"leaves epoch {state.epoch} with another change than the one that ended it"
+            return f"leaves epoch {state.epoch} with a different change from the one that ended it"
         over = {digest for digest, _ in state.over}
         for (epoch, other), (began_at, expires) in self._prepared.items():
-            # The state names a cancelled change only until it expires, also if another one has begun.
+            # The state lists a cancelled change only until it expires, even if another change has begun.
             if epoch == state.epoch and began_at < prepared_at and height < expires and other not in over:
                 return f"begins a change at height {prepared_at} while the one from {began_at} is in progress"
         return None

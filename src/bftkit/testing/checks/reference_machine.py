@@ -1,4 +1,4 @@
-"""A second state machine that executes the log without crashes: members must have the same results and states."""
+"""A reference state machine that executes the log without faults. Members must match its results and states."""
 
 from bisect import bisect_right
 from collections import Counter
@@ -30,10 +30,14 @@ class ReferenceMachine:
         limits: Limits | None = None,
         config: EpochConfig | None = None,
     ) -> None:
-        """Start with a new machine. `make_machine` creates more of them, to answer queries at earlier heights.
+        """Wrap a new state machine.
 
-        `limits` are those of the first epoch; queries need them to know whether there is a time. `config` is that of
-        the first epoch, if the application governs.
+        Args:
+            machine: The state machine, in its initial state.
+            make_machine: Creates additional instances to answer queries at earlier heights.
+            must_answer: Whether a query that raises an exception is an error.
+            limits: Limits of the first epoch, which determine whether queries can read the agreed time.
+            config: Configuration of the first epoch, if the application governs the group.
         """
         self._limits = limits or Limits()
         self._machine = machine
@@ -45,13 +49,13 @@ class ReferenceMachine:
         self.raised: Counter[str] = Counter()
         """How many commands raised each type of exception."""
         self._heights = [0]
-        """0, and each height with commands or hooks, ascending."""
+        """Height 0 and every height at which commands or hooks ran, in ascending order."""
         self._headers: dict[int, BlockHeader] = {}
         self._configs: dict[int, EpochConfig | None] = {0: config}
         self.outcomes: list[ChangeOutcome] = []
-        """Those of the application's requests."""
+        """Outcomes of the application's reconfiguration requests."""
         self.evidence: list[Evidence] = []
-        """All that the application has got."""
+        """All evidence delivered to the application."""
         self._roots: list[bytes] = []
         """The state root after each height in `_heights`."""
 
@@ -78,7 +82,11 @@ class ReferenceMachine:
         return results
 
     def _note_group(self, height: int, group: GroupView) -> None:
-        """Store what a block has learned; raise ConfigurationError if it requests members that cannot be simulated."""
+        """Record the configuration, outcomes and evidence delivered with a block.
+
+        Raises:
+            ConfigurationError: If the application requests a membership change that cannot be simulated.
+        """
         self._configs[height] = group.config
         self.outcomes += group.outcomes
         self.evidence += [] if group.evidence is None else [group.evidence]
@@ -110,7 +118,7 @@ class ReferenceMachine:
             return answer == expected + own_answer(restored, request[TAG_BYTES:], must_answer=self._must_answer)
 
     def _note_root(self) -> None:
-        """Store the root of the current state, if that has not been done."""
+        """Store the root of the current state, unless it is already stored."""
         if len(self._roots) < len(self._heights):
             self._roots.append(state_root_of(self._machine, self.height))
             if self._make_machine is not None:

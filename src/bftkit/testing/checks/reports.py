@@ -18,7 +18,7 @@ from bftkit.replication.replica.reports import (
 def bad_report(report: Report, suspects: Mapping[ReplicaIndex, str]) -> str | None:
     """Return why an honest member must not send this report, or None.
 
-    It must report neither a fault of its own nor one of another honest member.
+    An honest member must never report itself or another honest member as faulty.
     """
     match report:
         case UnsignedReport() | HaltedReport() | DivergedReport() | StatesDifferReport() | ForgotReport():
@@ -26,5 +26,5 @@ def bad_report(report: Report, suspects: Mapping[ReplicaIndex, str]) -> str | No
         case AccusedReport(evidence=evidence) if evidence.signer not in suspects:
             return f"accuses n{evidence.signer}, who is honest: {report.detail}"
         case RejectedReport(sender=sender) if sender not in suspects and not (sender is None and suspects):
-            return f"rejects what n{sender} sent: {report.detail}"
+            return f"rejects a message from n{sender}: {report.detail}"
     return None

@@ -44,18 +44,18 @@ from bftkit.testing.checks.reports import bad_report
 from bftkit.testing.checks.watched_member import WatchedMember
 
 WAKE_AGAIN = 7
-"""Pending work is checked every so many steps, and always when the member has nothing left to do."""
+"""Number of steps between checks for stalled work. An idle member is always checked."""
 
 MEASURE_AGAIN = 61
-"""Memory bounds are checked every so many steps; a prime, so that each member gets its turn."""
+"""Number of steps between memory checks. It is prime, so that the checks rotate through all members."""
 
 
 class Violation(BftkitError):
-    """A rule that must always hold was broken."""
+    """Raised when a simulated run violates an invariant."""
 
 
 class Checkers:
-    """The invariants over all honest members of one run.
+    """Checks invariants across all honest members of one run.
 
     `beside` is a reference state machine, which executes the same log. `settings` are those of any member, and `verify`
     checks signatures; the checks that need a missing argument are skipped.
@@ -85,13 +85,13 @@ class Checkers:
         self.rolled_back: dict[ReplicaIndex, str] = {}
         """Correct members whose disk may hold an older state than they had saved, with the reason."""
         self._submitted: dict[bytes, tuple[SessionId, int] | None] = {}
-        """Each command of a client, with its session and sequence number."""
+        """Session and sequence number of each submitted command."""
         self._executed: dict[tuple[SessionId, int], bytes] = {}
         """For each session and sequence number, the command that was executed under it."""
         self._verdicts: dict[tuple[bytes, ...], Reason | None] = {}
-        """The result of `check` for the commands of each request; empty if they were accepted."""
+        """The result of `check` for the commands of each request; None if they were accepted."""
         self._refused: set[bytes] = set()
-        """Commands that were refused for good, by a reply to their client."""
+        """Commands whose client received a final refusal."""
         self._requested_nonces: dict[bytes, bool] = {}  # whether the client has closed its session
         self._sessions: dict[SessionId, bytes] = {}
         """For each opened session, its nonce."""
@@ -112,21 +112,21 @@ class Checkers:
         self._reached: dict[ReplicaIndex, tuple[int, int]] = {}
         """For each member since its last start, the last decided position and the height of its state."""
         self._recorded: dict[ReplicaIndex, tuple[int, int, int]] = {}
-        """For each member, the durable part of: its epoch, last decided position, and last stable checkpoint."""
+        """The durable epoch, last decided position and last stable checkpoint of each member."""
         self._taken_over: dict[ReplicaIndex, int] = {}
-        """For each member since its last start, the position of the snapshot that it installed last."""
+        """Position of the latest snapshot that each member has installed since it started."""
         self._saved: dict[ReplicaIndex, int] = {}
         """For each member, the height of the newest snapshot on its disk."""
         self._steps = 0
         self.commits: int = 0
-        """Decided positions that contain batches."""
+        """Number of decided positions that contain batches."""
         self.commands: int = 0
-        """Executed commands, each counted once."""
+        """Number of executed commands, counted once for the whole group."""
 
     # -- clients ----------------------------------------------------------------------------------
 
     def submitted(self, command: bytes, session: SessionId | None = None, sequence: int = 0) -> None:
-        """Note a command that a client is going to send.
+        """Record a command that a client is going to send.
 
         Of all commands with the same session and sequence number, at most one may be executed.
         """
@@ -138,14 +138,16 @@ class Checkers:
             raise Violation(f"n{member} cannot check {commands!r}: {problem.text}")
         first = self._verdicts.setdefault(commands, problem)
         if first != problem:
-            raise Violation(f"n{member} says {problem!r} to {commands!r} where another said {first!r}")
+            raise Violation(
+                f"`check` returns {problem!r} for {commands!r} on n{member}, but {first!r} on another member"
+            )
 
     def asks_for_session(self, nonce: bytes) -> None:
-        """Note that a client requests a session."""
+        """Record that a client requests a session."""
         self._requested_nonces[nonce] = False
 
     def closes_session(self, nonce: bytes) -> None:
-        """Note that a client closes its session. A late copy of its first request may open another one."""
+        """Record that a client closes its session. A late copy of its first request may open another one."""
         self._requested_nonces[nonce] = True
 
     def answered(self, member: ReplicaIndex, reply: AnyReply) -> None:
@@ -162,7 +164,7 @@ class Checkers:
                 return
         first = self._replies.setdefault(key, reply)
         if first != reply:
-            raise Violation(f"n{member} answers {reply} where another answered {first}")
+            raise Violation(f"n{member} answers {reply}, but another member answered {first}")
 
     def _compare_session(self, member: ReplicaIndex, reply: SessionOpened) -> None:
         """Check that the session was requested, and opened only once. Members may disagree after it was evicted."""
@@ -174,7 +176,7 @@ class Checkers:
         first = self._replies.setdefault((nonce,), reply)
         gone = self._settings is not None and len(self._sessions) > self._settings.limits.max_sessions
         if first != reply and not gone and not self._requested_nonces[nonce]:
-            raise Violation(f"n{member} answers {reply} where another answered {first}")
+            raise Violation(f"n{member} answers {reply}, but another member answered {first}")
 
     def acknowledged(self, reply: AnyReply, versions: tuple[tuple[bytes, ...], ...]) -> None:
         """Check a reply that a client has accepted against what was executed.
@@ -192,7 +194,7 @@ class Checkers:
         elif isinstance(reply, Refusal) and not reply.executed:
             for command in (command for commands in versions for command in commands):
                 if command in self._height_of:
-                    raise Violation(f"{command!r} was refused for good, but was executed")
+                    raise Violation(f"{command!r} was permanently refused, but was executed")
                 self._refused.add(command)
         elif isinstance(reply, Refusal):
             for commands in versions:
@@ -213,7 +215,7 @@ class Checkers:
             raise Violation(f"{commands!r} were sent as {places}, but the reply is {reply}")
 
     def note_known_height(self, height: int) -> None:
-        """Note that a client knows this height to be committed: later reads must include it."""
+        """Record that a client knows this height to be committed: later reads must include it."""
         self.known_height = max(self.known_height, height)
 
     def read(self, request: bytes, answer: bytes, height: int, floor: int) -> None:
@@ -227,7 +229,7 @@ class Checkers:
         self.note_known_height(height)
 
     def voted_positions(self, nodes: Iterable[WatchedMember]) -> None:
-        """Check what reads rely on: no more members than a quorum leaves out are unaware of the last decision."""
+        """Check that every quorum includes a member that knows of the latest decision. Quorum reads rely on this."""
         position = next((position for position, (_, refs) in reversed(self._positions.items()) if refs), 0)
         settings = self._watch.settings_at(position)
         unaware = {
@@ -240,16 +242,16 @@ class Checkers:
             and voted < position
         }
         if settings is not None and len(unaware) > len(settings.membership) - settings.membership.quorum.quorum:
-            raise Violation(f"position {position} is decided, and members {sorted(unaware)} would read without it")
+            raise Violation(f"position {position} is decided, but members {sorted(unaware)} would read without it")
 
     def _compare_results(self, reply: Reply, commands: tuple[bytes, ...]) -> None:
-        """Check that the commands of one request were executed together, as far as the client has their results."""
+        """Check that the acknowledged commands of a request executed consecutively, with the results in the reply."""
         held, commands = self._commands[reply.height], commands[: max(1, len(reply.results))]
         first = held.index(commands[0])
         if held[first : first + len(commands)] != commands:
             raise Violation(f"{commands!r} were acknowledged at height {reply.height}, but not executed together")
         if self._results[reply.height][first : first + len(commands)] != reply.results:
-            raise Violation(f"{commands!r} at height {reply.height} have other results than their client received")
+            raise Violation(f"the client received incorrect results for {commands!r} at height {reply.height}")
 
     def _expect_durable(self, height: int) -> None:
         """Check that a quorum holds an acknowledged height on disk, except for members that may be faulty."""
@@ -271,7 +273,7 @@ class Checkers:
     # -- deciding and executing -------------------------------------------------------------------
 
     def executing(self, member: ReplicaIndex, execute: Execute) -> None:
-        """Check a decided position that a member executes: the same on all members, and without a gap."""
+        """Check that all members execute the same batches at a position, and that no position is skipped."""
         position, mine = execute.position, (execute.first_height, execute.refs)
         if execute.certificate is not None:
             if self._watch.lists_signatures(position):
@@ -282,7 +284,7 @@ class Checkers:
         if first is None:
             self._decide(execute)
         elif first != mine:
-            raise Violation(f"n{member} decides {mine} at position {position} where another decided {first}")
+            raise Violation(f"n{member} decides {mine} at position {position}, but another member decided {first}")
         if position <= self._taken_over.get(member, 0):
             return  # the member has installed a snapshot that includes it
         last = self._executing.get(member)
@@ -297,25 +299,25 @@ class Checkers:
             return
         signers = certificate.signers
         if len(signers) < settings.membership.quorum.quorum or len(signers) != len(certificate.signatures):
-            raise Violation(f"n{member} takes {len(signers)} votes for {what}")
+            raise Violation(f"n{member} accepts only {len(signers)} votes for {what}")
         signed = statement_bytes(settings.domain, certificate.statement)
         for signer, signature in zip(signers, certificate.signatures, strict=True):
             if not verify(settings.membership.public_key(signer), signed, signature):
-                raise Violation(f"n{member} takes a vote that n{signer} never gave, for {what}")
+                raise Violation(f"n{member} accepts an invalid signature of n{signer} for {what}")
             # A valid signature is not enough: the signed bytes may omit a field. So compare with what the member
             # signed.
             signed_there = self._signed.get((signer, settings.epoch, certificate.statement.slot))
             if signer not in self.suspects and signed_there != certificate.statement.content:
-                raise Violation(f"n{member} takes a vote of n{signer} for what it never voted for, for {what}")
+                raise Violation(f"n{member} accepts a vote that n{signer} never cast for {what}")
 
     def _prove_checkpoint(self, member: ReplicaIndex, proof: CheckpointCertificate) -> None:
-        """Check a stable checkpoint, after which a member deletes its log or whose snapshot it has installed."""
+        """Check a stable checkpoint that a member relies on to trim its log or to install a snapshot."""
         checkpoint = proof.checkpoint
         what = f"a checkpoint at position {checkpoint.position}"
         if proof.certificate is not None and proof.is_about_its_checkpoint():
             self._prove(member, proof.certificate, what, checkpoint.position)
         elif not self._watch.starts_from(checkpoint):
-            raise Violation(f"n{member} takes {what} without its certificate")
+            raise Violation(f"n{member} accepts {what} without its certificate")
         self.roots(member, checkpoint.height, (checkpoint.state_root, checkpoint.sessions_root))
         self.log_root(member, checkpoint.height, checkpoint.log_root)
 
@@ -332,12 +334,12 @@ class Checkers:
             height = execute.first_height + offset
             known = self._heights.setdefault(height, ref.digest)
             if known != ref.digest:
-                raise Violation(f"two batches stand at height {height}")
+                raise Violation(f"two different batches are decided at height {height}")
             if self._numbered.setdefault((ref.epoch, ref.origin, ref.number), height) != height:
-                raise Violation(f"number {ref.number} of n{ref.origin} takes effect again at height {height}")
+                raise Violation(f"batch number {ref.number} of n{ref.origin} takes effect again at height {height}")
 
     def entered(self, member: ReplicaIndex, settings: ReplicaSettings) -> None:
-        """Note that a member has entered an epoch."""
+        """Record that a member has entered an epoch."""
         self._raise_if(member, self._watch.entered(settings))
 
     def is_member(self, member: ReplicaIndex) -> bool:
@@ -350,13 +352,13 @@ class Checkers:
         return self._watch.changes
 
     def restarted(self, member: ReplicaIndex, taken_over: int = 0) -> None:
-        """Note that a member executes again from its durable state, or from a snapshot that it has installed."""
+        """Record that a member executes again from its durable state, or from a snapshot that it has installed."""
         self._executing.pop(member, None)
         self._reached.pop(member, None)
         self._taken_over[member] = taken_over
 
     def lost_memory(self, member: ReplicaIndex) -> None:
-        """Note that a member has restarted and lost what was not durable."""
+        """Record that a member has restarted and lost its volatile state."""
         self.restarted(member)
         self._appended.pop(member, None)
         self._watch.restarted(member)
@@ -379,19 +381,19 @@ class Checkers:
                 raise Violation(f"a command was executed twice at height {batch.height}")
             self._execute_beside(member, batch, results)
         elif known != commands:
-            raise Violation(f"n{member} executes {commands} at height {batch.height} where another had {known}")
+            raise Violation(f"n{member} executes {commands} at height {batch.height}, but another member had {known}")
         elif self._results[batch.height] != outcome:
-            raise Violation(f"n{member} has other results at height {batch.height} than another")
+            raise Violation(f"n{member} and another member have different results at height {batch.height}")
 
     def _execute_once(self, command: bytes, height: int) -> None:
-        """Check that a command was submitted, executed at one height only, and alone under its sequence number."""
+        """Check that a command was submitted, executes only once, and shares its sequence number with no other."""
         if command not in self._submitted:
             raise Violation(f"{command!r} was executed, but never submitted")
         earlier = self._height_of.setdefault(command, height)
         if earlier != height:
             raise Violation(f"{command!r} was executed at heights {earlier} and {height}")
         if command in self._refused:
-            raise Violation(f"{command!r} is executed at height {height}, but was refused for good")
+            raise Violation(f"{command!r} is executed at height {height}, but was permanently refused")
         place = self._submitted[command]
         if place is not None:
             other = self._executed.setdefault(place, command)
@@ -405,23 +407,23 @@ class Checkers:
         if batch.height <= self.reference.height:
             raise Violation(f"n{member} executes height {batch.height} after {self.reference.height}")
         if self.reference.execute(batch) != results:
-            raise Violation(f"n{member} has other results at height {batch.height} than another run of the same log")
+            raise Violation(f"n{member} and the reference machine have different results at height {batch.height}")
         if batch.group is not None and (evidence := batch.group.evidence) is not None and self._settings is not None:
             if self._settings.membership.index(evidence.member) not in {*self.suspects, *self.rolled_back}:
-                raise Violation(f"the application gets evidence against {evidence.member}, which is correct")
+                raise Violation(f"the application receives evidence against {evidence.member}, which is correct")
             if (
                 sum((each.member, each.epoch) == (evidence.member, evidence.epoch) for each in self.reference.evidence)
                 > 1
             ):
-                raise Violation(f"the application gets evidence against {evidence.member} twice in one epoch")
+                raise Violation(f"the application receives evidence against {evidence.member} twice in one epoch")
 
     def roots(self, member: ReplicaIndex, height: int, roots: tuple[bytes, bytes]) -> None:
         """Compare the roots after a height with those of other members and of the reference machine."""
         first = self._roots.setdefault(height, roots)
         if first != roots:
-            raise Violation(f"n{member} has other roots at height {height} than another")
+            raise Violation(f"n{member} and another member have different roots at height {height}")
         if self.reference is not None and self.reference.root_at(height) != roots[0]:
-            raise Violation(f"n{member} has another state at height {height} than another run of the same log")
+            raise Violation(f"n{member} and the reference machine have different states at height {height}")
 
     def roots_at_position(self, member: ReplicaIndex, position: int, roots: tuple[bytes, bytes]) -> None:
         """Compare the roots that a member reports for a checkpoint."""
@@ -438,16 +440,16 @@ class Checkers:
                 raise Violation(f"n{member} is at height {height}, but no member has executed {top}")
             chain = self._log_roots[top] = extend_log_root(chain, top, self._heights[top])
         if height and self._log_roots[height] != root:
-            raise Violation(f"n{member} has another log root at height {height}")
+            raise Violation(f"n{member} has an incorrect log root at height {height}")
 
     # -- signing and sending ----------------------------------------------------------------------
 
     def signs(self, member: ReplicaIndex, statement: Statement, epoch: int = 0) -> None:
-        """Check that a member never signs two contents for one slot, even after a restart."""
+        """Check that a member never signs conflicting statements for one slot, even after a restart."""
         first = self._signed.setdefault((member, epoch, statement.slot), statement.content)
         # An application may request several changes in an epoch, and their statements name no height.
         if first != statement.content and statement.kind != REQUEST_KIND:
-            raise Violation(f"n{member} signs two contents for {statement.slot}")
+            raise Violation(f"n{member} signs conflicting statements for {statement.slot}")
         self._raise_if(member, self._watch.signs(member, statement, epoch))
 
     def reported(self, member: ReplicaIndex, report: Report) -> None:
@@ -458,14 +460,14 @@ class Checkers:
             self._raise_if(member, self._watch.hands_over(report.transition, self._verify))
         self._raise_if(member, bad_report(report, self.suspects))
 
-    # -- what is on disk --------------------------------------------------------------------------
+    # -- durability --------------------------------------------------------------------------------
 
     def body_appended(self, member: ReplicaIndex, digest: bytes, index: int) -> None:
-        """Note that a member has appended a batch body to its log."""
+        """Record that a member has appended a batch body to its log."""
         self._appended.setdefault(member, []).append((index, digest))
 
     def durable(self, member: ReplicaIndex, index: int) -> None:
-        """Note up to which index a member's log is durable."""
+        """Record up to which index a member's log is durable."""
         appended = self._appended.get(member)
         if appended:
             for at, digest in appended:
@@ -474,14 +476,14 @@ class Checkers:
             self._appended[member] = [(at, digest) for at, digest in appended if at > index]
 
     def recorded(self, node: WatchedMember) -> None:
-        """Note that all decisions and records of a member are durable."""
+        """Record that all decisions and records of a member are durable."""
         replica = node.replica
         stable = replica.checkpoints.stable.position
         self._recorded[node.index] = (replica.settings.epoch, replica.commits.position, stable)
         self._watch.recorded(node)
 
     def _begins(self, node: WatchedMember) -> None:
-        """Check that a member starts from at least the state that was durable, or that it has installed."""
+        """Check that a restart or snapshot installation does not move a member back before its durable state."""
         if self._bounds is not None:
             self._bounds.begins(node)
         replica = node.replica
@@ -496,14 +498,14 @@ class Checkers:
             self._raise_if(node.index, self._watch.begins(node))
 
     def bodies_found(self, member: ReplicaIndex, digests: Iterable[bytes]) -> None:
-        """Note exactly which batch bodies a member finds on its disk when it starts."""
+        """Record exactly which batch bodies a member finds on its disk when it starts."""
         for digest in self._bodies:
             self._bodies[digest] &= ~(1 << member)
         for digest in digests:
             self.body_held(member, digest)
 
     def state_saved(self, member: ReplicaIndex, height: int) -> None:
-        """Note that a snapshot is on a member's disk."""
+        """Record that a snapshot is on a member's disk."""
         self._saved[member] = max(height, self._saved.get(member, 0))
 
     def state_found(self, member: ReplicaIndex, height: int) -> None:
@@ -514,7 +516,7 @@ class Checkers:
         self._saved[member] = height
 
     def body_held(self, member: ReplicaIndex, digest: bytes) -> None:
-        """Note that a batch body is on a member's disk."""
+        """Record that a batch body is on a member's disk."""
         self._bodies[digest] = self._bodies.get(digest, 0) | 1 << member
 
     # -- after each step --------------------------------------------------------------------------
@@ -538,7 +540,9 @@ class Checkers:
                 raise Violation(f"n{member} goes back from {before} to {now}")
         is_ahead = height > commits.height and height != node.application.unreported_snapshot
         if is_ahead or not commits.executed <= commits.executing <= position:
-            raise Violation(f"n{member} has executed what is not decided: height {height} of {commits.height}")
+            raise Violation(
+                f"n{member} has executed undecided batches: height {height}, decided up to {commits.height}"
+            )
         if not node.disk_damaged:
             problem = self._watch.stepped(node)
             if problem is not None:

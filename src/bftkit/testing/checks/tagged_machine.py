@@ -1,4 +1,4 @@
-"""Commands that are unique in a run, and a state machine that takes them.
+"""Tags that make commands unique within a run, and a state machine wrapper that strips them.
 
 Checkers must distinguish commands of any user's state machine, so each simulated command starts with a unique tag,
 which is removed before the machine receives it.
@@ -15,16 +15,16 @@ from bftkit.app.execution.user_code import CommandRunner
 from bftkit.errors import ApplicationError
 
 TAG_BYTES = 8
-"""Length of the tag in front of each command and query, which makes them unique."""
+"""Length in bytes of the prefix that makes each command and query unique."""
 
 
 def tagged(number: int, command: bytes) -> bytes:
-    """Return a command or a query with its tag in front."""
+    """Return a command or query prefixed with its tag."""
     return number.to_bytes(TAG_BYTES, "big") + command
 
 
 class TaggedMachine:
-    """Executes commands without their tags on another state machine."""
+    """Wraps a state machine, and strips the tag from each command before executing it."""
 
     def __init__(self, machine: StateMachine, *, must_answer: bool = False) -> None:
         self.__wrapped__: StateMachine = machine
@@ -63,9 +63,13 @@ class TaggedMachine:
 
 
 def own_answer(machine: StateMachine, question: bytes, *, must_answer: bool) -> bytes:
-    """Return a state machine's own answer to a query.
+    """Return the wrapped state machine's answer to a query.
 
-    It is empty if the machine takes no queries, and names the exception if the machine may refuse the query.
+    Unless `must_answer` is set, a machine without a `query` method gives an empty answer, and a failed query gives the
+    name of its exception.
+
+    Raises:
+        ApplicationError: If the query fails and `must_answer` is set.
     """
     if not must_answer and not hasattr(machine, "query"):
         return b""

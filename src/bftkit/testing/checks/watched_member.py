@@ -1,4 +1,4 @@
-"""What the checks may read of a member. The simulator provides it; no check imports the simulator."""
+"""The interface through which checks inspect a member, so that they need not import the simulator."""
 
 from collections.abc import Collection
 from typing import Protocol
@@ -13,11 +13,11 @@ from bftkit.testing.faults.disk import SimulatedDisk
 
 class _ApplyLoop(Protocol):
     unreported_snapshot: int | None
-    """The height of a certified snapshot that it has installed, until it reports that to the replica."""
+    """Height of an installed snapshot that has not yet been reported to the replica."""
 
     @property
     def busy(self) -> bool:
-        """Whether it has work."""
+        """Whether any job is queued or running."""
 
     @property
     def kept(self) -> Collection[int]:
@@ -25,7 +25,7 @@ class _ApplyLoop(Protocol):
 
 
 class WatchedMember(Protocol):
-    """One running member. The checks change nothing in it."""
+    """A read-only view of a running member."""
 
     index: ReplicaIndex
     replica: Replica
@@ -34,10 +34,10 @@ class WatchedMember(Protocol):
     member: MemberMachine
     disk: SimulatedDisk
     disk_damaged: bool
-    """Whether its disk may have lost or changed what was durable."""
+    """Whether the disk may have lost or corrupted durable data."""
     trimmed_below: int
-    """The index below which it has trimmed its log."""
+    """Index below which the log was last trimmed."""
 
     @property
     def application(self) -> _ApplyLoop:
-        """What executes its decided batches."""
+        """The apply loop that executes the member's decided batches."""

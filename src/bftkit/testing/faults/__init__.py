@@ -1,1 +1,5 @@
-"""Plans and injects the faults of a simulated run: crashes, damaged disks, lost messages, adversarial event order."""
+"""Plan and inject the faults of a simulated run.
+
+This package owns fault profiles, seeded random choices, the simulated disk, and the injection of crashes, link faults
+and reconfigurations. Start with `profile.py`, which lists every kind of fault.
+"""

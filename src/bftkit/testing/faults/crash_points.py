@@ -19,11 +19,11 @@ class CrashPlan:
     def __init__(self, hits: Tally[str]) -> None:
         self._hits = hits
         self.in_recovery: list[int] = []
-        """For each of the next starts, the number of disk operations after which it crashes."""
+        """Number of disk operations before the crash, for each upcoming start in reverse order."""
         self._recovery_fault: Fault | None = None
-        """The fault behind these crashes: it decides what is left on disk, and the downtime."""
+        """The fault that causes the crashes during recovery. It determines the crash mode and the downtime."""
         self.fault: Fault | None = None
-        """The fault behind the current crash; None if it was not planned."""
+        """The fault that caused the current crash; None if the crash was unplanned."""
         self.counts_outputs: bool = False
         """Whether `performing` must be called before each output."""
         self._outputs_left = -1
@@ -44,16 +44,16 @@ class CrashPlan:
         self.fault = fault
 
     def during_recovery(self, operations: list[int], fault: Fault) -> None:
-        """Crash in each of the next starts, from the last number to the first, after so many disk operations."""
+        """Plan one crash per upcoming start. `operations` lists the disk operations before each, in reverse order."""
         self.in_recovery, self._recovery_fault = operations, fault
 
     def starting(self, disk: SimulatedDisk) -> None:
-        """Let the disk crash the member if that is planned for this start."""
+        """Arm the disk to crash the member if a crash is planned for this start."""
         if self.in_recovery:
             disk.crash_after(self.in_recovery.pop(), lambda: self.happens("crashes_in_recovery", self._recovery_fault))
 
     def after_outputs(self, count: int, fault: Fault) -> None:
-        """Crash after `count` more outputs, unless this incarnation ends before."""
+        """Crash after `count` more outputs, unless this incarnation ends first."""
         self._outputs_left, self._at_output, self.counts_outputs = count, fault, True
 
     def arm(self, failpoint: str, hits: int, fault: Fault | None) -> None:
@@ -69,7 +69,7 @@ class CrashPlan:
                 self._armed[failpoint] = (hits - 1, fault)
                 return
             self.happens(FAILPOINT_HIT + failpoint, fault)
-            raise SimulatedCrash(f"at the failpoint {failpoint}")
+            raise SimulatedCrash(f"simulated crash at the failpoint {failpoint}")
 
     def performing(self) -> None:
         """Count an output that is about to be performed. Raises SimulatedCrash if the crash is planned before it."""
@@ -78,10 +78,10 @@ class CrashPlan:
             if self._outputs_left < 0:
                 fault, self._at_output, self.counts_outputs = self._at_output, None, False
                 self.happens("crashes_at_output", fault)
-                raise SimulatedCrash("in the middle of a step's outputs")
+                raise SimulatedCrash("simulated crash between two outputs of a step")
 
     def crashed(self) -> None:
-        """Cancel what was planned for the incarnation that has ended."""
+        """Cancel the crash that was planned for the incarnation that just ended."""
         self._at_output, self.counts_outputs = None, False
         self.fault = None
 

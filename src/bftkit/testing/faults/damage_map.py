@@ -1,12 +1,12 @@
-"""Which files may be damaged in a run, decided before it starts, so that the run can check what must survive.
+"""Decide before a run which files may be damaged, so that the checkers know what must survive.
 
-If anything could be damaged anywhere, a group that lost its last copy of something could stop legitimately, and a
-checker that tolerates that would miss real bugs.
+With unrestricted damage, a group could lose the last copy of some data and halt legitimately. A checker that tolerated
+such halts would miss real bugs.
 
-A log records what its member signed, and no other member has a copy. A member with a damaged log refuses to start, or
-may have forgotten a vote, unless the damage hit only batch bodies. It counts as faulty, so no more members may lose
-their log than the engine tolerates. Snapshots are different: a member that loses one can use an older one and what its
-peers know.
+A log records what its member signed, and no other member has a copy. Unless the damage affects only batch bodies, a
+member with a damaged log refuses to start or may have forgotten a vote. It therefore counts towards the number of
+faults that the engine tolerates. Snapshots are different: a member that loses one can recover from an older snapshot
+and from its peers.
 """
 
 from collections.abc import Iterable, Sequence
@@ -19,7 +19,7 @@ from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY
 
 
 class Spare(Enum):
-    """What damage must leave intact."""
+    """The data that disk damage must leave intact."""
 
     QUORUM = "quorum"
     """Everything on all members except the victims. The group must stay live."""
@@ -29,14 +29,14 @@ class Spare(Enum):
     The group must stay live, unless more members halt than may be faulty.
     """
     NOTHING = "nothing"
-    """Nothing. If some member is Byzantine, the logs of all members except the victims.
+    """Any file may be damaged, except that only victims may lose their logs if a member is Byzantine.
 
     Members may halt, but must not diverge.
     """
 
 
 class FaultAtlas:
-    """Which member may lose which files in one run."""
+    """Determines which files each member may lose in one run."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class FaultAtlas:
         spare: Spare = Spare.COPY,
         faulty: Iterable[ReplicaIndex] = (),
     ) -> None:
-        """Draw the victims from `members`, at most `budget` of them.
+        """Choose up to `budget` victims at random.
 
         Members in `faulty` are faulty for another reason, such as Byzantine ones. They count against the budget and may
         lose any file, as no guarantee depends on them.
@@ -62,17 +62,17 @@ class FaultAtlas:
         """Members that may lose any file, and so forget what they signed."""
         spared = room < len(order) and spare is not Spare.NOTHING
         self.keeper: ReplicaIndex | None = order[room] if spared else None
-        """The member that never loses anything; None if there is none."""
+        """A member whose disk is never damaged, or None."""
         self._unrestricted = {*lost, *self.victims}
 
     def may_damage(self, member: ReplicaIndex, path: str) -> bool:
-        """Return whether a member's file may be damaged, or be read from the wrong place."""
+        """Return whether a member's file may be corrupted or have its I/O misdirected."""
         if member in self._unrestricted:
             return True
         return self._spare is not Spare.QUORUM and member != self.keeper and not is_irreplaceable(path)
 
     def damageable(self, member: ReplicaIndex, paths: Iterable[str]) -> list[str]:
-        """Return those of a member's files that may be damaged, sorted."""
+        """Return the sorted subset of `paths` that may be damaged on a member's disk."""
         return sorted(path for path in paths if self.may_damage(member, path))
 
     def choose(self, disks: Sequence[Iterable[str]], random: Random) -> tuple[ReplicaIndex, str] | None:
@@ -89,5 +89,5 @@ class FaultAtlas:
 
 
 def is_irreplaceable(path: str) -> bool:
-    """Return whether no other member has a copy of this file. That is so for all files except snapshots and state."""
+    """Return whether a file cannot be restored from peers. Only snapshots and state can be restored."""
     return not path.startswith((f"{SNAPSHOT_DIRECTORY}/", f"{STATE_DIRECTORY}/"))

@@ -1,4 +1,4 @@
-"""The database of a typed state on a simulated disk: a loss of power takes the last commits, and blobs can rot."""
+"""The typed state's database on a simulated disk, subject to power loss and bit rot."""
 
 from collections.abc import Callable, Iterable, Mapping
 from random import Random
@@ -7,18 +7,18 @@ from bftkit.errors import StorageFull
 from bftkit.protocol.state.database import MemoryDatabase
 
 _Undo = tuple[dict[int, bytes | None], dict[bytes, bool]]
-"""What one commit has changed, as it was before: blobs and keys."""
+"""Undo record of one commit: the previous values of the blobs and keys that it changed."""
 
 
 class DatabaseOnDisk(MemoryDatabase):
-    """The content of a database, and which of its commits are not durable."""
+    """The content of a database, with undo records for the commits that are not yet durable."""
 
     def __init__(self) -> None:
         super().__init__()
         self._unsynced: list[_Undo] = []
 
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
-        """Commit, and remember how to undo that."""
+        """Commit the changes and store an undo record."""
         removed = list(removed)
         self._unsynced.append(({number: self.blobs.get(number) for number in (*blobs, *removed)}, self._keys_at_commit))
         super().commit(blobs, removed)
@@ -28,7 +28,10 @@ class DatabaseOnDisk(MemoryDatabase):
         self._unsynced.clear()
 
     def lose_power(self, random: Random | None) -> bool:
-        """Undo some of the commits that are not durable, or without `random` all; return whether there were any."""
+        """Undo a random suffix of the unsynced commits, and return whether any commit was unsynced.
+
+        If `random` is None, all unsynced commits are undone.
+        """
         had_unsynced = bool(self._unsynced)
         kept = 0 if random is None else random.randint(0, len(self._unsynced))
         for blobs, keys in reversed(self._unsynced[kept:]):
@@ -39,7 +42,7 @@ class DatabaseOnDisk(MemoryDatabase):
         return had_unsynced
 
     def rot(self, random: Random) -> None:
-        """Flip a bit of a blob, lose one, or lose all."""
+        """Flip a bit in one blob, delete one blob, or delete all blobs."""
         self.sync()
         number, kind = random.choice(sorted(self.blobs)), random.random()
         if kind < 0.6:
@@ -53,7 +56,7 @@ class DatabaseOnDisk(MemoryDatabase):
 
 
 class SimulatedDatabase:
-    """An open database of a `SimulatedDisk`. Commits and syncs are operations of the disk, and meet its faults."""
+    """An open database on a `SimulatedDisk`. Commits and syncs are subject to the disk's faults."""
 
     def __init__(self, content: DatabaseOnDisk, before: Callable[[str], None], after: Callable[[str], None]) -> None:
         """`before` and `after` are called with the name of each operation."""

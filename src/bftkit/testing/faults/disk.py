@@ -1,9 +1,9 @@
-"""A simulated disk that loses, tears, reorders, misplaces and corrupts writes, runs full and gets slow.
+"""A simulated disk that loses, tears, reorders, misdirects and corrupts writes, fills up and slows down.
 
-Written data reads back at once, as from a page cache. A seeded random source decides what a crash leaves of unsynced
-writes. A *hook* is called around each operation and may raise `SimulatedCrash`; after that the disk refuses all
-operations until `SimulatedDisk.crash` has decided what is left. Operations take no time: `SimulatedDisk.latency_us`
-adds up what they would have taken.
+Written data is readable immediately, as from a page cache. A seeded random generator decides which unsynced writes
+survive a crash. A *hook* is called around each operation and may raise `SimulatedCrash`; after that the disk refuses
+all operations until `SimulatedDisk.crash` is called. Operations take no time: `SimulatedDisk.latency_us` accumulates
+the time they would have taken.
 """
 
 import builtins
@@ -30,21 +30,22 @@ Hook = Callable[[str, str], None]
 """Called with the name of an operation and the path; may raise."""
 
 Then = Callable[[], None]
-"""Called when a planned fault strikes. Many never do."""
+"""Callback for when a planned fault occurs. It is never called if no operation triggers the fault."""
 
 
 class SimulatedDisk:
     """A `Storage` with methods that inject faults.
 
-    At once: `crash`, `overwrite`, `flip_bit`. On a later operation: `crash_after`, `fail`, `short_write`,
-    `misdirect_read`, `misdirect_write`, `before`, `after`. For a while: `fill` until `make_room`, and `slow`.
+    `crash`, `overwrite` and `flip_bit` take effect immediately. `crash_after`, `fail`, `short_write`, `misdirect_read`,
+    `misdirect_write` and the hooks `before` and `after` affect later operations. `fill` and `slow` stay in effect until
+    they are cancelled.
     """
 
     def __init__(self, stream: Random) -> None:
         self._random = stream
         self._tree = DirectoryTree()
         self.databases: dict[str, DatabaseOnDisk] = {}
-        """Databases by path. Their names are durable at once, and they take no space."""
+        """Databases by path. Their names are durable immediately, and they take no space."""
         self._locked: set[str] = set()
         self._faults = DiskFaults()
         self._crash_countdown = -1
@@ -54,22 +55,22 @@ class SimulatedDisk:
         self._before: Hook | None = None
         self._after: Hook | None = None
         self.generation: int = 0
-        """Number of crashes so far. File handles from before the last one are refused."""
+        """Number of crashes so far. File handles opened before the latest crash are invalid."""
         self.operations: int = 0
         """Number of operations so far, for choosing crash points."""
         self.watched: bool = False
         """Whether a fault or hook may affect the next operation.
 
-        The only check that operations make in a run without faults.
+        While this flag is False, operations skip all other fault checks.
         """
         self.misdirected: int = 0
         """Number of operations that were misdirected."""
         self.latency_us: int = 0
-        """How long the operations since the last `take_latency_us` took."""
+        """Total latency of the operations since the last call of `take_latency_us`."""
         self.failed: bool = False
-        """Whether an injected error has struck since the last crash."""
+        """Whether an injected error has occurred since the last crash."""
         self.capacity_bytes: int | None = None
-        """Size limit of all files together; None for no limit. A full disk also refuses new files."""
+        """Maximum total size of all files; None for no limit. A full disk also refuses new files."""
 
     # The Storage protocol.
 
@@ -106,18 +107,18 @@ class SimulatedDisk:
         return self._tree.list(directory)
 
     def exists(self, path: str) -> bool:
-        """Return whether a file or directory has this name."""
+        """Return whether a file or directory exists at `path`."""
         self.enter("exists", path)
         return self._tree.exists(path)
 
     def rename(self, source: str, destination: str) -> None:
-        """Give a file another name in the same directory."""
+        """Rename a file within its directory."""
         self.enter("rename", source)
         self._tree.rename(source, destination)
         self.done("rename", source)
 
     def remove(self, path: str) -> None:
-        """Remove a file's name."""
+        """Unlink a file."""
         self.enter("remove", path)
         self._tree.remove(path)
         self.done("remove", path)
@@ -131,7 +132,7 @@ class SimulatedDisk:
         self.done("make_directory", path)
 
     def sync_directory(self, path: str) -> None:
-        """Make the names in a directory durable."""
+        """Make the entries of a directory durable."""
         self.enter("sync_directory", path)
         self._tree.sync(path)
         self.done("sync_directory", path)
@@ -168,7 +169,7 @@ class SimulatedDisk:
         self.done("remove_database", path)
 
     def random_bytes(self, count: int) -> bytes:
-        """Return bytes from the disk's random source."""
+        """Return bytes from the disk's random generator."""
         return self._random.randbytes(count)
 
     def copy(self, stream: Random) -> "SimulatedDisk":
@@ -177,14 +178,14 @@ class SimulatedDisk:
         other._tree, other.databases = deepcopy((self._tree, self.databases))
         return other
 
-    # Faults that happen at once.
+    # Immediate faults.
 
     def crash(self, mode: CrashMode = CrashMode.NOTHING, random: Random | None = None) -> bool:
-        """Lose what this mode loses, and be ready for a restart; return whether there was anything to lose.
+        """Simulate a crash and prepare for a restart; return whether unsynced data was at risk.
 
-        Names that no `sync_directory` covered are lost as well: all of them, some of the last ones, or (REORDERED) any.
-        Pass `random` to make the result independent of earlier draws from the disk's own source. Pending errors are
-        cancelled; misdirected operations and slowness belong to the disk and persist.
+        `mode` determines which unsynced writes and directory entries survive. Pass `random` to make the result
+        independent of earlier draws from the disk's own generator. Pending errors are cancelled. Misdirection and
+        latency are hardware faults, so they persist.
         """
         unsynced = mode is not CrashMode.KILL and self._tree.crash(mode, random or self._random)
         for database in self.databases.values():
@@ -204,7 +205,7 @@ class SimulatedDisk:
         """Replace bytes of a file directly on disk, as silent corruption does."""
         file = self._tree.require(path)
         if offset + len(data) > len(file.content):
-            raise StorageError(f"{path!r} is shorter than what is to be overwritten", path)
+            raise StorageError(f"cannot overwrite {len(data)} bytes at offset {offset}: {path!r} is too short", path)
         file.content[offset : offset + len(data)] = data
 
     def flip_bit(
@@ -218,7 +219,7 @@ class SimulatedDisk:
         file = self._tree.require(path)
         content = file.content
         if not content:
-            raise StorageError(f"{path!r} is empty", path)
+            raise StorageError(f"cannot flip a bit: {path!r} is empty", path)
         at = random.randrange(len(content)) if offset is None else offset
         content[at] ^= 1 << random.randrange(8)
         if then is not None:
@@ -226,7 +227,8 @@ class SimulatedDisk:
             self.watched = True
         return at
 
-    # Faults of later operations. Each hits any path, or those that contain `path`; `then` is called each time.
+    # Faults in later operations. `path` restricts a fault to paths that contain it; `then` is called on each
+    # occurrence.
 
     def crash_after(self, operations: int, then: Then | None = None) -> None:
         """Raise `SimulatedCrash` after this many more operations."""
@@ -234,17 +236,17 @@ class SimulatedDisk:
         self.watched = True
 
     def fail(self, operation: str, count: int = 1, path: str | None = None, *, then: Then | None = None) -> None:
-        """Let the next `count` calls of an operation fail.
+        """Make the next `count` calls of an operation fail.
 
-        A failing "sync" marks the pages clean, as Linux does: they read back, the next sync succeeds, and only a power
-        loss shows that they never reached the disk.
+        A failing "sync" marks the pages clean, as Linux does: they remain readable, the next sync succeeds, and only a
+        power loss shows that they never reached the disk.
         """
         self._expect(operation, Mishap.ERROR, count, path, then=then)
 
     def short_write(
         self, count: int = 1, path: str | None = None, random: Random | None = None, *, then: Then | None = None
     ) -> None:
-        """Let the next `count` writes fail after a part of the data was written."""
+        """Make the next `count` writes fail after writing only part of their data."""
         self._expect("write", Mishap.SHORT, count, path, random, then=then)
 
     def misdirect_read(
@@ -256,10 +258,10 @@ class SimulatedDisk:
         random: Random | None = None,
         then: Then | None = None,
     ) -> None:
-        """Let the next `count` reads return data from another place, for one sector or all of it.
+        """Make the next `count` reads return data from the wrong location, entirely or for one sector.
 
-        `place` is a path and an offset; without it, a random place of sufficient length is chosen. If there is none,
-        the read succeeds and the next one is tried.
+        `place` is the path and offset to read instead; by default it is chosen at random. If no location is large
+        enough, the read succeeds and the fault applies to the next read.
         """
         self._expect("read", Mishap.MISDIRECTED, count, path, random, place, then)
 
@@ -272,9 +274,10 @@ class SimulatedDisk:
         random: Random | None = None,
         then: Then | None = None,
     ) -> None:
-        """Let the next `count` writes, or one sector of each, overwrite another place; their own place reads as zeros.
+        """Make the next `count` writes go to the wrong location, entirely or for one sector.
 
-        The place is chosen as by `misdirect_read`. The damage is visible at once and durable.
+        The location is chosen as in `misdirect_read`, and the intended location reads as zeros. The damage is
+        immediately visible and durable.
         """
         self._expect("write", Mishap.MISDIRECTED, count, path, random, place, then)
 
@@ -303,10 +306,10 @@ class SimulatedDisk:
         self._dead = self.watched = True
         raise SimulatedCrash(reason)
 
-    # Faults that last.
+    # Ongoing faults.
 
     def slow(self, operation: str, latency_us: int, path: str | None = None) -> None:
-        """Let each call of an operation add `latency_us` from now on; 0 ends it."""
+        """Add `latency_us` to every later call of an operation; 0 removes the latency."""
         self._faults.slow(operation, path, latency_us)
         self.watched = True
 
@@ -325,13 +328,13 @@ class SimulatedDisk:
         self.capacity_bytes = None
 
     def end_faults(self) -> None:
-        """End lasting faults and cancel pending ones."""
+        """End ongoing faults and cancel pending faults."""
         self._faults.clear()
         self._crash_countdown = -1
         self.capacity_bytes = None
 
     def used_bytes(self) -> int:
-        """Return the length of all files together."""
+        """Return the total size of all files in bytes."""
         return sum(len(file.content) for file in self._tree.files.values())
 
     def contents(self) -> dict[str, bytes]:
@@ -340,7 +343,7 @@ class SimulatedDisk:
 
     @property
     def paths(self) -> tuple[str, ...]:
-        """Return the names of all files, in no particular order. Counts as no operation."""
+        """The paths of all files, in no particular order. Reading this property is not a disk operation."""
         return tuple(self._tree.files)
 
     # Shared with the handles.
@@ -360,7 +363,7 @@ class SimulatedDisk:
                 self._dead = True
                 if self._at_crash is not None:
                     self._at_crash()
-                raise SimulatedCrash(f"before {operation} of {path!r}")
+                raise SimulatedCrash(f"simulated crash before {operation} of {path!r}")
         if self._before is not None:
             self._call(self._before, operation, path)
         if self._faults:
@@ -390,7 +393,7 @@ class SimulatedDisk:
             raise StorageError(f"cannot {operation} {path!r}: injected I/O error", path)
 
     def written(self, path: str, file: FileOnDisk, start: int) -> None:
-        """Apply lack of space and pending faults to a write that begins at `start` of the file."""
+        """Apply the capacity limit and pending faults to a write that began at offset `start`."""
         content = file.content
         if self.capacity_bytes is not None:
             excess = self.used_bytes() - self.capacity_bytes
@@ -404,7 +407,7 @@ class SimulatedDisk:
             del content[short.random.randrange(start, len(content)) :]
             self.failed = True
             short.happens()
-            raise StorageError(f"cannot write {path!r}: injected I/O error after a part of it", path)
+            raise StorageError(f"cannot write {path!r}: injected I/O error after a partial write", path)
         if (astray := self._misdirect("write", path, start, len(content) - start)) is not None:
             intended = slice(astray.begin, astray.begin + astray.length)
             data, content[intended] = content[intended], bytes(astray.length)
@@ -437,7 +440,7 @@ class SimulatedDisk:
         self.watched = True
 
     def _misdirect(self, operation: str, path: str, begin: int, length: int) -> Misdirection | None:
-        """Return where an operation goes instead, if such a fault is pending and there is a place for it."""
+        """Return the target of a pending misdirection, or None if none is pending or no location fits."""
         pending = self._faults.take(operation, path, Mishap.MISDIRECTED)
         if pending is None:
             return None
@@ -450,7 +453,7 @@ class SimulatedDisk:
         return chosen
 
     def _require_room(self, path: str) -> None:
-        """Refuse to create a name on a full disk: its directory entry would need a block."""
+        """Raise StorageFull if the disk is full, because a new directory entry needs a block."""
         if self.capacity_bytes is not None and self.used_bytes() >= self.capacity_bytes:
             self._refuse(f"cannot create {path!r}: no space left", path)
 
@@ -502,7 +505,7 @@ class SimulatedFile:
             raise
 
     def truncate(self, size: int) -> None:
-        """Cut the file to `size` bytes."""
+        """Truncate the file to `size` bytes."""
         self._enter("truncate")
         self._file.truncate(size)
         self._disk.done("truncate", self._path)
@@ -516,5 +519,5 @@ class SimulatedFile:
             raise SimulatedCrash("this handle was opened before a crash")
         self._disk.enter(operation, self._path)
         if self._poisoned or self._closed:
-            reason = "an earlier sync of it failed" if self._poisoned else "it is closed"
+            reason = "an earlier sync failed" if self._poisoned else "the file is closed"
             raise StorageError(f"cannot use {self._path!r}: {reason}", self._path)

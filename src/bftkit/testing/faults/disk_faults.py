@@ -1,4 +1,4 @@
-"""Pending faults of a simulated disk's operations, and the choice of where a misdirected one ends up."""
+"""Pending faults of a simulated disk, and target selection for misdirected I/O."""
 
 from collections.abc import Callable, Mapping
 from enum import Enum
@@ -14,38 +14,38 @@ Place = tuple[str, int]
 
 
 class Mishap(Enum):
-    """What happens to an operation."""
+    """The ways in which a disk operation can fail."""
 
     ERROR = "error"
-    """It fails without effect."""
+    """The operation fails and has no effect."""
     SHORT = "short"
-    """A write fails after a part of the data was written."""
+    """A write fails after writing part of its data."""
     MISDIRECTED = "misdirected"
-    """It reads or writes another place, and reports success."""
+    """The operation accesses the wrong location and reports success."""
 
 
 class Pending(msgspec.Struct, frozen=True):
-    """A fault that waits for its operation."""
+    """A fault that will affect the next matching operation."""
 
     operation: str
     mishap: Mishap
     part: str | None
-    """A part of the path that the fault applies to; None for any path."""
+    """Substring that the path must contain; None matches any path."""
     random: Random
-    """Decides what depends on the size of the operation."""
+    """Random generator for details that depend on the operation's size."""
     place: Place | None = None
-    """Where a misdirected operation ends up; None to draw a place."""
+    """Target of a misdirected operation; None chooses one at random."""
     then: Callable[[], None] | None = None
-    """Called when the fault strikes."""
+    """Called when the fault occurs."""
 
     def happens(self) -> None:
-        """Call `then`."""
+        """Report that the fault occurred by calling `then`, if set."""
         if self.then is not None:
             self.then()
 
 
 class FlippedBit(NamedTuple):
-    """A flipped bit that was not read yet."""
+    """A flipped bit that has not been read yet."""
 
     file: FileOnDisk
     offset: int
@@ -67,7 +67,7 @@ class DiskFaults:
         self._pending: list[Pending] = []
         self._slow: list[tuple[str, str | None, int]] = []
         self.flipped: list[FlippedBit] = []
-        """Flipped bits that were not read yet. They persist across crashes and `clear`."""
+        """Flipped bits that have not been read yet. They persist across crashes and `clear`."""
 
     def __bool__(self) -> bool:
         return bool(self._pending or self._slow or self.flipped)
@@ -77,7 +77,7 @@ class DiskFaults:
         self._pending += [pending] * count
 
     def take(self, operation: str, path: str, mishap: Mishap) -> Pending | None:
-        """Remove and return the first fault of this kind for such an operation, or None."""
+        """Remove and return the first matching fault, or return None."""
         for position, pending in enumerate(self._pending):
             if pending.operation == operation and pending.mishap is mishap and _fits(pending.part, path):
                 del self._pending[position]
@@ -97,7 +97,7 @@ class DiskFaults:
         self._pending.insert(0, pending)
 
     def slow(self, operation: str, part: str | None, latency_us: int) -> None:
-        """Let an operation take `latency_us` from now on; 0 ends it."""
+        """Add `latency_us` to every later call of an operation; 0 removes the latency."""
         self._slow = [entry for entry in self._slow if entry[:2] != (operation, part)]
         if latency_us:
             self._slow.append((operation, part, latency_us))
@@ -120,22 +120,22 @@ class DiskFaults:
 
 
 class Misdirection(NamedTuple):
-    """Which bytes of an operation are misdirected, and to where."""
+    """The byte range of an operation that is misdirected, and its target."""
 
     begin: int
     """Offset of the first misdirected byte in the intended file."""
     length: int
     path: str
     offset: int
-    """Offset of the place that is used instead."""
+    """Offset in the file that is accessed instead."""
 
 
 def misdirect(
     files: Mapping[str, FileOnDisk], path: str, begin: int, length: int, pending: Pending
 ) -> Misdirection | None:
-    """Choose another place for an operation or for one of its sectors; None if there is none.
+    """Choose a wrong location for an operation or one of its sectors; return None if no location fits.
 
-    Disks misplace whole sectors, so the other place has the same offset within its sector.
+    Disks misdirect whole sectors, so the offset within the sector is preserved.
     """
     if pending.place is not None:
         other, offset = pending.place

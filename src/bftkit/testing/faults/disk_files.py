@@ -1,4 +1,4 @@
-"""Content of a simulated disk: files with their unsynced writes, directory entries, and what a crash leaves of both."""
+"""The files and directories of a simulated disk, and the effect of a crash on their unsynced changes."""
 
 import builtins
 from collections.abc import Callable, Sequence
@@ -17,53 +17,56 @@ SECTOR_BYTES = 512
 
 
 class SimulatedCrash(BaseException):
-    """The machine loses power now. A `BaseException`, so that no `except Exception` in a state machine can catch it."""
+    """Raised when a simulated machine loses power.
+
+    It derives from `BaseException` so that `except Exception` in a state machine cannot catch it.
+    """
 
 
 class CrashMode(Enum):
-    """What a crash leaves of unsynced writes."""
+    """Determines which unsynced writes survive a crash."""
 
     KILL = "kill"
-    """All of them: only the process died. The page cache survives, including data that a failed sync did not write."""
+    """Only the process dies. All writes survive in the page cache, even those that a failed sync did not flush."""
     NOTHING = "nothing"
-    """None."""
+    """No unsynced write survives."""
     PREFIX = "prefix"
-    """The first few, complete."""
+    """A prefix of the unsynced writes survives intact."""
     TORN = "torn"
-    """The first few, then a part of one, perhaps followed by zeros or garbage."""
+    """A prefix of the writes survives, then part of one write, possibly followed by zeros or garbage."""
     REORDERED = "reordered"
-    """Any of their sectors, with zeros in place of the others."""
+    """A random subset of the written sectors survives; the gaps read as zeros."""
 
 
 class _State(Enum):
     PENDING = 0
     SYNCED = 1
     LOST = 2
-    """A failed sync marked it clean: it reads back, but will never reach the disk."""
+    """A failed sync marked the write as clean. It remains readable but will never reach the disk."""
 
 
 class _Operation:
-    """A change of a file, with the data to undo it."""
+    """A write or truncation, with the data needed to undo it."""
 
     __slots__ = ("data", "offset", "state", "truncation")
 
     def __init__(self, offset: int, truncation: bool, data: bytes) -> None:
         self.offset = offset
-        """Where a write began, or the size that a truncation left."""
+        """Start offset of a write, or the file size after a truncation."""
         self.truncation = truncation
         self.data = data
-        """What a truncation removed; for a write, filled in when it is undone."""
+        """The truncated bytes, or the written bytes once the write has been undone."""
         self.state = _State.PENDING
 
 
 class FileOnDisk:
-    """The content that reads return, and the operations since the disk last held all of it."""
+    """A file's visible content, and the operations since it was last fully durable."""
 
     __slots__ = ("_has_lost", "_operations", "content")
 
     def __init__(self) -> None:
         self.content: bytearray = bytearray()
-        """Modified directly only by silent corruption."""
+        """The bytes that reads return. Modify them directly only to inject faults."""
         self._operations: list[_Operation] = []
         self._has_lost = False
 
@@ -77,7 +80,7 @@ class FileOnDisk:
         return start
 
     def truncate(self, size: int) -> None:
-        """Cut the content to `size` bytes."""
+        """Truncate the file to `size` bytes."""
         if size < len(self.content):
             self._operations.append(_Operation(size, True, bytes(self.content[size:])))
             del self.content[size:]
@@ -93,14 +96,14 @@ class FileOnDisk:
                 operation.state = _State.SYNCED
 
     def sync_failed(self) -> None:
-        """Mark unsynced operations as lost: they read back, but never reach the disk."""
+        """Mark unsynced operations as lost: they remain readable but never reach the disk."""
         for operation in self._operations:
             if operation.state is _State.PENDING:
                 operation.state = _State.LOST
                 self._has_lost = True
 
     def crash(self, mode: CrashMode, random: Random) -> bool:
-        """Replace the content by what the disk holds after a crash; return whether any operation was unsynced."""
+        """Apply a crash to the file's content; return whether any operation was unsynced."""
         if not self._operations:
             return False
         undone = self._undo_all()
@@ -124,7 +127,7 @@ class FileOnDisk:
         return True
 
     def _undo_all(self) -> list[_Operation]:
-        """Restore what the disk held; return the undone operations in order, ready to be redone."""
+        """Restore the durable content, and return the undone operations in their original order."""
         # Writes keep no copy of their data; it is taken from the content when they are undone.
         for operation in reversed(self._operations):
             if operation.truncation:
@@ -136,7 +139,7 @@ class FileOnDisk:
         return undone
 
     def _put(self, offset: int, data: bytes) -> None:
-        """Write at an offset, with zeros in a gap before it."""
+        """Write at an offset, filling any gap with zeros."""
         if len(self.content) < offset:
             self.content.extend(bytes(offset - len(self.content)))
         self.content[offset : offset + len(data)] = data
@@ -169,7 +172,7 @@ class FileOnDisk:
 
 
 class _NameChange:
-    """A change of a directory: create, rename or remove a file, or create a directory."""
+    """A directory update that creates, renames or removes a file."""
 
     __slots__ = ("file", "name", "source")
 
@@ -191,7 +194,7 @@ class _NameChange:
 
 
 class DirectoryTree:
-    """Directory entries as reads return them, and those that the disk holds."""
+    """The directory entries of a disk, in both their visible and their durable state."""
 
     def __init__(self) -> None:
         self.files: dict[str, FileOnDisk] = {}
@@ -206,18 +209,18 @@ class DirectoryTree:
         """Return a file. Raises StorageError if it does not exist."""
         file = self.files.get(path)
         if file is None:
-            raise StorageError(f"there is no file {path!r}", path)
+            raise StorageError(f"no such file: {path!r}", path)
         return file
 
     def require_parent(self, path: str) -> str:
         """Return the directory of a path. Raises StorageError if it does not exist."""
         directory = parent(path)
         if directory not in self._directories:
-            raise StorageError(f"there is no directory {directory!r}", path)
+            raise StorageError(f"no such directory: {directory!r}", path)
         return directory
 
     def exists(self, path: str) -> bool:
-        """Return whether a file or directory has this name."""
+        """Return whether a file or directory exists at `path`."""
         return path in self.files or path in self._directories
 
     def has_directory(self, path: str) -> bool:
@@ -227,25 +230,25 @@ class DirectoryTree:
     def list(self, directory: str) -> builtins.list[str]:
         """Return the names in a directory, sorted."""
         if directory not in self._directories:
-            raise StorageError(f"cannot list {directory!r}: there is no such directory", directory)
+            raise StorageError(f"cannot list {directory!r}: no such directory", directory)
         paths = [path for path in (*self.files, *self._directories) if path and parent(path) == directory]
         return sorted(path.rpartition("/")[2] for path in paths)
 
     def create(self, path: str) -> FileOnDisk:
-        """Make an empty file."""
+        """Create an empty file."""
         directory = self.require_parent(path)
         file = self.files[path] = FileOnDisk()
         self._changes.setdefault(directory, []).append(_NameChange(path, file))
         return file
 
     def rename(self, source: str, destination: str) -> None:
-        """Give a file another name in the same directory."""
+        """Rename a file within its directory."""
         if parent(source) != parent(destination):
             raise StorageError(f"cannot rename {source!r} into another directory", source)
         self._change(_NameChange(destination, self.require(source), source))
 
     def remove(self, path: str) -> None:
-        """Remove a file's name."""
+        """Unlink a file."""
         self.require(path)
         self._change(_NameChange(path, None))
 
@@ -267,10 +270,7 @@ class DirectoryTree:
             self._durable_directories[created] = None
 
     def crash(self, mode: CrashMode, random: Random) -> bool:
-        """Replace entries, then the content of each file, by what a power loss leaves.
-
-        Return whether there was anything to lose.
-        """
+        """Apply a power loss to the directory entries and files; return whether anything was unsynced."""
         unsynced = bool(self._changes or self._new_directories)
         self._crash_names(mode, random)
         seen: dict[int, FileOnDisk] = {}

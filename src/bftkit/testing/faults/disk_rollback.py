@@ -1,9 +1,9 @@
-"""Members whose disk is replaced by an older copy (a backup, a virtual machine's snapshot), or by an empty one.
+"""Replace a member's disk with an older copy (a backup, a virtual machine's snapshot), or with an empty disk.
 
 Such a member has forgotten votes and counts as faulty. If enough peers hold a signed mark of its newer log position, it
 must detect the rollback before it votes again (decision 0034). Otherwise it may vote again and the group must survive
-that; so the run only rolls back members that may be faulty anyway. A member with an empty disk must never vote
-again, whichever peers it meets (decision 0057).
+that, so the run only rolls back members that may be faulty anyway. A member with an empty disk must never vote again,
+whichever peers it connects to (decision 0057).
 """
 
 from collections.abc import Sequence
@@ -32,10 +32,10 @@ from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
 
 LONGEST_DOWN_US = 400_000
-"""How long a member is down at most while its disk is replaced."""
+"""Maximum downtime of a member while its disk is replaced."""
 
 WITH_UNAWARE_US = 1_000_000
-"""How long a member with an empty disk reaches only peers that have never met it: enough for an election."""
+"""How long a wiped member can reach only peers that never saw its old log. This is long enough for an election."""
 
 _UNSIGNED = frozenset(
     kind for kind in (*AnyReplicaMessage.__args__, BatchBody) if "signature" not in kind.__struct_fields__
@@ -46,7 +46,7 @@ _incarnations = msgspec.msgpack.Decoder(IncarnationsRecord)
 
 
 class DiskRollbacks:
-    """Copies disks and later replaces them by their copies, or empties them."""
+    """Rolls disks back to earlier copies, or wipes them."""
 
     def __init__(
         self, context: RunContext, members: SimulatedMembers, network: Network, victims: Sequence[int], tolerated: int
@@ -63,7 +63,7 @@ class DiskRollbacks:
         """Members that stopped because their disk was rolled back, in a group that tolerates crashes only."""
 
     def plan(self) -> None:
-        """Choose which disks are copied, when, and when the copy replaces the disk; and which are emptied."""
+        """Schedule the disk wipes, backups and rollbacks of a run."""
         for number in range(self._context.profile.wipes):
             if self._context.choices.backup.chance("wipe", number, 1.0):
                 self._plan_wipe(number)
@@ -74,7 +74,7 @@ class DiskRollbacks:
             candidates = self._candidates()
             if candidates:
                 node = self._members.nodes[random.choice(candidates)]
-                # Early, for most of a schedule's work is soon done.
+                # Copy early, because most of a run's work happens near its start.
                 copied_us, after_us = (
                     random.randrange(1, self._context.profile.duration_ms * share) for share in (100, 500)
                 )
@@ -83,7 +83,7 @@ class DiskRollbacks:
                 self._context.events.after(copied_us, self._context.unless_healed, self._copy, node, fault)
 
     def _plan_wipe(self, number: int) -> None:
-        """Plan the worst order: some peers never meet a member's first log, and only they meet its empty disk."""
+        """Plan the worst case: some peers never see a member's original log, and only they reach it after the wipe."""
         context, candidates = self._context, self._candidates()
         if not candidates:
             return
@@ -103,7 +103,7 @@ class DiskRollbacks:
                 self._context.events.after(lasts_us, self._network.heal, *link)
 
     def _wipe(self, node: SimulatedNode, fault: Fault, unaware: Sequence[int]) -> None:
-        """Replace the disk of a member that may have voted by an empty one."""
+        """Wipe the disk of a member that may already have voted."""
         context = self._context
         if node.stopped or node.left or node.log_unreliable or not self._is_witnessed(node) or not self._excuse(node):
             return
@@ -119,12 +119,15 @@ class DiskRollbacks:
         self._separate(node.index, known, fault.lasts_us + WITH_UNAWARE_US)
 
     def _is_witnessed(self, node: SimulatedNode) -> bool:
-        """Return whether the disk of a member says that it may vote."""
+        """Return whether a member's durable log records that it has enough witnesses to vote."""
         log = self._read_log(node, self._durable(node.disk))
         return log is not None and log[0] is not None and log[0].is_witnessed
 
     def _excuse(self, node: SimulatedNode) -> bool:
-        """Return whether the group can go on without a member; a crash-tolerant group spares one, which is noted."""
+        """Return whether the group can continue without a member.
+
+        A crash-tolerant group may lose one member this way, which is recorded in `excused`.
+        """
         if self._tolerated:
             return True
         # A member that has never voted may need this one as a witness.
@@ -176,7 +179,7 @@ class DiskRollbacks:
     def _must_be_detected(self, node: SimulatedNode, next_index: int) -> bool:
         """Return whether every quorum that this member could vote in contains a peer with a newer mark of its log."""
         if self._context.drawn.swaps:
-            return False  # with other members, other numbers would count
+            return False  # a reconfiguration may change the quorum sizes
         others = [
             other
             for other in self._members.nodes
@@ -189,12 +192,12 @@ class DiskRollbacks:
         return witnesses + quorum.quorum > quorum.members
 
     def _mark_of(self, node: SimulatedNode, other: SimulatedNode) -> ProgressMark | None:
-        """Return the mark of a member that another member has on disk, or None."""
+        """Return the progress mark of `node` that `other` has stored durably, or None."""
         log = self._read_log(other, self._durable(other.disk))
         return None if log is None or log[0] is None else dict(log[0].peer_marks).get(node.first.name)
 
     def _read_log(self, node: SimulatedNode, disk: SimulatedDisk) -> tuple[IncarnationsRecord | None, int] | None:
-        """Return the latest record about incarnations in a log, and the log's end; None if it cannot be read."""
+        """Return a log's latest incarnations record and its next index, or None if the log is unreadable."""
         identity = identity_of(node.first.genesis, node.first.name)
         copy = disk.copy(self._context.choices.random("read", self._context.events.now_us))
         try:

@@ -1,4 +1,4 @@
-"""Inject the planned faults: at their time, or during a reconfiguration if the profile aims at those."""
+"""Inject planned faults at their scheduled time, or during a reconfiguration if the profile is `aimed`."""
 
 from collections.abc import Callable, Mapping
 
@@ -6,35 +6,35 @@ from bftkit.testing.faults.plan import Fault
 from bftkit.testing.sim.run_context import RunContext
 
 SOON_US = 20_000
-"""How soon after the beginning of a change the faults aimed at it strike."""
+"""Maximum delay between the start of a reconfiguration and the faults aimed at it."""
 
 HARMLESS = ("hand_overs", "adversarial order")
-"""Entries of `RunContext.hits` that are no faults: correct members need not notice them."""
+"""Keys of `RunContext.hits` that do not count as faults."""
 
 
 class FaultInjector:
-    """Lets faults strike, and observes which of them strike during a reconfiguration."""
+    """Injects faults, and tracks whether any occurred during a reconfiguration."""
 
     def __init__(self, context: RunContext, handlers: Mapping[str, Callable[[Fault], None]]) -> None:
         self._context = context
         self._handlers = handlers
-        """For each kind of fault, the function that begins it."""
+        """The function that injects each kind of fault."""
         self._seen = (0, 0)
-        """The latest epoch and height that any member's log has shown."""
+        """Latest epoch and height observed in any member's log."""
         self._faults_before: int | None = None
-        """Number of faults before the current change began; None while no change is under way."""
+        """Fault count at the start of the current reconfiguration; None if none is in progress."""
         self._troubled = False
         self._waiting: list[Fault] = []
-        """Faults to inject during the next change."""
+        """Faults deferred until the next reconfiguration."""
 
     def inject(self, fault: Fault) -> None:
-        """Begin one fault now. Its later steps go through `RunContext.unless_healed`, as its beginning did."""
+        """Inject a fault now. Handlers must schedule any follow-up faults through `RunContext.unless_healed`."""
         self._context.trace("f", fault.members[0], fault.number, fault.kind)
         self._handlers[fault.kind](fault)
 
     @property
     def were_troubled(self) -> bool:
-        """Return whether a fault struck between the beginning of a change in the log and the next epoch."""
+        """Whether a fault occurred while a reconfiguration was in progress."""
         before = self._faults_before
         return self._troubled or (before is not None and self._faults() > before)
 
@@ -42,7 +42,7 @@ class FaultInjector:
         return sum(count for kind, count in self._context.hits.items() if kind not in HARMLESS)
 
     def observe_log(self, epoch: int, height: int, *, is_changing: bool) -> None:
-        """Record whether a member's log shows a change under way, unless another log was ahead of it."""
+        """Record whether a member's log shows a reconfiguration in progress. Lagging logs are ignored."""
         if (epoch, height) < self._seen:
             return
         self._seen = (epoch, height)
@@ -59,7 +59,7 @@ class FaultInjector:
             self._faults_before = None
 
     def inject_now_or_at_change(self, fault: Fault) -> None:
-        """Inject a planned fault now, or during the next change if the profile is `aimed`."""
+        """Inject a planned fault now, or during the next reconfiguration if the profile is `aimed`."""
         if self._context.profile.aimed and self._faults_before is None:
             self._waiting.append(fault)
         else:

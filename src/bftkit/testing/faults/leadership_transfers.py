@@ -1,7 +1,7 @@
-"""Planned stops of members, and leadership transfers to any member, at random moments.
+"""Schedule graceful stops and leadership transfers at random times.
 
-A transfer is no fault, but the target may be disconnected, lagging or down, and reads may be waiting. An engine that
-suspects leaders is told instead that the target is slow, as its replica would tell it.
+A transfer is not a fault, but the target may be disconnected, lagging or down, and reads may be pending. An engine that
+supports leader suspicion instead receives `SuspectLeader` for the target, as if its replica had found the target slow.
 """
 
 from collections.abc import Sequence
@@ -12,10 +12,10 @@ from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
 
 RETRY_US = 10_000
-"""Pause before the same leader is asked again, as its target may have lagged. See `member.handover`."""
+"""Interval between transfer requests to the same leader, whose target may be lagging. See `member.handover`."""
 
 MOST_REQUESTS = 40
-"""Requests to one leader, after which it keeps the leadership."""
+"""Maximum number of requests for one leadership transfer."""
 
 
 def plan_leadership_transfers(context: RunContext, nodes: Sequence[SimulatedNode]) -> None:
@@ -62,7 +62,7 @@ def _leads(node: SimulatedNode) -> bool:
 
 
 def _request_transfer(context: RunContext, node: SimulatedNode, target: ReplicaIndex, words: int) -> None:
-    """Request a transfer, repeatedly while the member still leads."""
+    """Request a leadership transfer, and retry while the member is still the leader."""
     if words and _leads(node):
         node.later(0, _step, node, target)
         context.events.after(RETRY_US, context.unless_healed, _request_transfer, context, node, target, words - 1)

@@ -1,4 +1,4 @@
-"""Planned faults of links: partitions, cuts, blocked and slow links, lost bulk traffic, and broken connections."""
+"""Planned link faults: partitions, cuts, blocked and slow links, lost bulk traffic, and broken connections."""
 
 from collections.abc import Callable, Sequence
 
@@ -8,14 +8,14 @@ from bftkit.testing.sim.network import Network
 from bftkit.testing.sim.run_context import RunContext
 
 FLAP_US = 400_000
-"""Time between two breaks of a flapping connection: about a view timeout."""
+"""Interval between disconnections of a flapping link, roughly one view timeout."""
 
 SLOWEST_PACE_US = 30_000
-"""How long a message occupies a slow link at most."""
+"""Maximum transmission time of one message on a throttled link."""
 
 
 class LinkFaults:
-    """Injects faults into the links between members, and into those of clients."""
+    """Injects faults into peer links and client links."""
 
     def __init__(self, context: RunContext, network: Network, clients: Sequence[SimulatedClient]) -> None:
         self._context = context
@@ -87,7 +87,7 @@ class LinkFaults:
             self._context.events.after(fault.lasts_us, self._network.pace, sender, receiver, 0)
 
     def _shed_bulk(self, fault: Fault) -> None:
-        """Lose only batch bodies and snapshots, on their way to one member, or from it to some others."""
+        """Drop batch bodies and snapshots between one member and some peers, either inbound or in both directions."""
         links = _both_ways(fault.members[:1], fault.members[1 : 1 + fault.share])
         for sender, receiver in links if fault.number & 1 else [link for link in links if link[1] == fault.members[0]]:
             self._network.shed(sender, receiver, 1)

@@ -13,28 +13,28 @@ from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
 
 FARTHEST_OUTPUT = 12
-"""A crash between outputs skips fewer outputs than this."""
+"""Exclusive upper bound on the number of outputs before a planned crash."""
 
 FARTHEST_OPERATION = 9
-"""A crash during a disk operation skips fewer operations than this."""
+"""Exclusive upper bound on the number of disk operations before a planned crash."""
 
 LOOP_US = 300_000
 """Time between two crashes of a member in a crash loop."""
 
 FREE_BYTES = 600
-"""Most space left on a full disk."""
+"""Upper bound on the free space of a full disk."""
 
 LONGEST_LEAP_MS = 10_000
-"""How far a clock jumps forward at most."""
+"""Maximum size of a forward clock jump."""
 
 STALLED = (("sync",), ("write",), ("read",), ("sync", "write", "read"))
 """Disk operations that stall together."""
 
 FAILING = ("read", "write", "rename", "remove", "sync_directory", "open_append")
-"""Disk operations that fail, besides syncs."""
+"""Disk operations that an I/O error can affect. Sync errors are a separate fault."""
 
 DAMAGE_READ_US = 30_000
-"""How soon after a misdirected write a member crashes at the latest, so that it reads the damage on restart."""
+"""Maximum delay between a misdirected write and the crash that makes the member read the damaged file."""
 
 
 class MemberFaults:
@@ -46,7 +46,7 @@ class MemberFaults:
         self._atlas = atlas
 
     def handlers(self) -> dict[str, Callable[[Fault], None]]:
-        """Return the function that injects each kind of fault. A handler gets the fault's first member."""
+        """Return the function that injects each kind of fault into the fault's first member."""
         handlers: dict[str, Callable[[SimulatedNode, Fault], None]] = {
             "crashes": self._crash,
             "crashes_at_output": self._crash_at_output,
@@ -90,7 +90,7 @@ class MemberFaults:
             node.disk.crash_after(fault.number % FARTHEST_OPERATION, then)
 
     def _crash_in_recovery(self, node: SimulatedNode, fault: Fault) -> None:
-        # All details follow from the number of the fault, so that a recorded fault repeats them.
+        # Derive all details from `fault.number`, so that replaying the fault reproduces them.
         operations = [1 + fault.number // 7**turn % 40 for turn in range(1 + fault.number % 4)]
         node.crash_plan.during_recovery(operations, fault)
         if node.alive:
@@ -111,7 +111,7 @@ class MemberFaults:
         crash()
 
     def _crash_at_failpoint(self, _: SimulatedNode, fault: Fault) -> None:
-        """Arm a failpoint on one member, and on all if it is rarely passed. Some faults also crash the member now."""
+        """Arm a failpoint on one member, or on all if it is rarely reached. Some faults also crash the member now."""
         name, hits, on_all = failpoint_of(fault)
         for member in fault.members if on_all else fault.members[:1]:
             node = self._members.nodes[member]
@@ -138,7 +138,7 @@ class MemberFaults:
             node.disk.fail("sync", then=partial(node.crash_plan.happens, "sync_errors", fault))
 
     def _fail_io(self, node: SimulatedNode, fault: Fault) -> None:
-        """Let a disk operation fail: a coming one, or one of recovery after a crash now."""
+        """Make a later disk operation fail. Half of these faults crash the member first, so that recovery fails."""
         if node.alive and fault.number & 1 << 10:
             self._members.crashed(node, fault)
         operation = FAILING[fault.number % len(FAILING)]

@@ -1,7 +1,7 @@
-"""The planned faults of a run, which are drawn before it starts; `FaultInjector` lets them strike.
+"""The planned faults of a run, which are drawn before it starts and injected by `FaultInjector`.
 
-A fault says what strikes, when, which members, and for how long. Faults that hit a share of messages or timers are not
-planned: `Network` and `SimulatedTimers` draw them one by one.
+A fault specifies its kind, time, duration and affected members. Faults that affect a fraction of all messages or timers
+are not planned: `Network` and `SimulatedNode` draw them individually.
 """
 
 import re
@@ -26,23 +26,26 @@ NOT_SIMULATED = (
     "application.after_commit",
     *(point.name for point in registered() if point.name.startswith(("database.", "signer."))),
 )
-"""Failpoints in parts that a simulated member lacks: data folder, outboxes, audit log; or that only some
-applications reach. Crashes within disk operations hit the database of a typed one."""
+"""Failpoints that the simulator never arms.
+
+They are in components that a simulated member lacks (data directory, outboxes, audit log), or only some applications
+reach them. Crashes during disk operations cover the database of a typed application.
+"""
 
 FAILPOINTS = tuple(point.name for point in registered() if point.name not in NOT_SIMULATED)
 """Failpoints at which a simulated member may crash."""
 
 _OFTEN = re.compile(r"shard\.(before|after)_s|wal\.|application\.\w+_(apply|reply)")
-"""Failpoints that a member passes all the time."""
+"""Failpoints that every member reaches frequently."""
 
 _SELDOM = re.compile(r"snapshot\.|application\.\w+_(snapshot|install)|shard\.before_trim|segment\.\w+_remove")
-"""Failpoints that some members pass a few times in a run, and others never."""
+"""Failpoints that a member reaches a few times per run, if at all."""
 
 _RAREST = re.compile(r"application\.\w+_install|\w+\.\w+_remove")
-"""Failpoints that few members ever pass."""
+"""Failpoints that few members ever reach."""
 
 _AT_FIRST = re.compile(r"mark\.\w+_(rename|directory_fsync)|directory\.")
-"""Failpoints that a member passes on its first start, and rarely later."""
+"""Failpoints that a member reaches on its first start, and rarely later."""
 
 
 def _weight(name: str) -> int:
@@ -50,13 +53,13 @@ def _weight(name: str) -> int:
 
 
 _DRAWN = tuple(name for name in FAILPOINTS for _ in range(_weight(name)))
-"""Failpoints to draw from. Rarely passed ones are repeated, so that runs reach them often enough."""
+"""Failpoints to draw from. Rare failpoints are repeated to increase their weight."""
 
 FARTHEST_HIT = 32
-"""A crash at a failpoint that members pass all the time happens at this pass at the latest."""
+"""Maximum number of hits until a member crashes at a frequently reached failpoint."""
 
 LONGEST_STALL_US = 2_000_000
-"""How long an operation of a stalled disk takes at most."""
+"""Maximum latency of an operation on a stalled disk."""
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -66,12 +69,12 @@ class Fault(msgspec.Struct, frozen=True):
     kind: str
     """One of `PLANNED`: "crashes", "partitions", ..."""
     members: tuple[int, ...]
-    """All members in random order. The kind decides how many of the first ones are affected."""
+    """All members in random order. The fault affects a prefix, whose length depends on the kind."""
     share: int
-    """How many of them form one side of a partition."""
+    """Number of members on the first side of a partition."""
     lasts_us: int
     mode: CrashMode
-    """What a crash leaves on the disk."""
+    """Determines which unsynced writes survive a crash."""
     number: int
     """A random number for details that depend on the kind."""
 
@@ -100,7 +103,7 @@ def draw_faults(profile: Profile, members: int, random: Random) -> tuple[Fault, 
 
 
 def chosen_faults(faults: tuple[Fault, ...], stream: Stream) -> tuple[Fault, ...]:
-    """Return the faults that will strike: all of them, except those that a shrunk run leaves out."""
+    """Return the faults to inject, omitting any that shrinking has removed."""
     return tuple(fault for number, fault in enumerate(faults) if stream.chance("fault", number, 1.0))
 
 
@@ -113,7 +116,7 @@ def waits_for_first_start(fault: Fault) -> bool:
 
 
 def failpoint_of(fault: Fault) -> tuple[str, int, bool]:
-    """Return the failpoint of a fault, at which pass a member crashes, and whether all members do: if few pass it."""
+    """Return a fault's failpoint, the hit count that triggers the crash, and whether to arm it on all members."""
     name = _DRAWN[fault.number % len(_DRAWN)]
     is_seldom = _SELDOM.match(name) is not None
     most = FARTHEST_HIT if _OFTEN.match(name) else 1 if is_seldom else 2

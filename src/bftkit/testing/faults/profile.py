@@ -1,4 +1,4 @@
-"""Fault profiles: what goes wrong in a simulated run, how often and how badly; fixed, or drawn from a seed.
+"""Fault profiles: the kinds, rates and severity of the faults in a run, either fixed or drawn from a seed.
 
 Drawn profiles use swarm testing (Groce et al., "Swarm Testing", ISSTA 2012): each seed enables a random subset of the
 faults at random rates. Runs with every fault at once would hide bugs that only show when one fault is frequent.
@@ -15,163 +15,170 @@ from bftkit.testing.faults.disk_files import CrashMode
 
 
 class Profile(msgspec.Struct, frozen=True):
-    """The environment of one run. Delays are (least, spread) in virtual microseconds."""
+    """The faults, load and limits of one simulated run.
+
+    A delay is a pair `(minimum, spread)` in virtual time; actual values lie between `minimum` and `minimum + spread`.
+    """
 
     name: str = "calm"
     duration_ms: int = 4_000
-    """How long faults may strike; after that everything heals."""
+    """Duration of the fault phase, after which all faults heal."""
     link_us: tuple[int, int] = (200, 1_000)
-    """Delay of a message. Each link draws its own share of the spread."""
+    """Message delay. Each link uses a random fraction of the spread."""
     in_order: bool = True
-    """Whether a link keeps the order of its messages, as one connection does."""
+    """Whether each link delivers messages in order, like a TCP connection."""
     adversarial: bool = False
     """Whether events run in an adversarial order instead of by time: see `AdversarialHeap`."""
     loss: float = 0.0
-    """Share of messages lost between two members, and between clients and members."""
+    """Fraction of messages lost between two members, and between clients and members."""
     duplication: float = 0.0
-    """Share of messages that arrive twice."""
+    """Fraction of messages that arrive twice."""
     spike: float = 0.0
-    """Share of messages that take a hundred times as long."""
+    """Fraction of messages that take a hundred times as long."""
     replay: float = 0.0
-    """Share of messages that are accompanied by an old one, from any link and session."""
+    """Fraction of messages that trigger the replay of an old message from any link and session."""
     corruption: float = 0.0
-    """Share of frames that are changed or cut short in transit. Applies only to encoded messages."""
+    """Fraction of frames that are corrupted or truncated in transit. Applies only to encoded messages."""
     partitions: int = 0
-    """Splits of the members into two groups."""
+    """Number of network partitions that split the members into two groups."""
     partial_partitions: int = 0
-    """Splits of some members into two groups that the other members still connect."""
+    """Number of partitions in which at least one member can still reach both sides."""
     cuts: int = 0
-    """Links that lose all messages in one direction."""
+    """Number of link failures that drop all messages in one direction."""
     flaps: int = 0
-    """Pairs whose connection opens and closes, about as fast as views time out."""
+    """Number of connections that repeatedly break and reopen, about once per view timeout."""
     clogs: int = 0
-    """Rounds in which links are blocked one by one, lose nothing, and are released in random order."""
+    """Number of rounds in which links are blocked one by one, without loss, and released in random order."""
     throttles: int = 0
-    """Links with low bandwidth: each message occupies them for a while."""
+    """Number of periods in which some of a member's links have low bandwidth."""
     lost_bulk: int = 0
-    """Members whose links lose batch bodies and snapshots for a while, and nothing else."""
+    """Number of periods in which some of a member's links drop only batch bodies and snapshots."""
     resets: int = 0
-    """Connections that break and reopen."""
+    """Number of connection resets."""
     crashes: int = 0
-    """Crashes of single members, at any moment."""
+    """Number of single-member crashes at random times."""
     crashes_at_output: int = 0
-    """Crashes of single members between two outputs of one step."""
+    """Number of single-member crashes between two outputs of one step."""
     crashes_in_disk: int = 0
-    """Crashes of single members during a disk operation."""
+    """Number of single-member crashes during a disk operation."""
     crashes_in_recovery: int = 0
-    """Members that crash, then crash again several times while they recover."""
+    """Number of crashes that are followed by more crashes during recovery."""
     crash_loops: int = 0
-    """Members that crash repeatedly for a while."""
+    """Number of periods in which a member crashes repeatedly."""
     power_cuts: int = 0
-    """Crashes of all members at once."""
+    """Number of simultaneous crashes of all members."""
     failpoints: int = 0
-    """Crashes of single members at a named failpoint, see `bftkit.node.failpoints`."""
+    """Number of single-member crashes at a named failpoint, see `bftkit.node.failpoints`."""
     sync_errors: int = 0
-    """Disk syncs that fail, which stops the member until it is restarted."""
+    """Number of failed disk syncs. Each stops the member until it is restarted."""
     full_disks: int = 0
-    """Disks that are full for a while."""
+    """Number of periods in which a disk is full."""
     stalled_disks: int = 0
-    """Disks whose syncs, reads or writes take up to two seconds for a while."""
+    """Number of periods in which a disk's syncs, reads or writes take up to two seconds."""
     short_writes: int = 0
-    """Writes that fail halfway, which stops the member until it is restarted."""
+    """Number of partial writes. Each stops the member until it is restarted."""
     io_errors: int = 0
-    """Reads, writes and renames that fail, which stops the member until it is restarted."""
+    """Number of other failed disk operations. Each stops the member until it is restarted."""
     rot: int = 0
-    """Members whose disk loses or misplaces data, as far as `FaultAtlas` allows it."""
+    """Number of silent disk corruptions (bit flips and misdirected I/O), restricted by `spare`."""
     spare: Spare = Spare.QUORUM
     """What disk damage must leave intact. With `Spare.NOTHING`, the group may stop making progress after a loss."""
     set_backs: int = 0
-    """Disks that are rolled back to an older copy, if the member may forget its votes or its peers will detect it."""
+    """Number of disk rollbacks. A disk is rolled back only if the group can tolerate or detect it."""
     wipes: int = 0
-    """Disks that are emptied after their member may have voted; it must never vote again."""
+    """Number of disks wiped after their member may have voted. Such a member must never vote again."""
     pauses: int = 0
-    """Members that freeze for a while and then continue."""
+    """Number of times that a member freezes and later resumes."""
     clock_leaps: int = 0
-    """Clocks that jump forward."""
+    """Number of forward clock jumps."""
     late_timers: float = 0.0
-    """Share of timers that fire up to ten times too late."""
+    """Fraction of timers whose delay is multiplied by up to ten."""
     clock_rates: tuple[int, ...] = (1_000,)
-    """Microseconds that a clock counts in a thousand; one rate is drawn for each member."""
+    """Possible clock rates in microseconds per millisecond. Each member draws one rate."""
     wrong_clocks: int = 0
-    """Members whose wall clock is days off, jumps by days, or drifts. With the Byzantine ones, there are at most f."""
+    """Number of members whose wall clock is off by days, jumps by days, or drifts.
+
+    These members and the Byzantine members together never exceed f.
+    """
     false_times: bool = False
     """Whether the `byzantine` members lie about their clocks, and omit, replay or forge the readings in batches."""
     byzantine: int = msgspec.field(default=0, name="liars")
-    """Byzantine members. Together with damaged ones, there are never more than the engine tolerates.
+    """Number of Byzantine members.
 
-    Recorded cases store this field under the name above.
+    Byzantine members and members with damaged logs together never exceed the engine's fault tolerance. Recorded cases
+    store this field as `liars`.
     """
     twins: bool = False
-    """Whether the first Byzantine member is two correct instances with one key instead."""
+    """Whether the first Byzantine member runs as twins: two correct instances that share one key."""
     attacks: bool = False
     """Whether the other `byzantine` members run a combination of attacks on throughput instead of a behaviour."""
     flood: int = 1
-    """Messages that an attack sends to each member in 10 ms."""
+    """Number of messages that a flooding attack sends to each member every 10 ms."""
     down_ms: tuple[int, int] = (20, 800)
     """How long a member stays down, or a link stays cut."""
     crash_modes: tuple[CrashMode, ...] = (CrashMode.TORN,)
-    """What crashes leave of unsynced writes; one mode is drawn for each crash."""
+    """Crash modes to draw from. The mode determines which unsynced writes survive."""
     sync_us: tuple[int, int] = (100, 400)
     """How long a sync of the log takes."""
     apply_us: tuple[int, int] = (20, 200)
     """How long one turn of the apply loop takes."""
     swaps: int = 0
-    """Reconfigurations requested during the run: another engine, other options or other members."""
+    """Number of reconfigurations to request. Each changes the engine, its options or the membership."""
     governs: bool = False
-    """Whether a run without a workload has an application that requests reconfigurations too."""
+    """Whether the default workload also requests reconfigurations."""
     aimed: bool = False
-    """Whether planned faults wait until a reconfiguration is under way."""
+    """Whether planned faults wait until a reconfiguration is in progress."""
     hand_overs: int = 0
-    """Leadership transfers requested during the run, if the engine supports them."""
+    """Number of leadership transfers to request, if the engine supports them."""
     planned_stops: int = 0
-    """Members that stop in order, with a handover, and start again."""
+    """Number of graceful restarts, each with a handover."""
     clients: int = 3
     envelopes: int = 12
-    """Requests of each client, besides the one for its session."""
+    """Number of requests per client, excluding the request that opens its session."""
     think_ms: int = 100
-    """Longest pause of a client between two requests."""
+    """Maximum think time of a client between two requests."""
     repeat: float = 0.0
-    """Share of requests that a client also sends to another member, though it need not retry."""
+    """Fraction of requests that a client needlessly duplicates to a random member."""
     reads: float = 0.0
-    """Share of requests that are accompanied by a read."""
+    """Fraction of requests that are accompanied by a read."""
     two_faced: float = 0.0
-    """Share of requests for which a client sends other commands under the same sequences to some members."""
+    """Fraction of requests for which a client sends conflicting commands with the same sequence numbers."""
     encoded: bool = False
     """Whether messages between members are encoded as frames instead of passed by reference."""
     workers: int = 0
-    """Worker processes of each member; they are used only if messages are `encoded`."""
+    """Number of worker processes per member. Workers are used only if `encoded` is set."""
     turn_us: int = 0
-    """How long a turn keeps a member busy. What arrives meanwhile is handled together."""
+    """How long a turn keeps a member busy. Input that arrives meanwhile is batched into the next turn."""
     checks_health: bool = False
-    """Whether members judge their health, and so delay their votes while they lag, or hand over the lead."""
+    """Whether members run health checks, which can make them delay votes while lagging or transfer leadership."""
     real_signatures: bool = False
-    """Whether signatures are Ed25519 instead of tags, which cost nothing and cannot be forged either."""
+    """Whether to use Ed25519 instead of simulated signatures, which are faster and also unforgeable."""
     checkpoint_interval: int = 8
     snapshot_positions: int = 24
-    """See `ReplicaTuning`. Small, so that runs include snapshots, trimming and state transfer."""
+    """Positions between snapshots. The default is small, so that runs include trimming and state transfer."""
     snapshot_spread: float = 0.0
-    """See `ReplicaTuning`. With 0, members take their snapshots at the same positions."""
+    """Sets `ReplicaTuning.snapshot_spread`. With 0, all members take snapshots at the same positions."""
     max_log_bytes: int = 0
-    """See `ReplicaTuning`; 0 keeps its default, which no simulated run reaches."""
+    """Overrides `ReplicaTuning.max_log_bytes`; 0 keeps the default, which no simulated run reaches."""
     segment_bytes: int = 16_384
     """Size of a log segment."""
     max_sessions: int = 0
-    """See `Limits`, also for the next three; 0 keeps the workload's.
+    """Overrides `Limits.max_sessions`. With fewer sessions than clients, sessions are evicted.
 
-    With fewer sessions than clients, sessions get evicted.
+    For this field and the next three, 0 keeps the workload's limit.
     """
     session_window: int = 0
-    """At least the number of commands in one request."""
+    """Overrides `Limits.session_window`. Must be at least the number of commands in one request."""
     session_reply_bytes: int = 0
     open_batches: int = 0
     clock_ms: int = 0
-    """See `Limits`; 0 keeps the workload's. Otherwise a run without a workload has commands that set timers."""
+    """Overrides `Limits.clock_ms` if nonzero. The default workload then also sets timers."""
     collect_requests: int = 0
-    """How many of the longest requests may wait for a batch; 0 keeps the default of `ReplicaTuning`."""
+    """Mempool capacity, in maximum-size requests; 0 keeps the default of `ReplicaTuning`."""
     signers: int = 0
-    """Members whose key is with a signer outside the node; twins are the first of them."""
+    """Number of members that use an external signer. Twins are chosen first."""
     signer_faults: float = 0.0
-    """Share of requests at which a signer is slow, loses the request, or crashes and stays down for a while."""
+    """Fraction of signing requests that are delayed, are lost, or crash the signer."""
 
     @property
     def faults(self) -> int:
@@ -204,13 +211,13 @@ _MOST = {
     "lost_bulk": 4,
     "resets": 6,
 }
-"""The most planned faults of each kind."""
+"""Maximum number of planned faults of each kind."""
 
 PLANNED = tuple(_MOST)
-"""Fields of a profile that count faults planned before the run, each at one moment."""
+"""Names of the `Profile` fields that count faults scheduled before the run starts."""
 
 CALM = Profile()
-"""No faults."""
+"""The profile without faults."""
 
 _NETWORK = ("loss", "duplication", "spike", "replay", "corruption", "reorder", "adversarial", "partitions",
             "partial_partitions", "cuts", "flaps", "clogs", "throttles", "lost_bulk", "resets")  # fmt: skip
@@ -244,19 +251,20 @@ _ALWAYS = {"byzantine": ("byzantine",)}
 """Faults that a profile always includes."""
 
 _SHARES = (0.15, 0.3, 0.5)
-"""Share of its faults that a seed enables."""
+"""Possible values for the fraction of a profile's fault kinds that a seed enables."""
 
 _REAL_SIGNATURES = 100
 """One in this many seeds signs with Ed25519."""
 
 
 def draw_profile(name: str, random: Random) -> Profile:
-    """Draw a random subset of the faults that a named profile stands for.
+    """Draw a random subset of the faults in a named profile.
 
-    Raises ConfigurationError for an unknown name.
+    Raises:
+        ConfigurationError: If the name is unknown.
     """
     if name not in _CLASSES:
-        raise ConfigurationError(f"there is no profile {name!r}: use one of {', '.join(PROFILES)}")
+        raise ConfigurationError(f"unknown profile {name!r}: use one of {', '.join(PROFILES)}")
     classes = _CLASSES[name]
     share = random.choice(_SHARES)
     always = _ALWAYS.get(name, ())
@@ -315,14 +323,14 @@ def profile_of(profile: str | Profile, seed: int) -> Profile:
     """Return a fixed profile unchanged, or draw one by name. Raises ConfigurationError for an unknown name."""
     if isinstance(profile, Profile):
         return profile
-    # These have random sources of their own, so that they do not change which other faults a seed draws.
+    # Use separate random generators, so that these draws do not affect a seed's other faults.
     swaps = Random(f"{seed}/swaps").choice(_MANY_SWAPS if profile == "changes" else _SWAPS)
     image = Random(f"{seed}/disk images").random() if profile in _WITH_BACKUPS else 1.0
     set_backs, wipes = int(image < _SET_BACKS), int(_SET_BACKS <= image < _SET_BACKS + _WIPES)
     hand_overs = Random(f"{seed}/hand-overs").choice(_HAND_OVERS)
     drawn = draw_profile(profile, Random(f"{seed}/profile"))
     if profile == "changes":
-        # Few commands and no adversarial order: short runs leave time for more of them.
+        # Use few commands and no adversarial order, so that a campaign can complete more runs.
         drawn = msgspec.structs.replace(
             drawn,
             adversarial=False,
@@ -345,7 +353,7 @@ def profile_of(profile: str | Profile, seed: int) -> Profile:
 
 
 def _with_time(drawn: Profile, random: Random) -> Profile:
-    """Return a profile with agreed time, and mostly with clocks that are wrong or lie."""
+    """Return the profile with agreed time enabled, usually with faulty clocks or false clock readings."""
     lies = random.random() < 0.4
     return msgspec.structs.replace(
         drawn,
@@ -357,7 +365,7 @@ def _with_time(drawn: Profile, random: Random) -> Profile:
 
 
 def _with_signers(drawn: Profile, random: Random) -> Profile:
-    """Return a profile with signers, and often with a node that is started twice."""
+    """Return the profile with external signers, often with twins that share one signer."""
     twins = drawn.twins or random.random() < 0.25
     return msgspec.structs.replace(
         drawn,
@@ -370,28 +378,28 @@ def _with_signers(drawn: Profile, random: Random) -> Profile:
 
 
 _SWAPS = (0, 0, 1, 1, 2, 4)
-"""Draws the number of reconfigurations."""
+"""Possible numbers of reconfigurations per run."""
 
 _MANY_SWAPS = (4, 8)
-"""The same for the profile "changes"."""
+"""Possible numbers of reconfigurations per run in the "changes" profile."""
 
 _HAND_OVERS = (0, 0, 1, 4)
-"""Draws the number of leadership transfers."""
+"""Possible numbers of leadership transfers per run."""
 
 _PLANNED_STOPS = (0, 1, 2, 4)
-"""Draws the number of planned stops, in runs with crashes."""
+"""Possible numbers of graceful restarts in a run with crashes."""
 
 _WITH_BACKUPS = ("crash", "disk", "changes", "clocks", "governed", "signer", "all")
 """Profiles that may roll back disks."""
 
 _SET_BACKS = 0.2
-"""Share of their runs that roll back a disk."""
+"""Probability of a disk rollback in the profiles in `_WITH_BACKUPS`."""
 
 _WIPES = 0.1
-"""Share of their runs that empty a disk instead."""
+"""Probability of a disk wipe in the profiles in `_WITH_BACKUPS`."""
 
 _SMALL = 0.25
-"""Share of runs that may have small limits."""
+"""Fraction of runs that may have small limits."""
 
 _BOUNDS = {
     "max_sessions": (2, 3, 4),
@@ -411,4 +419,4 @@ _RATES = {
     "late_timers": 0.3,
     "two_faced": 0.3,
 }
-"""The highest rate of each fault that hits a share of messages, timers or requests."""
+"""Maximum rate of each fault that affects a fraction of messages, timers or requests."""

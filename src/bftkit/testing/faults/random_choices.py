@@ -1,11 +1,11 @@
 """Every random decision of a simulated run: drawn from the seed, recorded, or replayed from a recording.
 
-Each decision is a whole number, and 0 is the unremarkable outcome: no loss, the shortest delay, the first of several
-options. So the few decisions that are not 0 describe the whole run. Replaying them repeats it, and leaving some out
-gives a simpler run, which is how `shrink_case` works.
+Each decision is an integer, and 0 is the default outcome: no loss, the shortest delay, the first of several options.
+The few nonzero decisions therefore describe the whole run. Replaying them repeats it, and leaving some out gives a
+simpler run, which is how `shrink_case` works.
 
-A decision is named by its stream, its subject, its place, and how many decisions with these three came before. So
-leaving one decision out does not rename those about other subjects.
+A decision is identified by its stream, subject and location, plus a counter for that combination. Omitting a decision
+therefore does not renumber the decisions about other subjects.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,10 +13,10 @@ from random import Random
 from typing import TypeVar
 
 Name = tuple[str, str, int, int]
-"""Stream, subject, place (the number of a link or a member), and how many such decisions came before."""
+"""Identifier of a decision: stream, subject, location (a link or member number), and sequence number."""
 
 Decisions = dict[Name, int]
-"""The decisions that were not 0, in order."""
+"""The nonzero decisions of a run, in order."""
 
 T = TypeVar("T")
 
@@ -36,7 +36,7 @@ class Stream:
         return rate > 0.0 and self.random.random() < rate
 
     def below(self, what: str, where: int, bound: int, default: int = 0) -> int:
-        """Return a whole number from 0 up to, but excluding, `bound`."""
+        """Return a random integer in `range(bound)`."""
         return int(self.random.random() * bound)
 
     def among(self, what: str, where: int, options: Sequence[T]) -> T:
@@ -76,7 +76,7 @@ class RecordingStream(_NamingStream):
         return answer
 
     def below(self, what: str, where: int, bound: int, default: int = 0) -> int:
-        """Return a whole number below `bound`, and record its distance from the default."""
+        """Return a random integer in `range(bound)`, and record its offset from the default."""
         answer = super().below(what, where, bound)
         self._note(what, where, (answer - default) % bound)
         return answer
@@ -91,17 +91,17 @@ class ScriptedStream(_NamingStream):
     def chance(self, what: str, where: int, rate: float) -> bool:
         """Return the recorded decision.
 
-        An event of probability 0 never happens: faults may be over earlier than when recorded.
+        An event of probability 0 never happens, because the faults may end earlier than in the recorded run.
         """
         return bool(self._answer(what, where)) and rate > 0
 
     def below(self, what: str, where: int, bound: int, default: int = 0) -> int:
-        """Return the recorded decision, or the nearest possible one."""
+        """Return the recorded decision, clamped to the valid range."""
         return (default + min(self._answer(what, where), bound - 1)) % bound
 
 
 class Choices:
-    """All random streams of one run, one for each subject, so that a change in one leaves the others as they were.
+    """The random streams of one run. Each subject has its own stream, so its draws do not affect other subjects.
 
     `links` covers the links between clients and members, `crash` the planned faults, `clock` also the jitter of timers,
     `order` adversarial event order, `backup` disk rollbacks, and `lead` leadership transfers.
@@ -132,5 +132,5 @@ class Choices:
         return Stream(name, random)
 
     def random(self, *concern: object) -> Random:
-        """Return a separate random source for details that are not recorded, such as which bytes a crash tears."""
+        """Return a separate random generator for details that are not recorded, such as which bytes a crash tears."""
         return Random("/".join(map(str, (self.seed, *concern))))

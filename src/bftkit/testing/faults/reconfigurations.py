@@ -1,4 +1,4 @@
-"""Simulated operators: they request reconfigurations at random moments, to another engine, other options or members."""
+"""Simulated operators, who change the engine, its options or the membership at random times."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -31,45 +31,45 @@ from bftkit.testing.sim.signing import Signatures, SimulatedKey
 from bftkit.testing.sim.wall_clock import BEGINNING_MS
 
 EXPIRES_AFTER = 40
-"""Heights after which an unfinished change expires."""
+"""Number of heights after which an unfinished reconfiguration expires."""
 
 PATIENCE_US = 600_000
-"""Pause before a request is repeated, as it may have been lost with the member that received it."""
+"""Retry interval for a request, which is lost if the member that received it crashes."""
 
 CANCELLED = 0.1
-"""Share of changes that are cancelled soon after."""
+"""Fraction of reconfigurations that are cancelled shortly after being requested."""
 
 OTHER_MEMBERS = 0.25
-"""Share of changes that remove the last member or add it again."""
+"""Fraction of reconfigurations that remove the last member or add it again."""
 
 LEARNERS = 0.5
-"""Share of added members that join as learners first."""
+"""Fraction of added members that join as learners first."""
 
 FALLBACKS = 0.3
-"""Share of engine changes that fall back to the present engine if the next one commits nothing."""
+"""Fraction of hot swaps that fall back to the current engine if the new engine commits nothing."""
 
 LATER = 0.3
-"""Share of changes scheduled for a height."""
+"""Fraction of reconfigurations scheduled for a height."""
 
 
 RIVALS = 0.1
-"""Share of changes that are followed by a competing one, at any stage of the first."""
+"""Fraction of reconfigurations that are followed by a competing one, at any stage of the first."""
 
 LATEST_MS = 150
-"""How far ahead a change is scheduled at most."""
+"""Maximum lead time of a reconfiguration scheduled for a time of day."""
 
 RAISED_LIMITS = 0.3
-"""Share of engine changes that also raise limits."""
+"""Fraction of hot swaps that also raise limits."""
 
 AT_A_TIME = 0.1
-"""Share of changes scheduled for a time of day."""
+"""Fraction of reconfigurations scheduled for a time of day."""
 
 NEW_KEYS = 0.3
-"""Share of changes that give a member a new key, in runs with signers."""
+"""Fraction of reconfigurations that give a member a new key, in runs with signers."""
 
 
 class SimulatedOperators:
-    """Requests as many reconfigurations as the profile says."""
+    """Requests the number of random reconfigurations given by `Profile.swaps`."""
 
     def __init__(
         self,
@@ -104,10 +104,10 @@ class SimulatedOperators:
             at_us = self._random.randrange(1, context.profile.duration_ms * 1_000)
             context.events.after(at_us, context.unless_healed, self._request_random)
 
-    # -- asking -----------------------------------------------------------------------------------
+    # -- submitting requests -----------------------------------------------------------------------
 
     def _request_random(self) -> None:
-        """Request a random change from the latest epoch that any member is in."""
+        """Request a random reconfiguration from the latest epoch that any member is in."""
         newest = self._newest()
         if newest is None:
             return
@@ -136,14 +136,14 @@ class SimulatedOperators:
         return BEGINNING_MS + self._context.events.now_us // 1_000 + self._times.randrange(LATEST_MS)
 
     def request(self, genesis: Genesis, change: Change) -> None:
-        """Request a change of the epoch with this genesis, until the change begins or the epoch ends."""
+        """Request a reconfiguration of the epoch with this genesis, retrying until the epoch or the faults end."""
         self._submit_repeatedly(self._prepare(genesis, change))
 
     def _prepare(self, genesis: Genesis, change: Change) -> ProposeChange:
         return ProposeChange(genesis.config.epoch, ChangeRequest(change, self.signed(genesis, change.statement())))
 
     def _submit_once(self, genesis: Genesis, change: Change) -> None:
-        """Submit a change once, even if another one is under way or committed."""
+        """Submit a reconfiguration once, even if another is in progress or committed."""
         running = [node for node in self._nodes if node.alive and node.replica.settings.has_vote]
         if running:
             node = self._random.choice(running)
@@ -154,7 +154,7 @@ class SimulatedOperators:
         return max(running, key=lambda node: (node.replica.settings.epoch, node.replica.commits.height), default=None)
 
     def _submit_repeatedly(self, command: AnyControl) -> None:
-        """Submit a command to a random member, and again to another while it may still have an effect."""
+        """Submit a command to a random member, and retry periodically while it can still take effect."""
         newest = self._newest()
         # The epoch that the command was for has ended.
         if newest is not None and newest.replica.settings.epoch > command.epoch:
@@ -177,7 +177,7 @@ class SimulatedOperators:
         signature = self._key.sign(statement_bytes(genesis.domain(), statement))
         return QuorumCertificate.of(statement, {0: signature}, 1)
 
-    # -- what to ask for --------------------------------------------------------------------------
+    # -- choosing the next configuration -----------------------------------------------------------
 
     def _next_config(self, config: EpochConfig) -> EpochConfig:
         if self._context.profile.signers and self._rotations.random() < NEW_KEYS:
@@ -203,7 +203,7 @@ class SimulatedOperators:
         return after
 
     def with_new_key(self, config: EpochConfig, name: str) -> EpochConfig:
-        """Make a key for a member, at its signer if it has one; return the next configuration, which lists it."""
+        """Create a new key for a member, add it to the member's signer if any, and return the next configuration."""
         key = self._signatures.public_key(f"{name} after epoch {config.epoch}")
         for node in self._nodes:
             if node.signer is not None and node.first.name == name:
@@ -214,7 +214,7 @@ class SimulatedOperators:
     def _members(self, config: EpochConfig) -> tuple[tuple[Member, ...], tuple[Member, ...]]:
         """Return the next members and learners.
 
-        The last member leaves, returns at once or as a learner, or is promoted from learner.
+        The last member leaves, rejoins as a voter or as a learner, or is promoted from learner.
         """
         initial, count = self._initial, len(config.members)
         if count == len(initial):
@@ -242,7 +242,7 @@ class SimulatedOperators:
 
 
 def _raised(limits: Limits) -> Limits:
-    """Return slightly higher limits, so that runs with small ones still reach them; the same if they cannot rise."""
+    """Return slightly higher limits, which runs can still reach, or `limits` if they cannot be raised."""
     higher = msgspec.structs.replace(
         limits, session_reply_bytes=limits.session_reply_bytes + 10, max_batch_bytes=limits.max_batch_bytes + 256
     )
@@ -250,7 +250,7 @@ def _raised(limits: Limits) -> Limits:
 
 
 def with_distinct_timeouts(options: Any, epoch: int) -> Any:
-    """Return options that differ from those of the epoch before, even if the engine is the same."""
+    """Return options that differ from the previous epoch's, even if the engine is the same."""
     for name in ("view_timeout_ms", "election_timeout_ms"):
         if hasattr(options, name):
             return msgspec.structs.replace(options, **{name: getattr(options, name) + epoch % 100})

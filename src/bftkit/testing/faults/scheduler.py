@@ -7,7 +7,7 @@ changes is found with a probability that depends on d, not on the length of the 
 Here the tasks are the sources of events: each link, the requests and replies of each member, each client, and each
 member's timers, disk and apply loop. Timers never end, so a source of low priority would starve. A priority is
 therefore a delay: how long a source lets all others go first. A message may outlive many views, and a timer may fire
-long after the event that it guards against, but no delay exceeds a bound. Faults and new connections keep their time.
+long after the event that it guards against, but no delay exceeds a bound. Faults and new connections are never delayed.
 """
 
 from collections import Counter as Tally
@@ -19,16 +19,16 @@ from bftkit.testing.faults.random_choices import Stream
 from bftkit.testing.sim.clock import EventHeap
 
 LONGEST_WAIT_US = 2_000_000
-"""The delay of the lowest priority: several views, and less than a run."""
+"""Maximum delay of the lowest priority: longer than several views, but shorter than a run."""
 
 MOST_CHANGES = 5
-"""How often in a run the current source may drop to the lowest priority."""
+"""Maximum number of priority change points in a run."""
 
 CHANGE_RATE = 0.8
-"""Share of these changes that happen."""
+"""Probability that each priority change point is used."""
 
 FINE = 1_024
-"""In how many steps priorities are drawn."""
+"""Number of distinct priorities."""
 
 Source = tuple[str, int]
 """A kind of event source, and the number of its link, member or client."""
@@ -51,14 +51,14 @@ class AdversarialHeap(EventHeap):
             if stream.chance("change", number, CHANGE_RATE)
         )
         self._waits: dict[Source, int] = {}
-        """For each source, how long it lets all others go first."""
+        """The additional delay of each source, which represents its priority."""
         self._latest_due_us = 0
         self._over = False
         self.changes: int = 0
         """How often a source dropped to the lowest priority."""
 
     def due(self, kind: str, where: int, delay_us: int, function: Callable[..., None], *arguments: Any) -> None:
-        """Schedule an event that becomes due after a delay, and runs when its source has its turn."""
+        """Schedule an event after `delay_us` plus the additional delay of its source."""
         if self._over:
             self.after(delay_us, function, *arguments)
             return

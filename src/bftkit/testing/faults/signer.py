@@ -1,6 +1,7 @@
-"""The signer of a simulated member: a real `SignerMachine` that is slow, loses requests, is gone, and crashes.
+"""The signer of a simulated member: a real `SignerMachine` subject to delays, lost requests and crashes.
 
-Twins share one signer, and it outlives every backup of its node's disk. It is checked even if its member is not.
+Twins share one signer, and rolling back a node's disk does not affect it. The signer is checked for equivocation even
+if its member is faulty.
 """
 
 from collections.abc import Callable
@@ -26,13 +27,13 @@ _FAULTS = ("signers slow", "sign requests lost", "signer crashes before its sync
 _SLOW, _LOST, _BEFORE_SYNC, _AFTER_SYNC = _FAULTS
 
 TROUBLE_US = (1_000, 20_000, 300_000, 3_000_000)
-"""How long a signer stays down, or a slow one takes."""
+"""Possible durations of a signer's downtime or slow response."""
 
 _records = msgspec.msgpack.Decoder(SignerRecord)
 
 
 class SimulatedSigner:
-    """One signer with its records, over all its restarts."""
+    """One external signer and its durable records, across restarts."""
 
     def __init__(
         self, context: RunContext, settings: ReplicaSettings, signatures: Signatures, find_engine: FindEngine
@@ -42,21 +43,21 @@ class SimulatedSigner:
         self._find_engine = find_engine
         self._name = settings.name
         self.keys: set[bytes] = {settings.membership.public_key(settings.own)}
-        """The public keys that it can sign with."""
+        """Public keys whose private keys this signer holds."""
         self._log = [canonical(first_record(settings.genesis))]
         self._down_until_us = self._runs = self._epoch = 0
         self._signed: dict[tuple[str, int, int], bytes] = {}
-        """Every slot with a signature in the newest epoch that has any."""
+        """Signed content by slot, for the latest epoch in which this signer signed."""
         self.crash(0)
 
     def crash(self, down_us: int) -> None:
-        """Keep only the records, and answer nothing for a time, or until the faults are over."""
+        """Restart from the durable records, and ignore requests for `down_us` or until the faults end."""
         self._down_until_us = self._context.events.now_us + down_us
         records = map(_records.decode, self._log)
         self._machine = SignerMachine(self._name, records, self.keys, self._find_engine, self._signatures.verify)
 
     def new_run(self) -> Callable[[ReplicaSettings], Callable[[bytes], bytes]]:
-        """Make a run key; return what gives the function that signs with it in an epoch."""
+        """Create a run key, and return a factory that maps an epoch's settings to a signing function."""
         self._runs += 1
         key = SimulatedKey(self._signatures, self._signatures.public_key(f"{self._name}/run {self._runs}"))
         return partial(self._certified, key, self._runs)
@@ -67,7 +68,7 @@ class SimulatedSigner:
         return RunKey(key, msgspec.structs.replace(unsigned, signature=signature)).sign
 
     def ask(self, node: SimulatedMemberContext, request: SignRequest) -> None:
-        """Handle a request; the node gets the answer later, unless a fault strikes."""
+        """Handle a signing request, and schedule the response unless a fault prevents it."""
         context, stream, where = self._context, self._context.choices.signer, node.instance
         if context.events.now_us < self._down_until_us and not context.healed:
             return
@@ -106,4 +107,4 @@ class SimulatedSigner:
             if (HANDOFF_KIND, 0, 0) in self._signed and statement.slot not in self._signed:
                 raise Violation(f"the signer of {self._name} signs {statement.slot} after the end of its epoch")
             if self._signed.setdefault(statement.slot, statement.content) != statement.content:
-                raise Violation(f"the signer of {self._name} signs two contents for {statement.slot}")
+                raise Violation(f"the signer of {self._name} signs conflicting statements for {statement.slot}")

@@ -1,1 +1,5 @@
-"""Simulates a cluster of real replicas in virtual time; `world.py` describes how a run proceeds."""
+"""Simulate a cluster of real replicas in virtual time.
+
+This package owns the simulated nodes, clients, network and clocks. Start with `world.py`, which describes how a run
+proceeds.
+"""

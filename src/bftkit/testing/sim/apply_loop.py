@@ -1,4 +1,4 @@
-"""The apply loop of a simulated member: the product's own jobs, each with a drawn duration and its price."""
+"""The apply loop of a simulated member: it runs the production jobs with random delays and a simulated CPU cost."""
 
 from collections import deque
 from typing import Any
@@ -16,13 +16,19 @@ from bftkit.testing.sim.processor import TURN_US
 from bftkit.testing.sim.run_context import RunContext
 
 FINE = 1_024
-"""In how many steps a duration is drawn."""
+"""Number of distinct values that a random delay can take."""
 
 ANSWERED_AT_ONCE = 4
-"""Commands executed before their replies are sent. Small, so that runs also execute a position in several parts."""
+"""Number of commands executed before their replies are sent.
+
+The value is small, so that runs also execute a position in several parts.
+"""
 
 POSITIONS_DURING_A_SAVE = 16
-"""Queued positions that a snapshot waits for at most, after the jobs in progress: a node has a thread for saving."""
+"""Maximum number of queued positions that run before a snapshot is saved.
+
+A real node saves snapshots in a separate thread, so a save does not wait for the whole queue.
+"""
 
 
 class SimulatedApplyLoop:
@@ -34,11 +40,11 @@ class SimulatedApplyLoop:
         self._jobs: deque[Any] = deque()
         self._working = False
         self.unreported_snapshot: int | None = None
-        """The height of an installed snapshot whose report waits for the processor."""
+        """Height of an installed snapshot that has not yet been reported to the replica."""
 
     @property
     def busy(self) -> bool:
-        """Return whether jobs wait or run."""
+        """Whether any job is queued or running."""
         return self._working or bool(self._jobs)
 
     @property
@@ -80,7 +86,7 @@ class SimulatedApplyLoop:
         self._pay(outcome, 0 if member.is_tireless else owed_us, member.processor.worked_us)
 
     def _pay(self, outcome: ApplyResult, owed_us: int, worked_us: int) -> None:
-        """Report an outcome once the processor has had time for it, beside the messages since `worked_us`."""
+        """Report an outcome after its CPU cost has elapsed, plus the CPU time spent on messages since `worked_us`."""
         member, context = self._member, self._member.context
         owed_us += member.processor.worked_us - worked_us
         if owed_us > TURN_US:
@@ -122,7 +128,7 @@ class SimulatedApplyLoop:
 
 
 class MemberObserver:
-    """Reports to the checkers and the watchers what the executor of one member does."""
+    """Reports the batches that one member executes to the checkers and the watchers."""
 
     def __init__(self, context: RunContext, member: ReplicaIndex) -> None:
         self._context = context

@@ -1,7 +1,7 @@
 """Simulated clients: the real `ClientSession` behind a lossy network, with a user who submits commands at random times.
 
-Sequence numbers, signatures, reply counting and retries are the product's own. The simulation adds repeated requests to
-several members, and two-faced clients that sign different commands under the same sequence numbers.
+Sequence numbers, signatures, reply counting and retries use the production code. The simulation adds repeated requests
+to several members, and two-faced clients that sign different commands under the same sequence numbers.
 """
 
 from typing import cast
@@ -47,38 +47,38 @@ from bftkit.testing.sim.signing import SimulatedKey
 from bftkit.testing.sim.workload import RequestSource
 
 MOST_OPEN = 3
-"""Requests that a client has in flight at once."""
+"""Maximum number of requests that a client has in flight."""
 
 BUSY_US = 20_000
-"""Shortest pause of a client that has reached `MOST_OPEN`."""
+"""Minimum pause of a client that cannot send, for example because it has reached `MOST_OPEN`."""
 
 MOST_COMMANDS = 5
-"""Commands in one request at most."""
+"""Maximum number of commands in one request."""
 
 MOST_AFTER_FAULTS = 2
-"""Requests that a client still sends after the faults are over: enough to show that it is served."""
+"""Maximum number of requests that a client sends after the faults end, to show that the group serves it."""
 
 LENGTH_BYTES = 5
-"""Most bytes that an encoded request needs before each command."""
+"""Maximum encoding overhead per command, in bytes."""
 
 ENVELOPE_BYTES = 200
-"""Most bytes that an encoded request needs besides its commands."""
+"""Maximum encoding overhead per request, in bytes."""
 
 TICK_US = 50_000
-"""How often retries are checked, while requests are in flight."""
+"""Interval between retry checks while requests are in flight."""
 
 POLICY = SessionPolicy(
     run_commands=MOST_COMMANDS, retry_after_ms=400, open_retry_ms=200, longest_retry_ms=800, confirm_after_ms=1_000
 )
-"""The default policy, with retries that are short compared with the bound for healing.
+"""Session policy whose retry intervals are short compared with the recovery deadline.
 
-The client's window is wider than that of many drawn groups, so that runs include requests beyond the group's window,
-which members refuse.
+The client's window is larger than the session window of many random profiles. Runs therefore include requests beyond
+the group's window, which members refuse.
 """
 
 
 def longest(limits: Limits) -> int:
-    """Return the longest possible request of a simulated client, in bytes."""
+    """Return the maximum size of a simulated client's request, in bytes."""
     return MOST_COMMANDS * (limits.max_command_bytes + LENGTH_BYTES) + ENVELOPE_BYTES
 
 
@@ -112,28 +112,28 @@ class SimulatedClient:
         self._left = envelopes
         self._members = len(settings.membership)
         self.tag: bytes = self._number.to_bytes(TAG_BYTES)
-        """The end of all its nonces."""
+        """Suffix of every nonce of this client."""
         self._nonce = self.public_key[: NONCE_BYTES - TAG_BYTES] + self.tag
         self._session: ClientSession | None = None
         self._versions: dict[tuple[int, int], list[_Commands]] = {}
-        """For each run of this session, by first sequence and count, its commands; two-faced clients have two lists."""
+        """Commands of each run, by first sequence number and count. A two-faced client has two versions."""
         self._others: dict[bytes, bytes] = {}
-        """For a request of this session, one with the same sequences and other commands, which some members receive."""
+        """Maps a request to a conflicting request with the same sequence numbers, which some members receive."""
         self._copied: set[int] = set()
-        """First sequences of runs that members received without the session knowing of it."""
+        """First sequence numbers of the runs that were also sent without the session's knowledge."""
         self._ticking = self._thinking = self._has_left = False
         self._epoch, self._quorum = 0, settings.membership.quorum
         self._broken: set[ReplicaIndex] = set()
-        """Members that run, and that this client cannot reach."""
+        """Running members that this client cannot reach."""
         self.reader: SimulatedReader = SimulatedReader(context, links, settings, requests, key, self._number)
         """Sends this client's reads."""
         self.acknowledged_commands: int = 0
         self.height: int = 0
-        """The highest height in a reply."""
+        """Greatest height in any accepted reply."""
         self.latencies_us: list[int] = []
         """For each request, the virtual time until its reply was accepted."""
         self._sent_us: dict[int, int] = {}
-        """When each unanswered request of this session was sent, by first sequence."""
+        """Send time of each unanswered request, by first sequence number."""
 
     def _below(self, what: str, bound: int) -> int:
         return self._choices.below(what, self._number, bound)
@@ -187,7 +187,7 @@ class SimulatedClient:
         self._tick_later()
 
     def enter_epoch(self, settings: ReplicaSettings) -> None:
-        """Accept replies by the quorum of a later epoch, but never with fewer equal replies than before."""
+        """Adopt the quorum of a later epoch, without lowering the number of matching replies required."""
         if settings.epoch > self._epoch:
             # Members of the earlier epoch may still answer, and more of them may be Byzantine.
             weak = max(self._quorum.weak, settings.membership.quorum.weak)
@@ -205,12 +205,12 @@ class SimulatedClient:
             self._post(turn(member, self._now_ms))
 
     def on_availability(self) -> None:
-        """Send the requests that only unavailable members have to an available one too."""
+        """Resend to an available member the requests that were sent only to unavailable members."""
         if self._session is not None:
             self._post(self._session.on_availability(self._now_ms))
 
     def lose_connection(self, member: ReplicaIndex, lasts_us: int) -> None:
-        """Lose the connection to a running member, with all messages in transit, and reconnect later."""
+        """Drop the connection to a running member, including messages in transit, and reconnect after `lasts_us`."""
         if member in self._broken or not self._links.is_up(member):
             return
         self._context.hits["client_resets"] += 1
@@ -242,10 +242,10 @@ class SimulatedClient:
                 self._links.request(contact, self._number, self._version(send.data), is_copy=True)
 
     def _version(self, data: bytes) -> bytes:
-        """Return the request that a member receives; members may receive different ones from a two-faced client.
+        """Return the version of a request to send; a two-faced client picks one of two at random.
 
-        After the faults are over all members receive the same one. Otherwise chance alone could keep the client from
-        ever collecting enough equal replies.
+        After the faults end, all members receive the original. Otherwise the client might never collect enough matching
+        replies.
         """
         other = self._others.get(data)
         share = 0.5 if self._context.profile.two_faced else 0.0
@@ -310,13 +310,13 @@ class SimulatedClient:
         return [self._requests.command() for _ in range(count)]
 
     def _record_submission(self, session: ClientSession, first: int, commands: list[bytes]) -> None:
-        """Tell the checkers which command was submitted under which sequence."""
+        """Report each submitted command and its sequence number to the checkers."""
         for offset, command in enumerate(commands):
             self._context.checkers.submitted(command, session.id, first + offset)
         self._versions.setdefault((first, len(commands)), []).append(tuple(commands))
 
     def _envelope(self, session: ClientSession, first: int, commands: list[bytes]) -> bytes:
-        """Return an encoded, signed run that the session does not know of."""
+        """Encode and sign a run of commands without registering it with the session."""
         encoded, count, acknowledged = canonical(commands), len(commands), session.acknowledged
         statement = envelope_statement(self._domain, session.id, first, count, acknowledged, encoded)
         signature = self._key.sign(statement)
@@ -342,7 +342,7 @@ class SimulatedClient:
         if isinstance(reply, Deferred):
             self._context.counters["envelopes deferred"] += 1
         elif isinstance(reply, Busy) and reply.reason.code is RefusalCode.CHECKED and self._context.checkers.suspects:
-            self._copied.add(reply.first)  # a Byzantine member may refuse the run too, and have it ordered
+            self._copied.add(reply.first)  # a Byzantine member may refuse the run and still propose it
         payload = canonical(reply)
         was_open, earlier = session.is_open, session.id
         self._post(session.on_reply(member, cast(SessionReply, decode_reply(payload)), payload, self._now_ms))
@@ -373,7 +373,7 @@ class SimulatedClient:
                     self._left += 1  # its session is lost, and its outcome stays unknown
 
     def _split(self, run: CommandRun, parts: tuple[CommandRun, ...], reply: AnyReply) -> None:
-        """Note the commands of the parts of a run, and report the results of the first part if it has some."""
+        """Record the parts of a split run, and report the results of the first part, if any."""
         if run.first in self._copied:
             self._copied.update(part.first for part in parts)
         for part in parts:
@@ -382,7 +382,7 @@ class SimulatedClient:
             self._context.counters["replies cut at the budget"] += 1
             self._answered(run, reply)
             rest, done = parts[1], len(reply.results)
-            # Members may hold further results of a two-faced client's other commands.
+            # Members may hold more results for the conflicting commands of a two-faced client.
             others = [each[done:] for each in self._versions[run.first, reply.count] if each != tuple(run.commands)]
             self._versions[rest.first, len(rest.commands)] += others
 
@@ -410,7 +410,10 @@ class SimulatedClient:
             self.acknowledged_commands += reply.count
 
     def _record_move(self, session: ClientSession) -> None:
-        """Tell the checkers the new places of the commands that have moved; each may still be executed only once."""
+        """Report the new sequence numbers of commands that moved to a new session.
+
+        Each command must still be executed at most once.
+        """
         self._context.counters["sessions lost"] += 1
         self._versions.clear()
         self._others.clear()

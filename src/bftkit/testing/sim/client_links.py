@@ -1,4 +1,4 @@
-"""The links between simulated clients and members: requests and replies may be lost, and each takes its time."""
+"""Links between simulated clients and members, which delay and may drop requests and replies."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -18,18 +18,18 @@ if TYPE_CHECKING:
 
 
 class Line:
-    """A connection of a client to each member."""
+    """A client's connection. The same object represents the connection at every member."""
 
     def __init__(self, client: "SimulatedClient", *, is_for_copies: bool) -> None:
         self.client = client
         self.public_key: bytes = client.public_key
         self.holder: bytes = client.holder
         self.is_for_copies = is_for_copies
-        """Whether it carries requests that the client's session does not know of; nothing is read from it."""
+        """Whether this connection carries duplicate requests that bypass the session. Replies to them are dropped."""
 
 
 class ClientLinks:
-    """Carries requests to members, and replies to the clients that they are for."""
+    """Carries requests from clients to members, and replies back."""
 
     def __init__(self, context: RunContext, nodes: "list[SimulatedNode]", instances: list[tuple[int, ...]]) -> None:
         self._context = context
@@ -38,9 +38,9 @@ class ClientLinks:
         self._epoch = 0
         self.clients: list[SimulatedClient] = []
         self.lines: list[Line] = []
-        """Two for each client; the second one is for copies."""
+        """Two connections per client; the second carries duplicate requests."""
         self.unavailable: set[ReplicaIndex] = set()
-        """Members that have said so, or have been down and have said nothing since."""
+        """Members that reported themselves unavailable, or went down and have not reported since."""
 
     def add(self, client: "SimulatedClient") -> None:
         """Connect a client to all members."""
@@ -65,7 +65,7 @@ class ClientLinks:
             client.channel(member, self.is_up(member))
 
     def announce(self, member: ReplicaIndex, *, is_available: bool) -> None:
-        """Tell all clients whether to send commands to a member, in runs whose members judge their health."""
+        """Notify all clients of a member's availability, if the run has health checks."""
         if self._context.drawn.checks_health:
             (self.unavailable.discard if is_available else self.unavailable.add)(member)
             for client in self.clients:
@@ -79,24 +79,30 @@ class ClientLinks:
         self._listen()
 
     def poll_epoch(self) -> None:
-        """Pass on the newest epoch, as clients ask for it: a member that has restarted into it announces nothing."""
+        """Pass the newest epoch to the clients, as if they had polled for it.
+
+        Polling is necessary because a member that restarts into a new epoch does not announce it.
+        """
         running = [node.member.context.settings for node in self._nodes if node.alive]
         if running and (newest := max(running, key=lambda each: each.epoch)).epoch > self._epoch:
             self.enter_epoch(newest)
 
     def request(self, member: ReplicaIndex, client: int, data: bytes, *, is_copy: bool = False) -> None:
-        """Send a request of the client with this number to a member, or lose it."""
+        """Send a client's request to a member. The link may drop it."""
         for instance in self._instances[member]:
             self._carry("requests", member, self._nodes[instance].submit, self.lines[2 * client + is_copy], data)
 
     def answer(self, member: ReplicaIndex, client: "SimulatedClient", reply: AnyReply) -> None:
-        """Send a member's reply to a client, or lose it."""
+        """Send a member's reply to a client. The link may drop it."""
         for watcher in self._context.watchers.replies:
             watcher(member, client.public_key, reply)
         self._carry("answers", member, client.receive, member, reply)
 
     def read(self, member: ReplicaIndex, client: int, number: int, query: bytes, epoch: int | None) -> None:
-        """Send a client's query to a member, or lose it; without an epoch, the client is that member's own program."""
+        """Send a client's query to a member. The link may drop it.
+
+        If `epoch` is None, the query is a local read by the program that embeds the member.
+        """
         self._context.checkers.voted_positions(node for node in self._nodes if node.alive)
         sender = self.clients[client]
         read = Read((sender, number, query), b"" if epoch is None else sender.holder, epoch)
@@ -104,11 +110,11 @@ class ClientLinks:
             self._carry("requests", member, self._nodes[instance].read, read)
 
     def oldest_state(self) -> Executor:
-        """Return the executor of the running member that has executed least."""
+        """Return the executor with the lowest height among the running members."""
         return min((node.frontend.executor for node in self._nodes if node.alive), key=lambda each: each.height)
 
     def answer_read(self, member: ReplicaIndex, client: "SimulatedClient", answer: AdminResponse) -> None:
-        """Send that member's answer back to the client, or lose it."""
+        """Send a member's response to a query back to the client. The link may drop it."""
         self._carry("answers", member, client.reader.answered, member, answer)
 
     def _carry(self, kind: str, member: ReplicaIndex, function: Callable[..., None], *arguments: Any) -> None:

@@ -8,11 +8,11 @@ from typing import Any
 BEGINNING = datetime(2026, 1, 1, tzinfo=UTC)
 """The date that simulated clocks show at zero."""
 TRUE_RATE = 1_000
-"""Microseconds that an exact clock counts in a thousand microseconds of virtual time."""
+"""Rate of a clock without drift, in microseconds per millisecond of virtual time."""
 
 
 class EventHeap:
-    """Future events, ordered by time; events of the same time run in the order in which they were scheduled."""
+    """Future events, ordered by time. Simultaneous events run in the order in which they were scheduled."""
 
     __slots__ = ("_heap", "_order", "now_us", "taken")
 
@@ -20,9 +20,9 @@ class EventHeap:
         self._heap: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._order = 0
         self.now_us: int = 0
-        """Virtual time."""
+        """Current virtual time in microseconds."""
         self.taken: int = 0
-        """Events that have run."""
+        """Number of events that have run."""
 
     def __len__(self) -> int:
         return len(self._heap)
@@ -35,13 +35,13 @@ class EventHeap:
     def due(self, kind: str, where: int, delay_us: int, function: Callable[..., None], *arguments: Any) -> None:
         """Call a function after a delay.
 
-        `kind` and `where` name the source of the event, by which `AdversarialHeap` reorders.
+        `kind` and `where` identify the source of the event. `AdversarialHeap` assigns a priority to each source.
         """
         self._order += 1
         heappush(self._heap, (self.now_us + delay_us, self._order, function, arguments))
 
     def keep_time(self) -> None:
-        """Run all events at their time from now on. This heap always does; `AdversarialHeap` stops reordering."""
+        """Stop reordering events. Only `AdversarialHeap` reorders, so this implementation does nothing."""
 
     def hasten(self, function: Callable[..., None], most_us: int) -> None:
         """Move all pending calls of a function forward, so that each runs within `most_us`.
@@ -51,14 +51,14 @@ class EventHeap:
         latest = self.now_us + most_us
         for place, event in enumerate(self._heap):
             if event[0] > latest and event[2] == function:
-                # Keep the running number, which orders events of the same time.
+                # Keep the sequence number, which orders simultaneous events.
                 self._heap[place] = (latest, *event[1:])
         heapify(self._heap)
 
     def run(self, until_us: int, stop: Callable[[], bool] | None = None, every: int = 1) -> bool:
-        """Run events up to a time, or until `stop` returns true; return whether it did.
+        """Run events until `until_us`, or until `stop` returns True; return whether `stop` ended the run.
 
-        `stop` is called after every `every` events.
+        `every` is the number of events between two calls of `stop`.
         """
         heap = self._heap
         while heap and heap[0][0] <= until_us:
@@ -80,10 +80,10 @@ class VirtualClock:
         self._events = events
         self._offset_us = offset_ms * 1_000
         self._per_mille = per_mille
-        """Microseconds that this clock counts in a thousand microseconds of virtual time."""
+        """Clock rate in microseconds per millisecond of virtual time."""
 
     def now_ms(self) -> int:
-        """Return milliseconds since this clock's zero."""
+        """Return the current reading in milliseconds."""
         return (self._events.now_us * self._per_mille // 1_000 + self._offset_us) // 1_000
 
     def wall_time(self) -> datetime:
@@ -91,7 +91,7 @@ class VirtualClock:
         return BEGINNING + timedelta(milliseconds=self.now_ms())
 
     def jump(self, ms: int) -> None:
-        """Move forward at once, as after a pause of the whole machine."""
+        """Advance the clock by `ms` instantly, as if the whole machine had been suspended."""
         self._offset_us += ms * 1_000
 
     def virtual_us(self, delay_ms: int) -> int:

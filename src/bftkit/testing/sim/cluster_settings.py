@@ -26,7 +26,7 @@ CLUSTER = "simulated"
 """Name of every simulated cluster."""
 
 
-def every_settings(  # what a group consists of
+def every_settings(
     spec: EngineSpec,
     replicas: int,
     options: Any,
@@ -35,10 +35,13 @@ def every_settings(  # what a group consists of
     signatures: Signatures,
     tuning: ReplicaTuning | None = None,
 ) -> list[ReplicaSettings]:
-    """Return the settings of each member. Raises ConfigurationError if the engine rejects a group of this size.
+    """Return the settings of each member.
 
-    Smaller bounds that the profile draws override the limits of the workload. Changes of the engine also raise the
-    version of the application, so a run without any begins with the newest.
+    Limits set in the profile override the workload's limits. Simulated hot swaps also raise the application version, so
+    a run with swaps starts at version 1 and any other run starts at the newest version.
+
+    Raises:
+        ConfigurationError: If the engine rejects a group of this size.
     """
     limits = _limits(workload.limits, profile)
     tuning = tuning or _tuning(profile, limits)
@@ -46,7 +49,7 @@ def every_settings(  # what a group consists of
     genesis = _genesis(spec, replicas, options, limits, signatures, version)
     genesis = msgspec.structs.replace(genesis, arguments=encode_arguments(workload.genesis_arguments))
     if workload.application_governs:
-        # The group must go on tolerating the Byzantine members that the run may have.
+        # The group must continue to tolerate the Byzantine members that the run may have.
         faults = genesis.config.membership().quorum.faults if spec.fault_model is FaultModel.BYZANTINE else 0
         config = msgspec.structs.replace(genesis.config, governed=Governed(faults))
         genesis = msgspec.structs.replace(genesis, config=config)

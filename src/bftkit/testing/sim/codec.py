@@ -27,33 +27,36 @@ from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.sim.network import EpochMessage
 
 MOST_OPENED = 1_024
-"""Verified messages kept for other receivers. A broadcast reaches every member long before so many others are sent."""
+"""Maximum number of verified messages cached for other receivers.
+
+A broadcast normally arrives everywhere long before the cache fills.
+"""
 
 _FIELDS = bytes(128)
-"""Stands for the encoding of a message without raw data: a member pays for its length."""
+"""Placeholder payload for a message without raw data. The receiver is charged for its length."""
 
 
 class Packed(Encoded, frozen=True, gc=False):
-    """A message with what travels for it: bytes, the message itself, or an `EpochMessage`."""
+    """An outgoing message. `carried` is what the network transports: bytes, the message, or an `EpochMessage`."""
 
     carried: Any
 
 
 class ArrivedFrame(Frame, frozen=True, gc=False):
-    """A frame with what has travelled for it."""
+    """An incoming frame, together with the object that the simulated network transported."""
 
     carried: Any
 
 
 class SharedVerdicts:
-    """What one member has verified, for the other receivers of the same message.
+    """Cache of verification results, shared by all receivers of a message.
 
     Sharing is safe because messages are immutable, and validity depends only on the message, its sender and the epoch.
     """
 
     def __init__(self) -> None:
         self.opened: dict[tuple[bytes, int, int], tuple[Any, Opened | None, list[SignedBytes]]] = {}
-        """By domain, sender and identity: a message as it was sent, as it was opened, and its signatures."""
+        """The sent message, the verified message and its signatures, by domain, sender and object ID."""
         self.hashes_bodies: bool = False
         """Whether batch bodies are checked against their digests. Needed only if some member is Byzantine."""
 
@@ -75,14 +78,17 @@ class SimulatedCodec(PeerCodec):
         *,
         encodes: bool = False,
     ) -> None:
-        """`on_opened` sees each message that is opened, with the result. Without `encodes`, references travel."""
+        """Create a codec that passes messages by reference unless `encodes` is set.
+
+        `on_opened` is called with each received message and the result of its verification.
+        """
         super().__init__(settings)
         self._shared = shared or SharedVerdicts()
         self._on_opened = on_opened
         self._encodes = encodes
 
     def encode(self, message: Any) -> Packed:
-        """Return a message as it travels."""
+        """Prepare a message for the simulated network."""
         if self._encodes:
             encoded = super().encode(message)
             return Packed(encoded.priority, encoded.buffers, b"".join(encoded.buffers))
@@ -90,13 +96,17 @@ class SimulatedCodec(PeerCodec):
         return Packed(CONTROL, (_payload_of(message),), EpochMessage(epoch, message) if epoch else message)
 
     def frame(self, carried: Any) -> ArrivedFrame:
-        """Return the frame for what has travelled. Raises WireError for bytes that are not one frame."""
+        """Return the frame for an object received from the network.
+
+        Raises:
+            WireError: If `carried` is a byte string that does not contain exactly one frame.
+        """
         if not isinstance(carried, bytes):
             message = carried.message if type(carried) is EpochMessage else carried
             return ArrivedFrame(self.frame_type(message), _payload_of(message), carried)
         frames = FrameDecoder().feed(carried)
         if len(frames) != 1:
-            raise WireError(f"{len(frames)} frames where one was sent")
+            raise WireError(f"expected exactly one frame, got {len(frames)}")
         return ArrivedFrame(frames[0].type, frames[0].payload, carried)
 
     def open(
@@ -106,7 +116,7 @@ class SimulatedCodec(PeerCodec):
         verify: VerifySignature,
         is_redundant: IsRedundant = nothing_is_redundant,
     ) -> Opened | None:
-        """Return the verified message, as `PeerCodec.open`."""
+        """Verify and return a message like `PeerCodec.open`, reusing the results of other receivers."""
         carried, settings = frame.carried if isinstance(frame, ArrivedFrame) else frame, self.settings
         known = self._shared.opened.get((settings.domain, sender, id(carried)))
         try:
@@ -121,7 +131,7 @@ class SimulatedCodec(PeerCodec):
                 opened = Opened(REDUNDANT, opened.epoch)
             else:
                 for claim in known[2]:
-                    verify(*claim)  # valid, but this member has to pay as well
+                    verify(*claim)  # known to be valid, but this member must be charged the CPU time too
         self._on_opened(sender, carried, opened)
         return opened
 
@@ -161,7 +171,7 @@ class SimulatedCodec(PeerCodec):
         return Opened(validate_message(settings, verify, sender, message, is_redundant), epoch)
 
     def peek(self, data: bytes) -> Any:
-        """Return the message in a frame after checking its form only; return the bytes if they hold no message."""
+        """Decode the message in a frame without verifying it. Return `data` unchanged if it is malformed."""
         try:
             frame = self.frame(data)
             if frame.type is FrameType.BODY:
@@ -172,7 +182,7 @@ class SimulatedCodec(PeerCodec):
             return data
 
     def can_encode(self, message: Any) -> bool:
-        """Return whether a fabricated message survives encoding and decoding: no other could reach a real member."""
+        """Return whether a fabricated message can be encoded and decoded, and so could reach a real member."""
         if isinstance(message, BatchBody):
             return True
         codec = self.replica if isinstance(message, AnyReplicaMessage) else self.engine

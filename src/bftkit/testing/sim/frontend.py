@@ -1,4 +1,4 @@
-"""The clients of a simulated member: their connections, the member's replies, and the lies of a Byzantine one."""
+"""The client frontend of a simulated member: connections, replies, and the false replies of a Byzantine member."""
 
 from typing import Any
 
@@ -20,13 +20,13 @@ from bftkit.testing.sim.client_links import ClientLinks, Line
 from bftkit.testing.sim.member_context import SimulatedMemberContext
 
 PREMATURE_REPLIES = 0.3
-"""Share of requests that a Byzantine member answers before they are executed."""
+"""Fraction of requests that a Byzantine member answers before they are executed."""
 
 FALSE_REPLIES = 0.5
-"""Share of replies that a Byzantine member falsifies."""
+"""Fraction of replies that a Byzantine member falsifies."""
 
 STALE_ANSWERS = 0.7
-"""Share of reads that a Byzantine member answers from the oldest state in the group."""
+"""Fraction of reads that a Byzantine member answers from the oldest state in the group."""
 
 _replies: Codec[Any] = Codec(AnyReply)
 
@@ -47,7 +47,7 @@ class SimulatedFrontend:
             self.listen(line)
 
     def listen(self, line: Line) -> None:
-        """Connect a line if it is new, and say which replies it waits for."""
+        """Register a client connection if it is new, and subscribe it to the client's replies."""
         if line not in self._lines:
             self._lines.add(line)
             self._requests.connect(line)
@@ -55,7 +55,7 @@ class SimulatedFrontend:
         self._requests.listen(line, tag, one_suffices=line.client.one_suffices)
 
     def performers(self) -> dict[type, Any]:
-        """Return the function that performs each of the member's effects for clients."""
+        """Return the handler for each type of client-facing effect."""
         return {
             effects.Respond: self._respond,
             effects.RunQueries: self._run_queries,
@@ -100,7 +100,7 @@ class SimulatedFrontend:
             raise Violation(f"n{self._node.index} disconnects a correct client: {effect.reason}")
 
     def read(self, read: Read) -> None:
-        """Queue a read for the member's next turn. A Byzantine member may confirm at once what a lagging one says."""
+        """Queue a read for the member's next turn. A Byzantine member may instead answer from a stale state."""
         node = self._node
         client, number, query = read.reader
         if node.behaviour is None or not node.context.choices.byzantine.chance("reads", node.index, STALE_ANSWERS):

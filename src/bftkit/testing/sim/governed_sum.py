@@ -1,4 +1,4 @@
-"""A simulated application that reconfigures its own group: on its clients' commands, and on evidence."""
+"""A simulated application that reconfigures its own group in response to commands and to evidence."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -18,16 +18,17 @@ from bftkit.testing.faults.reconfigurations import with_distinct_timeouts
 from bftkit.testing.sim.workload import Sum, Workload, small_numbers
 
 REQUESTS = 0.1
-"""Share of commands that request a change."""
+"""Fraction of commands that request a change."""
 
 _LASTS = (4, 40, 1_000)
-"""Heights after which requests lapse."""
+"""Possible lifetimes of a reconfiguration request, in heights."""
 
 
 class GovernedSum(Sum):
-    """A sum whose commands also change the engine, and remove the last member or add it again.
+    """A sum whose commands can also swap the engine, and remove or re-add the last member.
 
-    The sum covers the members, outcomes and evidence too, so members that learn other ones get other states.
+    The member count, reconfiguration outcomes and evidence all affect the sum, so replicas that disagree about them
+    diverge.
     """
 
     total: int
@@ -42,7 +43,7 @@ class GovernedSum(Sum):
         self._last = members()[-1]
 
     def apply(self, command: bytes) -> bytes:
-        """Add a number, or request the change that a number behind a question mark stands for; return the sum."""
+        """Add a number and return the sum. The command `?N` requests a random reconfiguration, seeded with N."""
         if not command.startswith(b"?"):
             return super().apply(command)
         number = int(command[1:])
@@ -62,7 +63,7 @@ class GovernedSum(Sum):
         return super().apply(b"%d" % len(members()))
 
     def on_change(self, outcome: ChangeOutcome) -> None:
-        """Add the height of a request that was carried out, and subtract that of another."""
+        """Add the request's height if the reconfiguration succeeded; otherwise subtract it."""
         self.total += outcome.request.height * (1 if outcome.problem is None else -1)
 
     def on_evidence(self, evidence: Evidence) -> None:
@@ -85,7 +86,10 @@ def _command(random: Random) -> bytes:
 
 
 def governed_workload(engine: str | EngineSpec) -> Workload:
-    """Return the workload of a run that begins with an engine. It keeps tolerating Byzantine members if that does."""
+    """Return a self-reconfiguring workload that starts with `engine`.
+
+    If `engine` tolerates Byzantine faults, the workload swaps only to engines that also do.
+    """
     first = spec_of(engine)
     for_groups = (spec for spec in library_specs() if spec.name != "solo")
     engines = [spec for spec in for_groups if first.fault_model in (FaultModel.CRASH, spec.fault_model)]

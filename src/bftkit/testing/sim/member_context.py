@@ -1,4 +1,4 @@
-"""What the parts of one simulated member share: its identity, what is known of it, its clocks and its events."""
+"""State shared by the parts of a simulated member: identity, fault status, clocks, disk and event scheduling."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -22,7 +22,7 @@ Rewrite = Callable[[list[Any]], list[Any]]
 
 
 class SimulatedMemberContext(ABC):
-    """One instance of a member, over all its incarnations. `SimulatedNode` adds the replica and its disk."""
+    """One instance of a member, across restarts. `SimulatedNode` adds the replica and its log."""
 
     clock: VirtualClock
     """The monotonic clock of this incarnation."""
@@ -36,28 +36,28 @@ class SimulatedMemberContext(ABC):
         self.instance = instance
         """The instance's number in the network. It is all that distinguishes twins."""
         self.honest: bool = True
-        """Whether the checkers hold this instance to the protocol."""
+        """Whether the checkers require this instance to follow the protocol."""
         self.disk_damaged: bool = False
-        """Whether its disk was damaged, so that it may stop for good."""
+        """Whether the disk was damaged, in which case the member may stop permanently."""
         self.log_unreliable: bool = False
-        """Whether its log was damaged or rolled back, so that it may have forgotten what it signed."""
+        """Whether the log was damaged or rolled back, so that the member may have forgotten its votes."""
         self.left: bool = False
-        """Whether the group has continued without this member."""
+        """Whether this member has been removed from the group."""
         self.stopped: str = ""
-        """Why it has stopped for good; empty while it may still be restarted."""
+        """Why the member stopped permanently; empty if it can be restarted."""
         self.rewrite: Rewrite | None = None
         """Changes the replica's outputs before they are performed, for faulty members."""
         self.behaviour: Behaviour | None = None
         """Changes each message before it is signed and sent, for Byzantine members."""
         self.is_tireless: bool = False
-        """Whether its work takes no time, as an attacker's."""
+        """Whether the member's work takes no virtual time. This is true for attackers."""
         self.alive = False
         self.incarnation = 0
         self.crash_plan: CrashPlan = CrashPlan(context.hits)
         self.wall_clock: WallClock = WallClock(context.events, context.choices.random("wall clock", instance))
         self.disk: SimulatedDisk = SimulatedDisk(context.choices.random("disk", instance))
         self.trimmed_below: int = 0
-        """The index below which its log was last trimmed."""
+        """Index below which the log was last trimmed."""
         self.paused_until_us: int = 0
 
     def turn_faulty(self, behaviour: "Behaviour | None" = None, rewrite: Rewrite | None = None) -> None:
@@ -66,22 +66,22 @@ class SimulatedMemberContext(ABC):
         self.wall_clock = WallClock(self.context.events, None)
 
     def stop_for_good(self, reason: str) -> None:
-        """Never start again."""
+        """Mark this member as permanently stopped."""
         self.stopped = reason
 
     def set_left(self, *, left: bool) -> None:
-        """Note whether the group has continued without this member."""
+        """Record whether this member has been removed from the group."""
         self.left = left
 
     # -- disk -------------------------------------------------------------------------------------
 
     def doubt_disk(self, *, loses_log: bool) -> None:
-        """Allow for a damaged disk from now on, and with `loses_log` for forgotten votes."""
+        """Mark the disk as damaged. With `loses_log`, the member may also have forgotten its votes."""
         self.disk_damaged = True
         self.log_unreliable = self.log_unreliable or loses_log
 
     def replace_disk(self, disk: SimulatedDisk, rewrite: Rewrite | None) -> None:
-        """Continue with an older copy of the disk after the next start."""
+        """Replace the disk with an older copy or an empty disk for the next start."""
         self.disk, self.trimmed_below = disk, 0
         self.rewrite = rewrite or self.rewrite
         self.doubt_disk(loses_log=True)
@@ -92,12 +92,12 @@ class SimulatedMemberContext(ABC):
         self.watch_disk()
 
     def watch_disk(self) -> None:
-        """Let the operations of the disk pass failpoints."""
+        """Install hooks so that disk operations trigger the storage failpoints."""
         places = StorageFailpoints(self.crash_plan.reached)
         self.disk.before, self.disk.after = places.before, places.after
 
     def disk_time_us(self) -> int:
-        """Return how much longer than usual the disk has taken since the last call."""
+        """Return the additional disk latency accumulated since the last call, in microseconds."""
         if not self.disk.latency_us:
             return 0
         self.context.hits["stalled_disks"] += 1
@@ -107,20 +107,20 @@ class SimulatedMemberContext(ABC):
 
     @abstractmethod
     def turn(self, *events: Any) -> None:
-        """Pass results or inputs of the replica to the member, and perform the effects of its turn."""
+        """Pass I/O results or replica inputs to the member, run one turn, and perform its effects."""
 
     @abstractmethod
     def run_event(self, function: Callable[..., None], arguments: tuple[Any, ...]) -> None:
         """Run one event of this member now."""
 
     def pause(self, lasts_us: int) -> None:
-        """Handle no event for a time."""
+        """Suspend event handling for `lasts_us` microseconds."""
         self.paused_until_us = max(self.paused_until_us, self.context.events.now_us + lasts_us)
 
     def later(self, delay_us: int, function: Callable[..., None], *arguments: Any, kind: str = "member") -> None:
-        """Call a function after a delay, unless this member crashes before.
+        """Call a function after a delay, unless this member crashes first.
 
-        `kind` names the source of the event for a scheduler.
+        `kind` names the source of the event for the adversarial scheduler.
         """
         self.context.events.due(kind, self.instance, delay_us, self._enter, self.incarnation, function, arguments)
 

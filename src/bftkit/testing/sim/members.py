@@ -1,4 +1,4 @@
-"""The members of a simulated group: how they start, crash, stop for good, leave and return."""
+"""The lifecycle of simulated members: starting, crashing, stopping permanently, leaving and rejoining."""
 
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from bftkit.testing.sim.node import SimulatedNode
 
 RESTART_US = 50_000
-"""How long a member stays down after a crash that no planned fault caused."""
+"""Downtime of a member after an unplanned crash."""
 
 _MODE_HITS = {
     CrashMode.KILL: "processes killed",
@@ -68,7 +68,7 @@ class SimulatedMembers:
         self.verdicts.hashes_bodies = True
 
     def post(self, sender: "SimulatedNode", receivers: Iterable[ReplicaIndex], message: Any, carried: Any) -> None:
-        """Send a message from one instance to every instance of some members; `carried` is what travels for it."""
+        """Send a message to every instance of the receivers. `carried` is the form that the network transports."""
         for receiver in receivers:
             for watcher in self._context.watchers.messages:
                 watcher(sender.index, receiver, message)
@@ -84,7 +84,7 @@ class SimulatedMembers:
     # -- starts and stops -------------------------------------------------------------------------
 
     def started(self, node: "SimulatedNode") -> None:
-        """Record that a member runs, and connect it."""
+        """Record that a member has started, and connect it to its peers and clients."""
         self._context.trace("s", node.instance, node.incarnation, node.log.next_index)
         self._network.start(node.instance)
         self._links.connection_changed(node.index)
@@ -102,7 +102,7 @@ class SimulatedMembers:
         context.events.after(down_us, self._restart, node, node.incarnation)
 
     def handed_over(self, node: "SimulatedNode", down_us: int) -> None:
-        """End a member that has stopped in order, and schedule its restart."""
+        """Shut down a member that has completed a graceful handover, and schedule its restart."""
         self._context.trace("c", node.instance, node.incarnation, "stop")
         self._context.hits["planned_stops"] += 1
         self.switch_off(node)
@@ -113,7 +113,7 @@ class SimulatedMembers:
             self.switch_on(node)
 
     def stopped(self, node: "SimulatedNode", reason: str) -> None:
-        """Stop a member for good, because its disk was damaged. `reason` is the error that it reported."""
+        """Stop a member permanently, because its disk was damaged. `reason` is the error that it reported."""
         node.stop_for_good(reason)
         self._context.trace("e", node.instance, node.incarnation, "stopped")
         self._context.counters["stopped for good"] += 1
@@ -125,7 +125,7 @@ class SimulatedMembers:
         self._disconnect(node)
 
     def switch_on(self, node: "SimulatedNode") -> None:
-        """Start a member that is down, unless it has stopped for good or left the group."""
+        """Start a member that is down, unless it has stopped permanently or left the group."""
         if not node.alive and not node.stopped and not node.left:
             node.start()
 
@@ -136,15 +136,17 @@ class SimulatedMembers:
     # -- disks ------------------------------------------------------------------------------------
 
     def lost_records(self, node: "SimulatedNode", what: str) -> None:
-        """Check that a member which restarted without some durable records had a damaged or rolled back disk.
+        """Handle a member that restarted without some of its durable records.
 
-        Raises Violation if it had not. If the run allows damage on every disk, raises StorageError: more members than
-        may be faulty must not continue without their records, so an operator would have to replace the member.
+        Raises:
+            Violation: If the member's log was neither damaged nor rolled back.
+            StorageError: If the run may damage every disk. More than f members could then forget their votes, so the
+                member must not continue; an operator would have to replace it.
         """
         if not node.log_unreliable:
             raise Violation(what)
         if self._context.drawn.spare is Spare.NOTHING:
-            raise StorageError(f"{what}: replace it by a new member")
+            raise StorageError(f"{what}: replace this member with a new one")
 
     def mark_damaged(self, node: "SimulatedNode", path: str) -> None:
         """Record that a member may have lost the content of a file, and relax the checks on it accordingly."""

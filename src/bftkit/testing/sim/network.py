@@ -1,4 +1,4 @@
-"""The simulated network: sessions between instances, links with their own delays, and the faults that hit messages."""
+"""The simulated network: sessions between instances, per-link delays, and message faults."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -11,27 +11,27 @@ from bftkit.replication.replica.messages import BULK_MESSAGES
 from bftkit.testing.sim.run_context import RunContext
 
 SPIKE_FACTOR = 100
-"""How many times longer a delayed message takes."""
+"""Factor by which a latency spike multiplies a message's delay."""
 
 FINE = 1_024
-"""In how many steps delays are drawn."""
+"""Number of distinct values that a random delay can take."""
 
 ARCHIVED = 1 << 16
-"""Old messages kept for replay. Typical runs send fewer; after that, new messages replace old ones."""
+"""Maximum number of messages archived for replay. When the archive is full, new messages overwrite old ones."""
 
 RESENT = 0.25
-"""Share of replayed messages that a Byzantine member, if there is one, sends under its own name."""
+"""Fraction of replayed messages that a Byzantine member, if there is one, sends under its own name."""
 
 
 _BULK_FRAMES = (bytes([FrameType.BODY]), bytes([FrameType.BULK]))
 
 
 class CorruptedFrame(bytes):
-    """A frame that was changed in transit. The receiver must reject it, and nothing worse may happen."""
+    """A frame that was corrupted in transit. The receiver must handle it without crashing."""
 
 
 class EpochMessage(msgspec.Struct, frozen=True):
-    """A message of a later epoch than the first, passed by reference."""
+    """A message passed by reference, tagged with its epoch. Messages of epoch 0 are not wrapped."""
 
     epoch: int
     message: Any
@@ -47,8 +47,8 @@ def is_bulk(message: Any) -> bool:
 class Network:
     """Sessions between instances: at most one for each pair. Messages in transit are lost when their session ends.
 
-    `deliver(sender, receiver, message)` hands over a message. `changed(receiver, peer, up)` notifies an instance that
-    its session with a peer has opened or ended. `hits` counts faults that struck, by class.
+    `deliver(sender, receiver, message)` delivers a message. `changed(receiver, peer, up)` notifies an instance that its
+    session with a peer has opened or ended.
     """
 
     def __init__(
@@ -68,18 +68,18 @@ class Network:
         """Instances that may resend the messages of others as their own."""
         self._alive = [False] * size
         self._session = [[0] * size for _ in range(size)]
-        """Number of each pair's open session, stored both ways; 0 if there is none."""
+        """ID of each pair's open session, stored symmetrically; 0 if there is none."""
         self._sessions = 0
         links = size * size
         self._cuts = [0] * links
-        """For each link, how many active faults lose its messages."""
+        """Number of active faults that drop all messages, per link."""
         self._clogs = [0] * links
-        """For each link, how many active faults hold its messages back."""
+        """Number of active faults that hold messages back, per link."""
         self._held: dict[int, list[tuple[Any, ...]]] = {}
         self._pace_us = [0] * links
-        """For each slow link, how long one message occupies it."""
+        """Transmission time of one message, per link; 0 if the link is not throttled."""
         self._sheds = [0] * links
-        """For each link, how many active faults lose its bulk traffic."""
+        """Number of active faults that drop bulk traffic, per link."""
         least, spread = context.profile.link_us
         self._least_us = least
         self._spread_us = [1 + spread * stream.below("share", link, FINE) // FINE for link in range(links)]
@@ -88,7 +88,7 @@ class Network:
         """Old messages, with sender and receiver."""
         self.sent: int = 0
         self.lost: int = 0
-        """Messages that did not arrive, for any reason."""
+        """Number of messages that were dropped for any reason."""
 
     # -- messages ---------------------------------------------------------------------------------
 
@@ -124,8 +124,8 @@ class Network:
             self._context.journal.lost(self._context.events.now_us, sender, receiver, message)
 
     def _replay(self, link: int) -> None:
-        """Sometimes deliver an old message of any link again, or for the first time if it was lost."""
-        archive, earlier = self._archive, len(self._archive) - 1  # the last one is on its way just now
+        """Occasionally resend an archived message from any link, including messages that were dropped."""
+        archive, earlier = self._archive, len(self._archive) - 1  # the last message is still in flight
         if earlier and self._stream.chance("replay", link, self._context.profile.replay):
             self._send_again(link, *archive[self._stream.below("replayed", link, earlier)])
 
@@ -165,7 +165,7 @@ class Network:
         self._context.events.due("link", link, delay, self._arrive, link, session, sender, receiver, message, now)
 
     def _arrive(self, link: int, session: int, sender: int, receiver: int, message: Any, sent_us: int) -> None:
-        # Its session has ended: a real connection loses what is in transit, too.
+        # Like a real connection, a session loses its messages in transit when it ends.
         if self._session[sender][receiver] != session:
             self._lose(sender, receiver, message)
             return
@@ -180,7 +180,7 @@ class Network:
         self._deliver(sender, receiver, message)
 
     def _corrupted(self, link: int, frame: bytes) -> bytes:
-        """Sometimes flip one bit of a frame, or cut it short."""
+        """Occasionally flip one bit of a frame, or truncate the frame."""
         if not self._stream.chance("corruption", link, self._context.profile.corruption):
             return frame
         self._context.hits["corruption"] += 1
@@ -239,7 +239,7 @@ class Network:
     # -- faults -----------------------------------------------------------------------------------
 
     def cut(self, sender: int, receiver: int) -> None:
-        """Lose every message from one instance to another. The session ends when that is detected."""
+        """Drop every message from `sender` to `receiver`. Their session ends after a random detection delay."""
         link = sender * self._size + receiver
         self._cuts[link] += 1
         notice_us = 5_000 + self._stream.below("notice", link, 1_500_000)
@@ -261,7 +261,7 @@ class Network:
         self._clogs[sender * self._size + receiver] += 1
 
     def release(self, sender: int, receiver: int) -> None:
-        """Undo one `clog`. Messages that were held back arrive at once, in order."""
+        """Undo one `clog`. Messages that were held back arrive immediately, in order."""
         link = sender * self._size + receiver
         if self._clogs[link]:
             self._clogs[link] -= 1
@@ -270,16 +270,16 @@ class Network:
                     self._context.events.after(0, self._arrive, *arguments)
 
     def pace(self, sender: int, receiver: int, pace_us: int) -> None:
-        """Let each message occupy a link for `pace_us`; 0 ends that."""
+        """Throttle a link to one message per `pace_us`; 0 removes the limit."""
         self._pace_us[sender * self._size + receiver] = pace_us
 
     def shed(self, sender: int, receiver: int, more: int) -> None:
-        """Add one fault, or with -1 remove one, that loses bulk traffic on a link."""
+        """Start (`more=1`) or end (`more=-1`) a fault that drops bulk traffic on a link."""
         link = sender * self._size + receiver
         self._sheds[link] = max(0, self._sheds[link] + more)
 
     def calm_down(self) -> None:
-        """End all faults, and continue with the delays of the profile that is in force now.
+        """End all faults, and continue with the delays of the current profile.
 
         Messages in transit arrive within those delays, and each link keeps its order.
         """

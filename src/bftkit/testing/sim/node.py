@@ -1,7 +1,7 @@
 """One machine of a simulated cluster: it drives a real `MemberMachine` in virtual time, as `bftkit.node.driver` does.
 
-Time, network, processor, disk and keys are simulated. Everything else is the product's own code: the member with its
-replica, the log, snapshots, the jobs of the apply loop, and recovery after a crash.
+Time, network, CPU, disk and keys are simulated. Everything else is production code: the member with its replica, the
+log, snapshots, the jobs of the apply loop, and recovery after a crash.
 """
 
 from collections import deque
@@ -79,13 +79,13 @@ LOADING_US = 500
 """How long it takes to load an engine."""
 
 MEMORY_BYTES = 8_192
-"""Batch bodies kept in memory. Small, so that runs also read bodies back from the log."""
+"""Size of the batch body cache in bytes. It is small, so that runs also read bodies back from the log."""
 
 MOST_LATENESS = 10
-"""How many times its delay a late timer takes at most."""
+"""Maximum factor by which a late timer's delay is multiplied."""
 
 WORKER_JOB_US = (200, 200, 200, 2_000, 2_000 * JOB_TIMEOUT_MS)
-"""How long the job of a worker may take."""
+"""Possible durations of a worker's verification job."""
 
 
 class SimulatedNode(SimulatedMemberContext):
@@ -117,24 +117,24 @@ class SimulatedNode(SimulatedMemberContext):
         self.first = settings
         """The member's settings in the first epoch."""
         self.steps: int = 0
-        """Inputs that its replica has handled, over all incarnations."""
+        """Number of inputs that the replica has handled, across restarts."""
         self._indices = {replica.name: index for index, replica in enumerate(settings.membership.replicas)}
         self._clock_rate = context.choices.clock.among("rate", instance, context.profile.clock_rates)
         if self._clock_rate != TRUE_RATE:
             context.hits["clock_rates"] += 1
         self.delay_of: Callable[[Any], int] | None = None
-        """Returns for how many microseconds a Byzantine member ignores a message."""
+        """Returns how long a Byzantine member delays an incoming message, in microseconds."""
         self.history: BlockKeeper | None = None
-        """Gets the blocks that this member executes after its next start."""
+        """Receives the blocks that this member executes. Takes effect at the next start."""
         self.signer: SimulatedSigner | None = None
-        """Signs this member's votes after its next start. A Byzantine behaviour still has the key itself."""
+        """External signer for this member's votes. Takes effect at the next start; Byzantine behaviours bypass it."""
         self._promised = 0
         """The highest log index that any incarnation of this member reported as durable."""
 
     # -- lifecycle --------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the member from what its disk holds."""
+        """Start the member and recover its state from disk."""
         self.incarnation += 1
         self.alive: bool = True
         self.crash_plan.starting(self.disk)
@@ -153,7 +153,7 @@ class SimulatedNode(SimulatedMemberContext):
         self._codec = self._codec_in(self.replica.settings)
         self._notices = deque[tuple[str, bool]]()
         self._unread: dict[str, list[Any]] = {}
-        """What has arrived from the peers that are not read."""
+        """Messages received from paused peers."""
         self._wakes_at, self._turned_us, self._is_turn_planned, self._has_results = 0, 0, False, False
         world = Environment(
             verifier=self.processor,
@@ -187,7 +187,7 @@ class SimulatedNode(SimulatedMemberContext):
             self._sample()
 
     def _recover(self) -> None:
-        """Recover in the order of a real node: log, state, replica."""
+        """Recover in the same order as a real node: log, state, replica."""
         context, settings = self.context, self.first
         identity = identity_of(settings.genesis, settings.membership.name(self.index))
         self.log: Log = open_log(self.disk, LOG_DIRECTORY, identity, None, segment_bytes=context.profile.segment_bytes)
@@ -218,7 +218,7 @@ class SimulatedNode(SimulatedMemberContext):
         return self.context.choices.random("run", self.instance, self.incarnation).randbytes(RUN_BYTES)
 
     def crash(self, mode: CrashMode) -> bool:
-        """Stop, and keep only what the disk keeps. Return whether unsynced writes were lost."""
+        """Crash the member, discarding everything but its disk. Return whether unsynced writes were at risk."""
         self.alive = False
         self.incarnation += 1
         self.paused_until_us: int = 0
@@ -227,7 +227,7 @@ class SimulatedNode(SimulatedMemberContext):
         return self.disk.crash(mode, self.context.choices.random("crash", self.instance, self.incarnation))
 
     def stop(self, down_us: int) -> None:
-        """Stop in order, as a node does at SIGTERM, and start again `down_us` after the handover."""
+        """Stop gracefully, like a node that receives SIGTERM, and restart `down_us` after the handover."""
         self.run_when_resumed(self._hand_over, down_us)
 
     def _hand_over(self, down_us: int) -> None:
@@ -236,7 +236,7 @@ class SimulatedNode(SimulatedMemberContext):
         self.turn()
 
     def end_faults(self) -> None:
-        """Cancel planned faults and end those that last."""
+        """Cancel this member's planned faults and end its ongoing faults."""
         self.crash_plan.clear()
         self.disk.before = self.disk.after = None
         self.paused_until_us = 0
@@ -258,7 +258,7 @@ class SimulatedNode(SimulatedMemberContext):
             if self.disk.failed or (isinstance(error, StorageFull) and not self.context.healed):
                 self.members.crashed(self)
             elif self.disk_damaged and isinstance(error, StateDamaged):
-                # As a real node does: it notes the damage and stops, and its next start repairs it.
+                # Like a real node, record the damage and stop. The next start repairs it.
                 self.run_event(self._stop_for_repair, (error,))
             elif self.disk_damaged:
                 self.members.stopped(self, str(error))
@@ -266,7 +266,7 @@ class SimulatedNode(SimulatedMemberContext):
                 raise Violation(f"n{self.index} stops: {error}") from error
         except Exception as error:
             if isinstance(error.__cause__, Violation):
-                # The executor reports every exception as the state machine's; a checker's violation is ours.
+                # The executor attributes every exception to the state machine, so unwrap a checker's violation.
                 raise error.__cause__ from None
             if not self.disk_damaged:
                 raise Violation(f"n{self.index} raised {error!r}") from error
@@ -283,7 +283,7 @@ class SimulatedNode(SimulatedMemberContext):
         context, stream = self.context, self.context.choices.clock
         if jitter_ms:
             # The default differs between members. With equal delays, all would stand for election at the same moment
-            # for ever (Raft §5.2).
+            # forever (Raft §5.2).
             share = self.instance * (jitter_ms + 1) // len(self.members.nodes)
             delay_ms += stream.below("jitter", self.instance, jitter_ms + 1, share)
         if context.profile.late_timers and stream.chance("late", self.instance, context.profile.late_timers):
@@ -293,7 +293,7 @@ class SimulatedNode(SimulatedMemberContext):
         return delay_ms
 
     def advance_clock(self, ms: int) -> None:
-        """Move the member's clock forward at once. Timers whose deadline has passed fire."""
+        """Advance the member's clock instantly, and fire the timers that have expired."""
         self.clock.jump(ms)
         self._wakes_at = 0
         self.later(0, self.turn, kind="timers")
@@ -304,7 +304,7 @@ class SimulatedNode(SimulatedMemberContext):
             self.turn()
 
     def _sample(self) -> None:
-        """Let the member judge its health, until the faults are over and it is available."""
+        """Run periodic health checks until the faults have ended and the member is available."""
         if not self.context.healed or self.member.health.problem:
             self.later(self.clock.virtual_us(CHECK_MS), self._sample)
         self.turn(effects.Sampled())
@@ -321,9 +321,10 @@ class SimulatedNode(SimulatedMemberContext):
     def _receive(self, sender: int, message: Any) -> None:
         peer = self.first.membership.name(sender)
         if type(message) is CorruptedFrame:
-            # TLS would notice it and close the connection. Opening it must do no worse than that.
+            # TLS would detect the corruption and close the connection. Decode the frame anyway to check that it raises
+            # nothing but WireError.
             with suppress(WireError):
-                if self._codec.settings.membership.index(peer) is not None:  # the ingress opens no others
+                if self._codec.settings.membership.index(peer) is not None:  # the ingress ignores non-members
                     PeerCodec.open(self._codec, sender, self._codec.frame(message), self.processor.verify)
             self.members.frame_corrupted(self, sender)
         elif peer in self._unread:
@@ -339,7 +340,7 @@ class SimulatedNode(SimulatedMemberContext):
         # Twins share an index but may be in different epochs: a message for one can be invalid for the other.
         is_excused = sender in self.context.checkers.suspects or len(self.members.instances[self.index]) > 1
         if isinstance(result, WireError) and not is_excused:
-            raise Violation(f"n{self.index} refuses what n{sender} sent: {result}: {carried}")
+            raise Violation(f"n{self.index} rejects a message from correct member n{sender}: {result}: {carried}")
 
     def channel(self, peer: int, up: bool) -> None:
         """Record that the connection to a peer has opened or closed."""
@@ -348,7 +349,7 @@ class SimulatedNode(SimulatedMemberContext):
             self.run_when_resumed(self._note_channel)
 
     def _note_channel(self) -> None:
-        # The oldest first: events that a pause has put off may be overtaken, but a transport keeps these in order.
+        # A pause can reorder events, but a real transport delivers these notifications in order, so take the oldest.
         peer, up = self._notices.popleft()
         if self.member.ingress.waiting:
             self.turn()
@@ -375,7 +376,10 @@ class SimulatedNode(SimulatedMemberContext):
     # -- turns ------------------------------------------------------------------------------------
 
     def _turn_when_free(self) -> None:
-        """Begin a turn now, or after the present work; that one takes all that arrives meanwhile."""
+        """Start a turn now, or schedule one for when the CPU is free.
+
+        That turn handles all input received meanwhile.
+        """
         context = self.context
         delay_us = max(self.processor.busy_until_us, self._turned_us + context.profile.turn_us) - context.events.now_us
         if delay_us <= 0:
@@ -389,7 +393,7 @@ class SimulatedNode(SimulatedMemberContext):
         self.turn()
 
     def turn(self, *events: Any) -> None:
-        """Pass results or inputs of the replica to the member, and perform the effects of its turn."""
+        """Pass I/O results or replica inputs to the member, run one turn, and perform its effects."""
         member, plan, now, steps = self.member, self.crash_plan, self.clock.now_ms(), self.member.counters.steps
         member.done(*events)
         self._turned_us, only_results, has_acted = self.context.events.now_us, False, False
@@ -465,7 +469,7 @@ class SimulatedNode(SimulatedMemberContext):
             self._transmit(effects.TransmitFrame((effect.peer,), self._codec.encode(body), body))
 
     def _send_altered(self, behaviour: "Behaviour", receivers: Iterable[int], message: Any) -> None:
-        """Send what a Byzantine behaviour returns: no message, several, or one for another receiver."""
+        """Pass a message through a Byzantine behaviour, and send the resulting messages, if any."""
         # Behaviours change unsigned messages; the result is signed again with the member's own key.
         if isinstance(message, SignedMessage):
             message = msgspec.structs.replace(message, signature=b"")
@@ -474,7 +478,7 @@ class SimulatedNode(SimulatedMemberContext):
                 self.send_signed((to,), altered)
 
     def send_signed(self, receivers: Iterable[int], message: Any) -> None:
-        """Send any message that can be encoded, with this member's signature if it lacks one."""
+        """Send a message, signing it as this member if it is unsigned. Drop it if it cannot be encoded."""
         settings, codec = self._codec.settings, self._codec
         if codec.can_encode(message):
             signed = with_signature(message, settings, self._signer_in(settings))
@@ -488,7 +492,7 @@ class SimulatedNode(SimulatedMemberContext):
         return self.replica.settings.domain, self._signer_in(self.replica.settings)
 
     def reads(self, member: int) -> bool:
-        """Return whether this member runs, is correct, and has not paused its connection from another one."""
+        """Return whether this member is running, is correct, and has not paused reading from `member`."""
         return self.alive and self.honest and self.first.membership.name(member) not in self._unread
 
     def _pause_peer(self, effect: effects.PausePeer) -> None:
@@ -518,7 +522,7 @@ class SimulatedNode(SimulatedMemberContext):
         stream = self.context.choices.disk
         least, spread = self.context.profile.sync_us
         delay_us = least + spread * stream.below("sync", self.instance, FINE) // FINE
-        # Half of the syncs write at once and report later, so that crashes happen before and after the write.
+        # Half of the syncs write immediately and report later, so that crashes happen before and after the write.
         result = self._sync(job) if stream.chance("early", self.instance, 0.5) else None
         self.later(delay_us + self.disk_time_us(), self._end_sync, job, result, kind="disk")
 

@@ -1,4 +1,4 @@
-"""The processor of a simulated member: the work of each event takes virtual time, at the prices of real nodes."""
+"""The CPU of a simulated member: each event takes virtual time, according to the cost model of real nodes."""
 
 from typing import Any
 
@@ -7,28 +7,31 @@ from bftkit.replication.replica.message_cost import DATA_BYTES_PER_US, MESSAGE_U
 from bftkit.testing.sim.network import EpochMessage
 
 TURN_US = 500
-"""Work up to this delays no other event: a node handles that much in one turn of its loop. Shorter delays would make
-runs slower, and their schedules no more interesting."""
+"""CPU time up to which an event does not delay other events.
+
+A real node does this much work in one iteration of its event loop. Modelling shorter delays would slow runs down
+without producing more interesting schedules.
+"""
 
 
 class SimulatedProcessor:
-    """Verifies signatures for one incarnation of a member, and adds up the work of each event."""
+    """Verifies signatures for one incarnation of a member, and tracks the CPU time of each event."""
 
     def __init__(self, verify: VerifySignature) -> None:
         self._verify = verify
         self._known: set[bytes] = set()
         """Valid signatures that this member has verified. A real node finds them in its cache."""
         self._charged = 0
-        """The `misses` of earlier events."""
+        """Number of signature cache misses already charged to earlier events."""
         self._transfer_us = 0
-        """What the messages of the current event cost, without their signatures."""
+        """CPU time for the messages of the current event, excluding signature verification."""
         self.worked_us: int = 0
-        """The work of all events so far. Execution has to wait for it."""
+        """Total CPU time of all events so far, which the apply loop competes with."""
         self._free_at_us = 0
         self.misses: int = 0
         self.average_us: float = SIGNATURE_US
         self.busy_until_us: int = 0
-        """Until when the next events have to wait, in virtual time; 0 if they need not."""
+        """Virtual time until which the CPU is busy; 0 if the next event need not wait."""
 
     def verify(self, public_key: bytes, statement: bytes, signature: bytes) -> bool:
         """Return whether a signature is valid."""
@@ -41,18 +44,18 @@ class SimulatedProcessor:
         return valid
 
     def add(self, public_key: bytes, statement: bytes, signature: bytes) -> None:
-        """Note a signature that this member has made, or that a worker has verified."""
+        """Cache a signature that this member created or that a worker verified."""
         self._known.add(signature)
 
     def transfer(self, message: Any, copies: int = 1) -> None:
-        """Add a message that is received or sent to the work of the current event."""
+        """Charge the current event for sending or receiving a message."""
         if type(message) is EpochMessage:
             message = message.message
         data = len(message) if isinstance(message, bytes) else data_length(message)
         self._transfer_us += MESSAGE_US + copies * data // DATA_BYTES_PER_US + listed_us(message)
 
     def end_event(self, now_us: int) -> None:
-        """Add up the work of an event that has been handled."""
+        """Charge the CPU time of the finished event, and update `busy_until_us`."""
         work_us = self._transfer_us + (self.misses - self._charged) * SIGNATURE_US
         self.worked_us += work_us
         self._free_at_us = free_at_us = max(now_us, self._free_at_us) + work_us

@@ -1,4 +1,4 @@
-"""Reads of a simulated client: at one member, at a quorum, as the own program of a member, or through the log."""
+"""The reads of a simulated client: single-member, quorum, local and ordered reads."""
 
 import msgspec
 
@@ -32,16 +32,16 @@ from bftkit.testing.sim.signing import SimulatedKey
 from bftkit.testing.sim.workload import RequestSource
 
 RETRY_MS = 400
-"""Pause before an unanswered read is sent again or ordered: unlike a connection, a simulated link loses messages."""
+"""Minimum delay before an unanswered read is retried. Unlike a real connection, a simulated link drops messages."""
 
 WAYS = ("quorum", "quorum", "own", "ordered")
-"""What the way of a read is drawn from, in a Byzantine fault-tolerant epoch."""
+"""Read modes to choose from in a Byzantine fault-tolerant epoch. Repetition increases the weight."""
 
 TICK_US = 100_000
-"""How often retries of ordered reads are checked, while there are any."""
+"""Interval between retry checks while ordered reads are pending."""
 
 MOST_OPEN = 2
-"""Reads that a client has in flight at once."""
+"""Maximum number of reads that a client has in flight."""
 
 
 class _OpenRead:
@@ -52,17 +52,17 @@ class _OpenRead:
     def __init__(self, request: bytes, floor: int) -> None:
         self.request = request
         self.floor = floor
-        """The highest height that any client had seen in a reply when this read began. The answer may not be older."""
+        """Greatest height known to any client when this read began. The answer must not be older."""
         self.ordered: OrderedRead | None = None
-        """The ordered read, if this one goes through the log."""
+        """State of the ordered read; None unless the read goes through the log."""
         self.answers: EqualAnswers | None = None
-        """The judge of the responses, if this one goes to a quorum."""
+        """Counts matching responses; None unless this is a quorum read."""
         self.asked = 0
         self.responses: dict[int, AdminResponse] = {}
 
 
 class SimulatedReader:
-    """The reads of one client. The real client's code judges the answers. Accepted answers go to the checkers."""
+    """Sends one client's reads, evaluates responses with the production code, and reports answers to the checkers."""
 
     def __init__(
         self,
@@ -98,7 +98,7 @@ class SimulatedReader:
         return self._context.events.now_us // 1_000
 
     def read(self) -> None:
-        """Start a read, unless enough are in flight."""
+        """Start a read, unless `MOST_OPEN` reads are already in flight."""
         if len(self._open) >= MOST_OPEN:
             return
         self._count += 1
@@ -108,7 +108,7 @@ class SimulatedReader:
         self._ask(number, read)
 
     def enter_epoch(self, settings: ReplicaSettings, quorum: Quorum) -> None:
-        """Read by the rules of a later epoch; `quorum` is for the replies to ordered reads."""
+        """Switch to the settings of a later epoch. `quorum` applies to the replies to ordered reads."""
         self._settings, self._ordered.quorum = settings, quorum
 
     # -- through the log --------------------------------------------------------------------------
@@ -153,14 +153,14 @@ class SimulatedReader:
     # -- without the log --------------------------------------------------------------------------
 
     def _ask(self, number: int, read: _OpenRead) -> None:
-        """Send a read on its way, and again after a pause until it is answered or ordered."""
+        """Send a read, and retry until it is answered or falls back to an ordered read."""
         if self._open.get(number) is not read or read.ordered is not None:
             return
         context, settings, choices = self._context, self._settings, self._context.choices.client
         names, suspects = self._first.membership, context.checkers.suspects
         voters = [each for each in range(self._members) if settings.membership.voter(names.name(each)) is not None]
         # A program trusts its own member. So does a client of a crash-tolerant epoch, once it has confirmed the epoch.
-        # Where no member lies, a suspect is one with a damaged disk.
+        # In such an epoch, the only suspects are members with a damaged disk.
         correct = [each for each in voters if each not in suspects] or voters
         contact = choices.among("reader's contact", self._number, correct)
         way = "own" if settings.spec.answers_reads else "ordered"
@@ -180,7 +180,7 @@ class SimulatedReader:
         context.events.due("reader", self._number, delay_ms * 1_000, self._ask, number, read)
 
     def answered(self, member: ReplicaIndex, answer: AdminResponse) -> None:
-        """Handle the response of a member. One that cannot answer now leaves the read open for the next retry."""
+        """Handle a member's response. After a temporary refusal, the read stays open until the next retry."""
         number, read = answer.id, self._open.get(answer.id)
         if answer.refusal == OTHER_EPOCH:
             self._links.poll_epoch()
@@ -211,7 +211,7 @@ class SimulatedReader:
 
     def _finish(self, number: int, way: str, answer: Result, height: int, problem: Reason | None) -> None:
         if isinstance(answer, CommandFailure):
-            raise Violation(f"a read was not answered: the state machine has raised {answer.exception}")
+            raise Violation(f"a read was not answered: the state machine raised {answer.exception}")
         if problem:
             raise Violation(f"a read was not answered: {problem.text}")
         read = self._open.pop(number)

@@ -13,7 +13,7 @@ from bftkit.testing.sim.member_context import SimulatedMemberContext
 
 
 class ReplicaAudit:
-    """The `StepObserver` of one incarnation of a member."""
+    """Checks the outputs of a replica and lets a faulty member rewrite them. Implements `StepObserver`."""
 
     def __init__(self, node: SimulatedMemberContext, log: Log, epoch: int) -> None:
         self._node = node
@@ -21,10 +21,10 @@ class ReplicaAudit:
         self._epoch = epoch
         self._durability = DurabilityAudit(node.index, log.durable_index)
         self.signed: deque[tuple[Statement, int]] = deque()
-        """Statements that the checkers have not seen, with their epochs."""
+        """Signed statements not yet reported to the checkers, with their epochs."""
 
     def stepped(self, event: Any, produced: list[Any]) -> list[Any]:
-        """Return the outputs of a step, as the member's fault changes them."""
+        """Record and return the outputs of a step, rewritten if the member is faulty."""
         node = self._node
         if type(event) is TimerFired:
             node.context.trace("t", node.instance, 0, event.timer)
@@ -43,12 +43,15 @@ class ReplicaAudit:
                 self._epoch = output.settings.epoch
             elif type(output) is Send or type(output) is Broadcast:
                 message = output.message
-                # A correct member must never sign two contents for one slot. One that lost its log may do so.
+                # A correct member must never equivocate, unless it has lost its log.
                 is_new = isinstance(message, SignedMessage) and not getattr(message, "signature", None)
                 if is_new and node.honest and not node.log_unreliable:
                     self.signed.append((message.statement(), self._epoch))
 
     def check_signed(self, epoch: int) -> None:
-        """Pass on what was signed up to the epoch that the driver has entered: the checkers need that order."""
+        """Report the statements signed in epochs up to `epoch` to the checkers.
+
+        Later statements wait, because the checkers must see a member enter an epoch before it signs in that epoch.
+        """
         while self.signed and self.signed[0][1] <= epoch:
             self._node.context.checkers.signs(self._node.index, *self.signed.popleft())

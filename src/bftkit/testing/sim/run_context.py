@@ -1,4 +1,4 @@
-"""What every part of a simulated run shares: virtual time, random choices, the fault profile, checkers and trace."""
+"""State shared by all parts of a run: virtual time, random choices, the fault profile, checkers and the trace."""
 
 from collections import Counter as Tally
 from collections.abc import Callable
@@ -16,21 +16,21 @@ from bftkit.testing.sim.watchers import Watchers
 
 
 class RunContext:
-    """The time and the random choices of one run, and what observes it: checkers, counters and the trace."""
+    """The virtual time, random choices, checkers, counters and trace of one run."""
 
     def __init__(self, choices: Choices, profile: Profile, checkers: Checkers, journal: Journal | None) -> None:
         self.choices = choices
         self.checkers = checkers
         self.drawn = profile
-        """The profile of the whole run."""
+        """The profile that the run started with."""
         self.profile: Profile = profile
-        """The profile in force: `drawn`, and `CALM` once the faults are over."""
+        """The current profile: `drawn` at first, and `CALM` after the faults end."""
         self.healed: bool = False
         """Whether the faults are over."""
         self.hits: Tally[str] = Tally()
-        """How often each class of fault struck, counted when it did, not when it was planned."""
+        """Number of faults that actually occurred, by kind. Planned faults without an effect are not counted."""
         self.counters: Tally[str] = Tally()
-        """What members reported and did, by name."""
+        """Counts of member reports and other events, by name."""
         self.events: EventHeap = EventHeap()
         if profile.adversarial:
             self.events = AdversarialHeap(choices.order, profile.duration_ms * 1_000, self.hits)
@@ -45,7 +45,7 @@ class RunContext:
             function(*arguments)
 
     def heal(self) -> None:
-        """End the faults. The recovery is measured in virtual time, so no event is delayed on purpose any more."""
+        """End the fault phase. Events are no longer reordered, because recovery is measured in virtual time."""
         self.healed = True
         self.profile = CALM
         self.events.keep_time()

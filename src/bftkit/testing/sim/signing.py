@@ -12,14 +12,14 @@ from bftkit.protocol.wire.run_key import is_signed_by_run_key
 
 
 class Signatures(Protocol):
-    """Sign and verify in one run; takes the place of a node's key and `SignatureVerifier`."""
+    """Signs and verifies in one run, in place of a node's key and `SignatureVerifier`."""
 
     def public_key(self, name: str) -> bytes:
         """Return the public key for a name; equal names have equal keys."""
         ...
 
     def sign(self, public_key: bytes, statement: bytes) -> bytes:
-        """Sign with the private key of a public key. The caller must own that key."""
+        """Sign a statement with the private key that matches `public_key`. The caller must own that key."""
         ...
 
     def verify(self, public_key: bytes, statement: bytes, signature: bytes) -> bool:
@@ -28,17 +28,17 @@ class Signatures(Protocol):
 
 
 class SignatureRegistry:
-    """Every signature made in one run."""
+    """Fast simulated signatures, which are valid only if this registry issued them."""
 
     def __init__(self) -> None:
         self._signed: dict[tuple[bytes, bytes], bytes] = {}
 
     def public_key(self, name: str) -> bytes:
-        """Return a name's stand-in for a public key."""
+        """Return the simulated public key for a name."""
         return sha256(name.encode()).digest()
 
     def sign(self, public_key: bytes, statement: bytes) -> bytes:
-        """Sign with the private key of a public key. The caller must own that key."""
+        """Sign a statement with the private key that matches `public_key`. The caller must own that key."""
         signed = self._signed.get((public_key, statement))
         if signed is None:
             # Anyone can compute this tag. It is valid only because it is in the registry, see `verify`.
@@ -69,7 +69,7 @@ class RealSignatures:
         return key.public_key
 
     def sign(self, public_key: bytes, statement: bytes) -> bytes:
-        """Sign with the private key of a public key."""
+        """Sign a statement with the private key that matches `public_key`."""
         return self._keys[public_key].sign(statement)
 
     def verify(self, public_key: bytes, statement: bytes, signature: bytes) -> bool:

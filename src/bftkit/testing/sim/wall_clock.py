@@ -1,36 +1,36 @@
-"""Wall clocks of simulated members: somewhat wrong, and corrected once in a run."""
+"""Wall clocks of simulated members, each with a random skew and one step adjustment per run."""
 
 from random import Random
 
 from bftkit.testing.sim.clock import EventHeap
 
 BEGINNING_MS = 1_000_000_000
-"""What an exact wall clock shows at the start of a run."""
+"""True wall-clock time at the start of a run."""
 
 SKEW_MS = 300
-"""How far a wall clock is fast or slow at most."""
+"""Maximum initial skew of a good wall clock, in either direction."""
 
 STEP_MS = 2_000
-"""How far a wall clock is corrected forward or back at most, once in a run."""
+"""Maximum size of a good wall clock's step adjustment, in either direction."""
 
 STEPPED_WITHIN_MS = 10_000
-"""The latest moment of that correction."""
+"""Latest virtual time at which a wall clock is stepped."""
 
 WRONG_MS = 864_000_000
-"""How far a wrong clock is off: ten days."""
+"""Error of a faulty wall clock: ten days."""
 
 BYZANTINE_SKEW_MS = 3_600_000
-"""How far a Byzantine member's wall clock is fast, so that it claims every scheduled time has come."""
+"""Skew of a Byzantine member's wall clock, large enough that every scheduled time appears to have passed."""
 
 
 class WallClock:
-    """One member's wall clock, which continues across restarts. It is somewhat wrong, and is corrected once."""
+    """One member's wall clock, which keeps running across restarts. It has a random skew and is stepped once."""
 
     def __init__(self, events: EventHeap, random: Random | None) -> None:
-        """Draw the errors of the clock. Without `random`, it belongs to a Byzantine member."""
+        """Draw the skew and the step. If `random` is None, create the clock of a Byzantine member."""
         self._events = events
         self.is_good: bool = random is not None
-        """Whether it stays within `SKEW_MS` and `STEP_MS` of the true time."""
+        """Whether the clock stays within `SKEW_MS + STEP_MS` of the true time."""
         self._pace = 1.0
         self._skew_ms, self._step_ms, self._stepped_at_ms = BYZANTINE_SKEW_MS, 0, 0
         if random is not None:
@@ -38,7 +38,7 @@ class WallClock:
             self._stepped_at_ms = random.randrange(STEPPED_WITHIN_MS)
 
     def go_wrong(self, random: Random) -> None:
-        """Make this a wrong clock: it is days off from the start, jumps by days, or runs at another pace."""
+        """Make the clock faulty: it is off by days, jumps by days, or runs at the wrong rate."""
         self.is_good, sign = False, random.choice((-1, 1))
         match random.choice(("off", "jumps", "drifts")):
             case "off":
@@ -55,7 +55,7 @@ class WallClock:
             self._skew_ms, self._step_ms = int(self._skew_ms * share), int(self._step_ms * share)
 
     def skip(self, ms: int) -> None:
-        """Move on at once. If all clocks of a run do so, it is as if that time had passed without an event."""
+        """Advance the clock by `ms` instantly. Advancing all clocks of a run simulates an idle period."""
         self._skew_ms += int(ms * self._pace)
 
     def now_ms(self) -> int:

@@ -15,20 +15,23 @@ from bftkit.core.epoch import Limits
 from bftkit.testing.checks.tagged_machine import tagged
 
 LIMITS = Limits(max_command_bytes=128, max_batch_bytes=4_096, max_sessions=64, clock_ms=0)
-"""Small bounds, so that batches fill and sessions count. The sum needs no time; a profile may turn it on."""
+"""Small limits that runs actually reach. Agreed time is disabled unless the profile enables it."""
 
 _COUNT_BITS = 32
-"""The tag of a query holds the client's number, then the read's in this many bits."""
+"""Number of low bits in a query's tag that hold the read number. The high bits hold the client number."""
 
 Commands = Callable[[Random], bytes]
-"""Makes a command for the state machine from a random source."""
+"""A function that generates a random command for the state machine."""
 
 Queries = Callable[[Random], bytes]
-"""Makes a query for the state machine's `query` from a random source."""
+"""A function that generates a random request for the state machine's `query` method."""
 
 
 class Sum:
-    """Adds numbers in decimal. Each result is the sum so far, so it depends on all commands before."""
+    """A state machine that adds decimal numbers.
+
+    Each result is the running total, so it depends on all earlier commands.
+    """
 
     def __init__(self) -> None:
         self.total: int = 0
@@ -52,7 +55,7 @@ class Sum:
 
 
 class LateSum(Sum):
-    """Adds each number at once, and once more when so many hundredths of a second have passed."""
+    """A sum that adds each number N immediately, and again from a timer after 10 * N milliseconds."""
 
     total: int
 
@@ -89,30 +92,35 @@ def small_numbers(random: Random) -> bytes:
 
 
 class Workload(msgspec.Struct, frozen=True):
-    """The state machine, and what clients send to it."""
+    """The state machine of a simulated run, and the generators of its commands and queries."""
 
     make_machine: Callable[[], Application] = Sum
-    """Makes a new state machine for each start of each member."""
+    """Creates a new state machine each time a member starts."""
     make_command: Commands = small_numbers
     limits: Limits = LIMITS
     """Limits of the cluster. The checkpoint interval comes from the profile instead."""
     make_query: Queries | None = None
-    """Makes the queries of readers; the state machine must answer each one.
+    """Generates queries, each of which the state machine must answer.
 
-    Without it, readers send empty queries. The machine may then raise an error, if it always does so in the same state.
+    If None, clients send empty queries, and the state machine may raise an exception as long as it does so
+    deterministically.
     """
     genesis_arguments: dict[str, Any] | None = None
-    """Arguments of the state machine's genesis, by name."""
+    """Keyword arguments for the state machine's genesis."""
     application_governs: bool = False
-    """Whether the state machine may change the group."""
+    """Whether the state machine may reconfigure the group."""
 
     def new_machine(self) -> StateMachine:
-        """Return a new state machine, also for a typed class."""
+        """Create the state machine.
+
+        Returns:
+            A new instance. A typed application is wrapped as a `StateMachine`.
+        """
         return state_machine_of(self.make_machine())
 
 
 class RequestSource:
-    """Makes the commands and queries of all clients of a run. No two are equal."""
+    """Generates unique commands and queries for all clients of a run."""
 
     def __init__(self, workload: Workload, random: Random) -> None:
         self._workload = workload
@@ -125,6 +133,6 @@ class RequestSource:
         return tagged(self._commands, self._workload.make_command(self._random))
 
     def query(self, client: int, number: int, random: Random) -> bytes:
-        """Return the query of a client's read, given the numbers of both. It differs from all others in this run."""
+        """Return a query that is unique in this run, tagged with the client number and the read number."""
         make = self._workload.make_query
         return tagged(client << _COUNT_BITS | number, make(random) if make is not None else b"")

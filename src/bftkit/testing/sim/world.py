@@ -1,11 +1,12 @@
 """One simulated run of a whole cluster: members, network, clients and faults, driven by one event loop in virtual time.
 
 A run is a loop over `World.events`, a heap of callbacks ordered by virtual time. `World.start` schedules the first
-ones: members start, clients connect, planned faults strike. Each callback may schedule more: a `SimulatedNode` handles
-a message or a timer, `Network` delivers what the node sent after a drawn delay, `SimulatedClient` receives the reply.
+ones: members start, clients connect, planned faults occur. Each callback may schedule more: a `SimulatedNode` handles a
+message or a timer, `Network` delivers what the node sent after a random delay, `SimulatedClient` receives the reply.
 Nothing reads a real clock, and every random decision comes from `Choices`, so the seed alone determines the run.
 
-`bftkit.testing.simulation` drives a world through its phases and judges it; `sim/node.py` holds one member.
+`bftkit.testing.simulation` drives a world through its phases and evaluates the outcome; `sim/node.py` implements one
+member.
 """
 
 from collections import Counter
@@ -67,25 +68,29 @@ def _usual_workload(profile: Profile, engine: str | EngineSpec) -> Workload:
 
 
 def _among(workload: Workload) -> slice:
-    """Return which members may be drawn as Byzantine. An application may remove them, and only the last can leave."""
+    """Return the members that may be chosen as Byzantine.
+
+    A self-governing application may remove a Byzantine member, and the simulator can remove only the last member.
+    """
     removes_any = workload.application_governs and not isinstance(workload.new_machine(), GovernedSum)
     return slice(-1 if removes_any else 0, None)
 
 
 class World:
-    """Everything in one run. Call `start`, let `events` run, call `heal`, then inspect the members.
+    """A simulated cluster with its network, clients and faults.
 
-    `bftkit.testing.finish` does all of that and returns the outcome.
+    Call `start`, run `events`, call `heal`, then inspect the members. `bftkit.testing.finish` performs these steps and
+    returns the outcome.
     """
 
     replay: str
-    """A command or Python line that repeats this run. Empty if it was given `decisions` or `byzantine`."""
+    """A shell command or line of Python that reproduces this run. Empty if `decisions` or `byzantine` was passed."""
     nodes: list[SimulatedNode]
     """All instances. The first instance of member i is at index i; second instances of twins follow."""
     instances: list[tuple[int, ...]]
     """For each member, the indices of its instances in `nodes`."""
     atlas: FaultAtlas
-    """Which disks may be damaged: no more members may lose their log than may be Byzantine."""
+    """Decides which disks may be damaged, so that the number of lost logs stays within the fault tolerance."""
 
     # Benchmarks replace these in a subclass.
     most_members: int = MOST_MEMBERS
@@ -93,9 +98,9 @@ class World:
     network_type: type[Network] = Network
     links_type: type[ClientLinks] = ClientLinks
     tuning: ReplicaTuning | None = None
-    """None: small bounds, which follow from the profile."""
+    """Replica tuning; if None, small values are derived from the profile."""
 
-    def __init__(  # noqa: PLR0913  # which run, of what, and what to do with it: all but the seed has a default
+    def __init__(  # noqa: PLR0913  # every argument except the seed is optional
         self,
         seed: int,
         profile: str | Profile = "all",
@@ -110,19 +115,26 @@ class World:
         decisions: Mapping[Name, int] | None = None,
         byzantine: ByzantineMembers | None = None,
     ) -> None:
-        """Build the world of a seed. No event has happened yet.
+        """Build the cluster without running any events.
 
-        `profile` is a fixed `Profile`, or a name that `draw_profile` knows and draws from the seed. `engine` is the
-        name of an installed engine, or a specification. Without `options`, timeouts are short compared with the faults;
-        `settings` overrides single options. `journal` receives a readable trace. `record` stores every random decision,
-        and `decisions` replays stored ones instead of drawing from the seed: see `Choices`.
+        Args:
+            seed: Seed for all random decisions.
+            profile: A fixed `Profile`, or the name of a profile to draw from the seed.
+            engine: Name of an installed engine, or an engine specification.
+            replicas: Number of members.
+            options: Engine options. The default has timeouts that are short compared with the faults.
+            settings: Overrides for individual engine options; used only if `options` is None.
+            workload: The state machine and its commands. The default adds numbers.
+            journal: Receives a human-readable trace.
+            record: Whether to record every random decision in `choices.recorded`.
+            decisions: Recorded decisions to replay instead of drawing from the seed.
+            byzantine: Maps member indices to a name from `BEHAVIOURS`, a tuple of names from `ATTACKS`, or a function.
+                These members count towards the engine's fault tolerance, so the profile adds fewer Byzantine members
+                and damages fewer disks.
 
-        `byzantine` maps members to a behaviour: a name from `BEHAVIOURS`, a tuple from `ATTACKS`, or a function. They
-        count together with the members that the profile draws, up to the number of faults that the engine tolerates,
-        and `atlas` allows less disk damage for them.
-
-        Raises EngineError if the engine is not installed, and ConfigurationError if it does not accept the options or
-        tolerate the faults.
+        Raises:
+            EngineError: If the engine is not installed.
+            ConfigurationError: If the engine rejects the options or does not tolerate the faults.
         """
         spec = spec_of(engine)
         expect_possible(spec, replicas, self.most_members)
@@ -148,7 +160,7 @@ class World:
         self.hits: Counter[str] = context.hits
         self.counters: Counter[str] = context.counters
         byzantine = choose_byzantine_members(byzantine or {}, self.settings, profile, choices, _among(workload))
-        # Each member has one instance; twins have another one, after all first ones.
+        # Each member has one instance. The second instances of twins come last.
         owners = [*range(replicas), *(index for index, how in byzantine.items() if how == TWINS)]
         self.nodes = []
         self.instances = [tuple(at for at, owner in enumerate(owners) if owner == index) for index in range(replicas)]
@@ -227,11 +239,17 @@ class World:
         self.injector.observe_log(epoch, height, is_changing=is_changing)
 
     def _is_time_reached(self, time_ms: int) -> bool:
-        """Return whether any correct member's wall clock has shown a time, so that the group may act on it."""
+        """Return whether any correct member's wall clock has reached `time_ms`."""
         return any(node.honest and node.wall_clock.latest_ms() >= time_ms for node in self.nodes)
 
     def send(self, sender: int, receiver: int, message: Any) -> None:
-        """Send a message from one instance to another."""
+        """Send a message from one instance to another.
+
+        Args:
+            sender: Index of the sending instance in `nodes`.
+            receiver: Index of the receiving instance in `nodes`.
+            message: The message or its encoded frame.
+        """
         self.network.send(sender, receiver, message)
 
     def _deliver(self, sender: int, receiver: int, message: Any) -> None:
@@ -267,14 +285,19 @@ class World:
             self.events.after(fault.at_us, context.unless_healed, injector.inject_now_or_at_change, fault)
 
     def unless_healed(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Call a function unless the faults are over. Faults of your own begin through this method too."""
+        """Call a function unless `heal` has been called. Use this method to start custom faults.
+
+        Args:
+            function: The function that injects the fault.
+            *arguments: Positional arguments for `function`.
+        """
         self.context.unless_healed(function, *arguments)
 
     def heal(self) -> None:
-        """End every fault, and start all members that are down, except those that have stopped for good.
+        """End every fault, and start all members that are down, except those that stopped permanently.
 
         If there are more clients than sessions, the surplus clients leave, and one session stays free for a client that
-        connects later. Otherwise the clients would evict each other's sessions for ever.
+        connects later. Otherwise the clients would evict each other's sessions forever.
         """
         self.context.heal()
         self.network.calm_down()
@@ -285,16 +308,31 @@ class World:
             client.finish_soon(leaves=number >= self.settings.limits.max_sessions)
 
     def add_client(self, name: str, envelopes: int) -> SimulatedClient:
-        """Add a client during the run, start it, and return it."""
+        """Add and start a client during the run.
+
+        Args:
+            name: Unique name, from which the client's key is derived.
+            envelopes: Number of requests that the client sends.
+
+        Returns:
+            The new client.
+        """
         client = self._make_client(name, envelopes)
         client.start()
         return client
 
     def damage(self, member: ReplicaIndex, path: str) -> None:
-        """Flip one bit of a member's file, then crash the member, so that it reads the damaged file when it restarts.
+        """Flip one bit of a member's file and crash the member, so that it reads the damaged file on restart.
 
-        Raises ConfigurationError if the atlas does not allow the damage. Members in `atlas.victims` may lose any file;
-        `Profile.spare` decides what the others may lose.
+        Members in `atlas.victims` may lose any file. `Profile.spare` determines which files the others may lose.
+
+        Args:
+            member: Index of the member.
+            path: Path of the file on the member's simulated disk.
+
+        Raises:
+            ConfigurationError: If `atlas` does not allow the damage.
+            StorageError: If the file is missing or empty.
         """
         if not self.atlas.may_damage(member, path):
             may = ", ".join(f"n{victim}" for victim in self.atlas.victims) or "none"
@@ -305,7 +343,7 @@ class World:
         if node.alive:
             self.members.crashed(node)
 
-    # -- what may be expected ---------------------------------------------------------------------
+    # -- expectations ------------------------------------------------------------------------------
 
     @property
     def may_halt(self) -> bool:
@@ -319,11 +357,11 @@ class World:
 
     @property
     def faulty(self) -> int:
-        """Return how many members are Byzantine, may have forgotten what they signed, or have stopped for good."""
+        """Number of members that are Byzantine, may have forgotten their votes, or stopped permanently."""
         faulty = {node.index for node in self.nodes if node.stopped or node.index in self.checkers.suspects}
         return len(faulty.difference(self.rollbacks.excused))
 
     @property
     def steps(self) -> int:
-        """Return how many inputs all replicas have handled."""
+        """Total number of inputs that all replicas have handled."""
         return sum(node.steps for node in self.nodes)
