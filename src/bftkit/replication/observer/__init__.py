@@ -1,1 +1,4 @@
-"""An observer as one pure state machine: it follows a group, verifies and executes its blocks, and never votes."""
+"""The observer: a pure state machine that follows a group and verifies and executes its blocks, but never votes.
+
+Start with `machine.py`, then read `chain.py`.
+"""

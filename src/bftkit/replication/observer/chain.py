@@ -1,4 +1,4 @@
-"""The log of an observer: it verifies what sources supply, logs it, has it executed, and follows the epochs."""
+"""An observer's log: verify, store and execute the commits that sources supply, across epochs."""
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -36,7 +36,7 @@ from bftkit.replication.replica.sync.commit_log import NO_STATE, CommitLog, Snap
 
 class _LoggedRun(NamedTuple):
     last: int
-    """Its last position that counts."""
+    """The run's last effective position. Commits after the end of the epoch are excluded."""
     run: CommitRun
 
 
@@ -50,17 +50,21 @@ class LoggedBody(NamedTuple):
 
 
 class ObservedChain:
-    """The part of a group's history that one observer has verified. `outputs` collects what its driver must do."""
+    """The verified part of a group's history. Effects for the driver accumulate in `outputs`."""
 
     def __init__(self, epochs: KnownEpochs, settings_in: Callable[[Genesis], ReplicaSettings]) -> None:
-        """`settings_in` returns those of any member of an epoch, or raises if engine or application are missing."""
+        """Create a chain; call `recover` before using it.
+
+        `settings_in` returns the settings of an arbitrary member of an epoch. It raises if the engine or the
+        application is not installed.
+        """
         self.epochs = epochs
         self._settings_in = settings_in
         self.outputs: list[Any] = []
         self.halted: str = ""
-        """Why the observer has stopped for good; empty while it runs."""
+        """Why the observer has stopped permanently; empty while it is running."""
         self.snapshots: list[tuple[CheckpointCertificate, MerkleRoot]] = []
-        """The durable ones, the newest first."""
+        """The durable snapshots, newest first."""
         self.bodies: dict[bytes, LoggedBody] = {}
         self.changes: ChangeStateMachine = ChangeStateMachine()
         self._next_index = 0
@@ -73,9 +77,11 @@ class ObservedChain:
         records: Iterable[LoggedRecord],
         next_index: int,
     ) -> None:
-        """Continue from a state and the log; `head` is None without a snapshot.
+        """Restore the chain from a snapshot and the log. `head` is None if there is no snapshot.
 
-        Raises ConfigurationError and CorruptLog.
+        Raises:
+            ConfigurationError: If a member wrote the log, or the observer cannot run one of its epochs.
+            CorruptLog: If a record cannot be decoded.
         """
         self.commits: CommitLog = CommitLog(certificate.checkpoint, self.newest.config.limits.checkpoint_interval)
         self._begin_at(certificate, head, changes)
@@ -121,7 +127,7 @@ class ObservedChain:
     def _begin_at(
         self, certificate: CheckpointCertificate, head: MerkleRoot | None, changes: ChangeState | None
     ) -> None:
-        """Forget the log: it continues behind a checkpoint."""
+        """Discard the log and restart it at a checkpoint."""
         self.commits.reset(certificate.checkpoint)
         self.checkpoints: ComparedCheckpoints = ComparedCheckpoints(certificate)
         self._pending = PendingSnapshots()
@@ -141,7 +147,7 @@ class ObservedChain:
         """The position of each batch whose body is needed, in order."""
         self._is_sealed = False
         self._certified: CertifiedLog | None = None
-        """The rest of the epoch, if only the handoff proves it."""
+        """The epoch's remaining commits, if they must be verified against the handoff; otherwise None."""
         self._follow_handoff(epoch)
         try:
             self.settings: ReplicaSettings = self._settings_in(genesis)
@@ -163,11 +169,11 @@ class ObservedChain:
         self._next_index += 1
         return self._next_index - 1
 
-    # -- what others read -------------------------------------------------------------------------
+    # -- accessors --------------------------------------------------------------------------------
 
     @property
     def transitions(self) -> tuple[EpochTransition, ...]:
-        """Return all verified transitions, also those that the execution has not reached."""
+        """Return all verified transitions, including those that execution has not reached yet."""
         return self.epochs.links
 
     @property
@@ -177,7 +183,7 @@ class ObservedChain:
 
     @property
     def stable(self) -> CheckpointCertificate:
-        """Return the newest certified checkpoint that the state here has matched."""
+        """Return the newest certified checkpoint that the local state has matched."""
         return self.checkpoints.stable
 
     @property
@@ -192,12 +198,12 @@ class ObservedChain:
         return self.epochs.geneses[epoch].config.fault_model is FaultModel.CRASH
 
     def why_unavailable(self) -> str:
-        """Return why no client or observer may get anything from the state; empty if they may."""
+        """Return why the state cannot be served to clients or observers, or an empty string if it can."""
         return self.halted or (NO_STATE if self.commits.lacks_state else "")
 
     @property
     def reached(self) -> Reached:
-        """Return what a source must exceed to be of use, with its log or with a snapshot."""
+        """Return the observer's progress, which a source's log or snapshot must exceed to be useful."""
         position = self.commits.base - 1 if self.commits.lacks_state else self.commits.executing
         return Reached(len(self.transitions), position, self.checkpoints.newest)
 
@@ -210,7 +216,7 @@ class ObservedChain:
         return FetchSupply(self.reached, tuple(ref.digest for ref in islice(self._missing, MAX_LISTED)))
 
     def runs(self, epoch: int, after: int, last: int) -> Iterator[CommitRun]:
-        """Yield the positions from behind `after` up to `last`. A signed run can only be passed on whole."""
+        """Yield the commit runs that cover the positions in `(after, last]`. Signed runs are never split."""
         for end, run in islice(self._runs, bisect_right(self._runs, after, key=attrgetter("last")), None):
             if after >= last:
                 return
@@ -224,13 +230,13 @@ class ObservedChain:
     # -- what sources supply ----------------------------------------------------------------------
 
     def take(self, supply: Supply) -> str | None:
-        """Add the positions that are new and proven; return why a part is false, or None. This needs a lease."""
+        """Verify and add supplied data; return why it is invalid, or None. The caller must hold a lease."""
         problem = self._take_runs(supply.runs, supply.parent) or self._take_bodies(supply.bodies)
         self._advance()
         return problem or self._take_certificate(supply.stable)
 
     def take_links(self, links: Sequence[EpochTransition]) -> str | None:
-        """Add the transitions that are new; return why one is false, or None."""
+        """Verify and add new epoch transitions; return why a transition is invalid, or None."""
         for link in links:
             if link.config.epoch > len(self.transitions):
                 if problem := self.epochs.link_problem(link):
@@ -246,7 +252,7 @@ class ObservedChain:
         return None
 
     def _continues(self, run: CommitRun) -> bool:
-        """Return whether a run has the next position."""
+        """Return whether a commit run contains the next position of the current epoch."""
         is_open = run.epoch == self.settings.epoch and not (self._is_sealed or self.commits.lacks_state or self.halted)
         return is_open and run.entries[0].position <= self.commits.position + 1 <= run.entries[-1].position
 
@@ -263,7 +269,7 @@ class ObservedChain:
         return None
 
     def _discard_false_log(self) -> int:
-        """Wait for a certified state in place of a log that contradicts the handoff; return its last true height."""
+        """Discard a log that contradicts the handoff, so that a snapshot is fetched; return the last valid height."""
         commits, later = self.commits, self.transitions[self.settings.epoch :]
         commits.certified_height = self.certified_height
         commits.skip_to_checkpoint(later[0].start)
@@ -315,7 +321,7 @@ class ObservedChain:
     # -- execution --------------------------------------------------------------------------------
 
     def _advance(self) -> None:
-        """Give the application all positions that are complete and proven, through the ends of epochs."""
+        """Pass all complete and verified positions to the application, entering new epochs as needed."""
         commits = self.commits
         while not (self.halted or commits.lacks_state):
             epoch = self.settings.epoch
@@ -339,7 +345,7 @@ class ObservedChain:
         self._compare(end.position)
 
     def _execute_next(self) -> bool:
-        """Pass the next position on, up to the end of the epoch; return False if it or a body is missing."""
+        """Pass the next position to the application; return False if its commit or a batch body is missing."""
         commits, settings, changes = self.commits, self.settings, ChangeStateMachine(self.changes.state)
         if commits.next_refs is None:
             return False
@@ -368,7 +374,7 @@ class ObservedChain:
         return True
 
     def _seal(self, height: int) -> None:
-        """End the epoch with a height. The engine may have decided more, with valid proofs and without effect."""
+        """End the epoch at `height`. Later commits have no effect, even if their proofs are valid."""
         position = self.commits.next_position
         self.commits.truncate_at_epoch_end(position, height)
         place = bisect_right(self._runs, position - 1, key=attrgetter("last"))
@@ -377,7 +383,7 @@ class ObservedChain:
         self._delete([digest for digest, body in self.bodies.items() if body.position > position])
 
     def on_executed(self, event: Executed) -> None:
-        """Record how far the application is, and compare its roots with the certified ones."""
+        """Record the application's progress, and compare its state roots with the certified roots."""
         commits, position = self.commits, event.position
         if commits.lacks_state:
             return
@@ -411,7 +417,7 @@ class ObservedChain:
     # -- snapshots --------------------------------------------------------------------------------
 
     def on_saved(self, event: SnapshotSaved) -> None:
-        """Serve a durable snapshot, and discard the log up to the one before it."""
+        """Start serving a saved snapshot, and trim the log up to the previous snapshot."""
         self.snapshots = [(event.certificate, event.head), *self.snapshots[:1]]
         self.commits.note_snapshot(event.head.size)
         if len(self.snapshots) == 1 or self.commits.lacks_state:
@@ -438,5 +444,5 @@ class ObservedChain:
 
 
 def _part(run: CommitRun, after: int, last: int) -> CommitRun:
-    """Return the positions of a run from behind `after` up to `last`, without a signature."""
+    """Return an unsigned copy of `run` that holds only the positions in `(after, last]`."""
     return CommitRun(run.epoch, tuple(entry for entry in run.entries if after < entry.position <= last))

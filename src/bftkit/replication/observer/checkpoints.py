@@ -1,13 +1,13 @@
-"""Pair the checkpoints that an observer has executed with the certificates of the members; either may come first."""
+"""Match an observer's executed checkpoints with the members' certificates, which may arrive in either order."""
 
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 
 KEPT = 64
-"""Most checkpoints that wait for their certificate, and most certificates that wait for the execution."""
+"""Maximum number of unmatched local checkpoints, and likewise of unmatched certificates."""
 
 
 class ComparedCheckpoints:
-    """The stable checkpoint of an observer, and the later ones that are not compared yet."""
+    """An observer's stable checkpoint, and the later checkpoints and certificates that are still unmatched."""
 
     def __init__(self, stable: CheckpointCertificate) -> None:
         self.stable: CheckpointCertificate = stable
@@ -18,13 +18,13 @@ class ComparedCheckpoints:
         self._certified: dict[int, CheckpointCertificate] = {}
 
     def recover(self, certificate: CheckpointCertificate) -> None:
-        """Take a checkpoint that was stable before a restart. The last one is compared again."""
+        """Restore a stable checkpoint from the log. The newest checkpoint is compared again after replay."""
         if certificate.position > self.stable.position:
             self.stable, self.newest = certificate, max(self.newest, certificate.position)
             self._certified = {certificate.position: certificate}
 
     def add_own(self, checkpoint: Checkpoint) -> None:
-        """Add the roots of an executed position."""
+        """Add a checkpoint that the observer computed by executing the log."""
         self._own[checkpoint.position] = checkpoint
         self._certified = {at: each for at, each in self._certified.items() if at >= checkpoint.position}
         if len(self._own) > KEPT:
@@ -38,11 +38,11 @@ class ComparedCheckpoints:
         self._certified[certificate.position] = certificate
 
     def forget_above(self, position: int) -> None:
-        """Discard the certificates of later positions."""
+        """Discard the certificates for positions above `position`."""
         self._certified = {at: each for at, each in self._certified.items() if at <= position}
 
     def take_pair(self, position: int) -> tuple[Checkpoint, CheckpointCertificate] | None:
-        """Remove and return the own checkpoint and the certificate of a position, if both are here."""
+        """Remove and return the local checkpoint and the certificate at `position`; None unless both are present."""
         if position in self._own and position in self._certified:
             return self._own.pop(position), self._certified.pop(position)
         return None

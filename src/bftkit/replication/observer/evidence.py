@@ -1,4 +1,4 @@
-"""What proves that something is part of the group's history. An observer takes nothing on the word of its source."""
+"""Verify that data belongs to the group's history. An observer never trusts its sources."""
 
 from collections.abc import Iterable
 
@@ -23,7 +23,7 @@ FORGED = "a signature is not valid"
 
 
 class KnownEpochs:
-    """The verified chain of epochs. Each method that returns a text says why something is false, or None."""
+    """The verified chain of epochs, against which all data from sources is checked."""
 
     def __init__(self, first: Genesis, verify: VerifySignature) -> None:
         self._verify = verify
@@ -40,7 +40,7 @@ class KnownEpochs:
         self._signers.append((genesis.config.membership(), genesis.domain()))
 
     def link_problem(self, link: EpochTransition) -> str | None:
-        """Judge the transition out of the newest epoch."""
+        """Return why `link` is not a valid transition from the newest epoch, or None."""
         try:
             verify_epoch_chain(self.geneses[-1], (link,), self._verify)
         except BrokenChain as error:
@@ -48,7 +48,7 @@ class KnownEpochs:
         return None
 
     def certificate_problem(self, certificate: CheckpointCertificate) -> str | None:
-        """Judge a checkpoint of any known epoch, or the start of one."""
+        """Return why a certificate is neither a valid checkpoint nor the start of a known epoch, or None."""
         if certificate.certificate is None:
             is_start = any(genesis.start == certificate.checkpoint for genesis in self.geneses)
             return None if is_start else "a checkpoint without its certificate"
@@ -57,7 +57,7 @@ class KnownEpochs:
         return problem or self._claims_problem(epoch, certificate.certificate.claims())
 
     def proofs_problem(self, settings: ReplicaSettings, run: CommitRun) -> str | None:
-        """Judge the form of a run, and the engine's proofs in it, as a member that catches up does."""
+        """Return why a commit run is malformed or has an invalid proof, or None. Members apply the same checks."""
         if len(fit_one_message(run.entries)) < len(run.entries):
             return "a run is too long"  # with its bodies it might not fit into an answer to the next observer
         message = Commits(run.entries, 0, run.epoch)
@@ -65,7 +65,7 @@ class KnownEpochs:
         return problem or self._claims_problem(run.epoch, message_claims(settings.spec, 0, message))
 
     def signature_problem(self, run: CommitRun) -> str | None:
-        """Judge the signature of a member under a run of a crash-tolerant epoch."""
+        """Return why a commit run from a crash-tolerant epoch lacks a valid member signature, or None."""
         members, domain = self._signers[run.epoch]
         if run.signer >= len(members):
             return "a run is not signed by a member"

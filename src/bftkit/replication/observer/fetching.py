@@ -1,4 +1,4 @@
-"""Fetch what the sources announce: each block from one of them, and a snapshot if none has the log."""
+"""Fetch announced blocks from one source at a time, or a snapshot if no source has the required log."""
 
 from dataclasses import dataclass
 
@@ -17,7 +17,7 @@ from bftkit.replication.replica.reports import BehindReport
 from bftkit.replication.replica.sync.state_transfer import WRONG_CHUNK
 
 HEDGE_MS = 250
-"""Least time after which a request also goes to a second source."""
+"""Minimum delay before an unanswered request is also sent to a second source."""
 
 
 NOT_SUPPLIED = "it does not supply what it has announced"
@@ -33,7 +33,7 @@ class _Download:
 
 
 class Fetcher:
-    """The requests of one observer: at most one to each source, and usually one in all."""
+    """Manages an observer's fetch requests: at most one per source, and usually only one in total."""
 
     def __init__(self, context: MemberContext, chain: ObservedChain, sources: Sources, lease: ObserverLease) -> None:
         self._lease = lease
@@ -44,12 +44,15 @@ class Fetcher:
         self.installing: Neighbour | None = None
         """The source of the snapshot that the application is installing."""
         self._download_at: int | None = None
-        """When to fetch a snapshot unless a source supplies the log before; None while one does."""
+        """When to fall back to a snapshot if no source supplies the log; None while the log is being supplied."""
         self._turn_ms = SILENCE_MS
-        """How long a source may take for a snapshot while another one offers its own. It doubles with each turn."""
+        """Download timeout that applies while another source also offers a snapshot.
+
+        It doubles each time it expires.
+        """
 
     def take_answers(self) -> None:
-        """Verify what the sources have answered, and replace those whose answers are false or useless."""
+        """Verify the received responses, and drop sources whose responses are invalid or useless."""
         for source in self._sources.placed:
             request, answer = source.request, source.answer
             if request is None or answer is None or self.installing is not None:
@@ -72,10 +75,10 @@ class Fetcher:
         if chain.reached.epoch > request.after.epoch:
             for other in self._sources.placed:
                 other.offer = None  # its certificate was judged without the later epochs
-        if not self._lease.is_valid:  # the gate: all but the transitions is fetched again under the next lease
+        if not self._lease.is_valid:  # everything except the transitions is fetched again under the next lease
             return NOT_SUPPLIED if chain.reached.epoch == request.after.epoch < source.announced_epoch else None
         if self._lease.has_other_schema:
-            # The log would lead to another state here. The installation of a snapshot compares the schemas.
+            # Replaying the log would produce a different state. Installing a snapshot checks the schemas instead.
             source.offer = supply.snapshot
             return None if supply.snapshot is None else self._offer_problem(*supply.snapshot)
         if problem := chain.take(supply):
@@ -106,7 +109,7 @@ class Fetcher:
         return self._chain.epochs.certificate_problem(certificate)
 
     def _is_proven(self, certificate: CheckpointCertificate, head: MerkleRoot) -> bool:
-        """Return whether the length and the hash of an offered snapshot are true; see `StateTransfer`."""
+        """Return whether the size and hash of an offered snapshot are proven; see `StateTransfer`."""
         is_certified = certifies_bytes(certificate.checkpoint, head) and self._chain.epochs.has_correct_signer(
             certificate
         )
@@ -122,7 +125,7 @@ class Fetcher:
         return has.exceeds(request.after) and has.position >= request.through and self._lease.is_valid
 
     def ask(self) -> None:
-        """Send the next requests."""
+        """Send any requests for blocks or snapshot chunks that are due."""
         now, reached, placed = self._context.now, self._chain.reached, self._sources.placed
         for source in placed:
             if source.offer is not None and source.offer[0].position <= reached.position:
@@ -165,7 +168,7 @@ class Fetcher:
             self._request(download.source, FetchSnapshot(download.certificate.position, download.head, download.stored))
 
     def _continued(self, offering: list[Neighbour]) -> _Download | None:
-        """Return the present download, unless its source is gone, or another one has its turn."""
+        """Return the current download, or None if its source has disconnected or timed out."""
         download = self._download
         if download is None or download.source not in offering:
             return None
@@ -177,7 +180,7 @@ class Fetcher:
         return download
 
     def _begin(self, offering: list[Neighbour]) -> _Download:
-        """Choose a snapshot: the one that is begun, else that of a member, else the newest."""
+        """Start a download. Prefer a partly downloaded snapshot, then a member's snapshot, then the newest."""
         old = self._download
         begun = None if old is None else (old.certificate.checkpoint, old.head)
         offers = [(source, *source.offer) for source in offering if source.offer is not None]
@@ -212,11 +215,11 @@ class Fetcher:
         return None
 
     def on_chunks_lost(self) -> None:
-        """Begin the download again after a pause: the disk may be full."""
+        """Restart the download after a delay, because the disk may be full."""
         self._download, self._download_at = None, self._context.now + VISIT_MS
 
     def on_installed(self, event: SnapshotInstalled | ChunksLost) -> None:
-        """Continue from an installed snapshot, or replace the source of a false one."""
+        """Continue from an installed snapshot, or drop the source if the snapshot was invalid."""
         source, self.installing = self.installing, None
         if isinstance(event, ChunksLost):
             self.on_chunks_lost()

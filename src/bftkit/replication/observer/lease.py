@@ -17,7 +17,7 @@ from bftkit.replication.observer.sources import VISIT_MS, Neighbour, ObserverEnv
 from bftkit.replication.replica.messages import EpochConfirmation, snapshot_digest
 
 RETRY_MS = 500
-"""Pause between two requests. It doubles while no lease follows, up to `VISIT_MS`."""
+"""Initial delay between lease requests. It doubles after each failure, up to `VISIT_MS`."""
 
 
 class ObserverLease:
@@ -49,11 +49,11 @@ class ObserverLease:
 
     @property
     def has_other_schema(self) -> bool:
-        """Return whether the observer has only its own first state, and a correct member began with another schema."""
+        """Return whether the observer is still in its initial state, and a correct member's initial schema differs."""
         return not self._chain.commits.position and len(self._other_schema) >= self._config.quorum.weak
 
     def confirms_snapshot(self, certificate: CheckpointCertificate, head: MerkleRoot) -> bool:
-        """Return whether f + 1 members have listed a snapshot; if not, request their present lists."""
+        """Return whether f + 1 members have listed a snapshot; if not, request their current lists."""
         digest = snapshot_digest(certificate, head)
         if sum(digest in listed for listed in self._snapshots.values()) >= self._config.quorum.weak:
             return True
@@ -86,7 +86,7 @@ class ObserverLease:
         return relayed
 
     def _request(self) -> None:
-        """Ask the nearest neighbour. After a failure, ask all neighbours, and each new one at once."""
+        """Request a lease through the nearest neighbour. After a failure, ask all neighbours, including new ones."""
         now, neighbours = self._context.now, sorted(self._sources.neighbours.values(), key=self._sources.distance)
         if neighbours and now >= self._asked_at + min(VISIT_MS, RETRY_MS << max(0, min(self._attempts - 1, 8))):
             receivers = neighbours if self._attempts else neighbours[:1]

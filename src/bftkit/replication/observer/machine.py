@@ -33,12 +33,15 @@ from bftkit.replication.replica.outputs import StoreChunk, Trim
 
 
 class ObserverMachine:
-    """One run of one observer. After an exception from any method it must not be used: effects were lost."""
+    """The state machine of a running observer.
+
+    Discard the instance if any method raises, because effects may have been lost.
+    """
 
     def __init__(
         self, chain: ObservedChain, executor: Executor, world: ObserverEnvironment, now: int, durable_index: int
     ) -> None:
-        """Take a recovered chain, whose log is durable up to its end, `durable_index`. The driver executes."""
+        """Wrap a recovered chain whose log is durable up to its last record, `durable_index`."""
         self.chain = chain
         context = MemberContext(chain.settings, PeerCodec(chain.settings), now)
         self.context: MemberContext = context
@@ -58,12 +61,12 @@ class ObserverMachine:
         context.call_later(0, self._tick)
 
     def why_unavailable(self) -> str:
-        """Return why clients must get nothing from the state; empty if they may."""
+        """Return why the state cannot be served to clients, or an empty string if it can."""
         return self.chain.why_unavailable() or ("it installs a snapshot" if self._fetcher.installing else "")
 
     @property
     def problem(self) -> str:
-        """Return why the observer is not in step with the group, as far as it knows; empty if it is."""
+        """Return why the observer is out of sync with the group, or an empty string if no problem is known."""
         sources = self.sources
         if all(each.have is None for each in sources.neighbours.values()):
             return self.why_unavailable() or "it reaches no member and no observer"
@@ -86,17 +89,17 @@ class ObserverMachine:
         return lags or is_executing or self._fetcher.installing is not None
 
     def done(self, *results: effects.Result | GossipChunkRead) -> None:
-        """Take results of effects."""
+        """Queue the results of completed effects for the next turn."""
         self._done.extend(results)
 
     def deadline(self) -> int | None:
-        """Return when the next turn is due even if nothing happens, in milliseconds; None for never."""
+        """Return the monotonic time in milliseconds at which the next turn is due, or None if none is scheduled."""
         if self.chain.halted:
             return None
         return self.context.now if self._done or self.requests.is_ready else self.context.timers.next_deadline()
 
     def turn(self, now: int, *, only_results: bool = False) -> list[Any]:
-        """Handle what has happened; return the effects, in order. The arguments are those of `MemberMachine.turn`."""
+        """Process pending events and return the effects in order. See `MemberMachine.turn` for the arguments."""
         context = self.context
         context.now = now
         self.counters.turns += 1

@@ -1,7 +1,7 @@
-"""Requests of clients at an observer: check them, pass them towards a member, and answer once they are executed here.
+"""Relay client requests: validate them, forward them towards a member, and reply once the observer executes them.
 
-No refusal travels back, because another observer could forge one. A request that is lost or refused on its way is
-repeated by its client, and then takes another way.
+Refusals are not relayed back, because another observer could forge them. If a request is lost or refused along the way,
+the client retries it, and the retry takes a different route.
 """
 
 from collections import Counter
@@ -21,20 +21,20 @@ from bftkit.replication.observer.chain import ObservedChain
 from bftkit.replication.observer.sources import VISIT_MS, Neighbour, Sources, put_bounded
 
 SHARE_BYTES = RECEIVED_BYTES // 5
-"""What an observer passes on between two heartbeats for its own clients, and as much for other observers."""
+"""Bytes that an observer may forward per heartbeat for its own clients. Other observers share an equal quota."""
 
 USED_PER_LEFT = 4
-"""One other observer may use so many times what it leaves of that share, so that its flood shuts out no second one."""
+"""Maximum ratio of one observer's usage to the remaining relay quota, so that it cannot starve other observers."""
 
 SUSPICION_MS = 30_000
-"""How long a neighbour is avoided after a request that it was given has come again."""
+"""How long a neighbour is avoided after a client retries a request that was forwarded to that neighbour."""
 
 RECENT = 16_384
-"""Requests whose way is remembered."""
+"""Maximum number of recent requests whose route is recorded."""
 
 
 class RelayedRequests(ClientRequests):
-    """Serves the clients of one observer, and passes on the requests of the observers behind it."""
+    """Serves an observer's clients, and forwards requests from downstream observers."""
 
     _session_holder = OBSERVERS_HOLDER
 
@@ -51,10 +51,10 @@ class RelayedRequests(ClientRequests):
         self._chain = chain
         self._sources = sources
         self._ways: dict[bytes, bytes] = {}
-        """The identity of the neighbour that was given each recent request, by digest."""
+        """The identity of the neighbour to which each recent request was forwarded, by request digest."""
         self._own_bytes = self._period_ends_at = 0
         self._passed_bytes = Counter[bytes]()
-        """What each observer, by name, has had passed on in this period."""
+        """Bytes forwarded for each downstream observer in the current period, by name."""
 
     def take(self) -> None:
         """Check a bounded number of requests; the valid ones become `Submitted`."""
@@ -85,7 +85,7 @@ class RelayedRequests(ClientRequests):
         return super()._problem(client, request)
 
     def on_passed(self, connection: Connection, message: PassOn) -> None:
-        """Pass on the requests of another observer, unless they go in circles or are too many."""
+        """Forward another observer's requests, unless they exceed the hop limit or that observer's quota."""
         self._begin_period()
         size = sum(map(len, message.requests)) + 2 * ITEM_BYTES * len(message.requests)
         used, left = self._passed_bytes[connection.holder] + size, SHARE_BYTES - self._passed_bytes.total() - size
@@ -94,7 +94,7 @@ class RelayedRequests(ClientRequests):
             self.pass_on(list(filter(_is_request, message.requests)), message.hops + 1)
 
     def pass_on(self, requests: Sequence[bytes], hops: int = 0) -> None:
-        """Send requests to the neighbour that is nearest to the members and has not lost any lately."""
+        """Forward requests to the neighbour closest to the members, avoiding neighbours that recently lost requests."""
         sources, now = self._sources, self._context.now
         digests = [sha256(request).digest() for request in requests]
         tried = set(map(self._ways.get, digests))
@@ -119,7 +119,7 @@ class RelayedRequests(ClientRequests):
             sources.send(way, PassOn(tuple(requests[first : first + count]), hops))
 
     def answer(self, batches: Sequence[BatchAnswers]) -> None:
-        """Send each reply of executed batches to the connections that wait for it; none from a discarded state."""
+        """Send the replies from executed batches to the waiting clients, unless the state has been discarded."""
         for batch in batches if self._listeners and not self._chain.why_unavailable() else ():
             for answer in batch.answers:
                 by_tag = self._listeners.get(answer.public_key, {})
@@ -131,7 +131,10 @@ class RelayedRequests(ClientRequests):
 
 
 def _is_request(data: bytes) -> bool:
-    """Return whether a request can be decoded. For any other, a member would drop all that wait behind it."""
+    """Return whether `data` is a well-formed request within the size limit.
+
+    A malformed request would make a member drop all requests queued after it.
+    """
     try:
         decode_request(data)
     except DECODE_ERRORS:

@@ -1,8 +1,9 @@
-"""The neighbours of an observer: whom it dials, where it claims a place, and whom it replaces.
+"""Neighbour management for an observer: dial peers, claim serving slots, and replace bad sources.
 
-An observer keeps places at a few sources, and visits one more address every few seconds, a member's every other time.
-If the visited one has blocks that no source delivers in time, the observer claims a place there. That one rule ends
-every kind of isolation: sources that withhold or delay, and observers that only follow each other.
+An observer holds a slot at a few sources. Every few seconds it also *visits* (briefly connects to) another address;
+every second visit goes to a member. If the visited node has blocks that no source delivers in time, the observer claims
+a slot there. This single rule handles every kind of isolation: sources that withhold or delay blocks, and observers
+that only follow each other.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -36,11 +37,11 @@ from bftkit.replication.observer.chain import ObservedChain
 from bftkit.replication.replica.messages import EpochConfirmation, FetchSnapshot, SnapshotChunk
 
 SOURCES = 3
-"""Places that an observer keeps, at most one of them at a member, and visits that it makes at a time."""
+"""Number of sources that an observer keeps, at most one of them a member. Also the limit on concurrent visits."""
 
 TICK_MS = 250
 VISIT_MS = 4_000
-"""Least and greatest time between two visits. It doubles while all is well."""
+"""Maximum interval between visits. The interval starts at `TICK_MS` and doubles while the sources are healthy."""
 
 PATIENCE_MS = 1_500
 """Time in which the sources must deliver what a neighbour has announced."""
@@ -50,13 +51,13 @@ SILENCE_MS = 10_000
 
 REST_MS = 1_000
 LONGEST_REST_MS = 64_000
-"""Time before an address is dialled again. It doubles with each fault of its owner."""
+"""Maximum delay before an address is redialled. The delay starts at `REST_MS` and doubles with each fault."""
 
 INFORMANTS = 16
-"""Neighbours whose last referrals are kept. Each is used equally often, so none can crowd out the others."""
+"""Number of neighbours whose latest referrals are kept. Each list is used equally often, so none can dominate."""
 
 REMEMBERED = 1_024
-"""Most addresses that rest, and most neighbours whose faults count."""
+"""Maximum number of entries in each backoff table: one for addresses and one for faulty neighbours."""
 
 _K = TypeVar("_K")
 _V = TypeVar("_V")
@@ -67,78 +68,78 @@ class SignedAddress(Protocol):
 
     @property
     def public_key(self) -> bytes:
-        """Return the key that has signed."""
+        """Return the public key that signed the record."""
 
     @property
     def counter(self) -> int:
-        """Return what orders the records of that key."""
+        """Return the sequence number that orders records signed by the same key."""
 
     @property
     def client_address(self) -> str:
-        """Return where observers reach it; empty if they cannot."""
+        """Return the address that observers dial, or an empty string if the node has none."""
 
 
 class ObserverEnvironment(msgspec.Struct, frozen=True, kw_only=True):
-    """Who an observer is, where it begins, and what it cannot compute itself."""
+    """An observer's identity and seed addresses, and the functions that its driver provides."""
 
     verifier: Verifier
     draw: Callable[[int], int]
-    """Returns a random number from 0 to below its argument."""
+    """A function that, given `n`, returns a random integer in `range(n)`."""
     secret: bytes
     """Random bytes for the nonces of the epoch lease."""
     read_clock: Callable[[], int]
     """Returns the wall clock in Unix milliseconds."""
     public_key: bytes
     record: bytes
-    """Its own encoded address record; empty if it cannot be dialled."""
+    """The observer's encoded address record; empty if it cannot be dialled."""
     open_record: Callable[[bytes], SignedAddress | None]
     """Decodes an address record; None if it is malformed or forged."""
     seeds: tuple[str, ...]
     members: tuple[str, ...] = ()
-    """Addresses of members that the configuration names."""
+    """Member addresses from the configuration."""
     discovers: bool = True
-    """Whether it dials other addresses than its seeds."""
+    """Whether the observer dials discovered addresses in addition to its seeds."""
 
 
 @dataclass(eq=False)
 class Neighbour:
-    """A member or an observer that this observer has dialled. Times are those of the monotonic clock."""
+    """A member or an observer that this observer has dialled. All times use the monotonic clock."""
 
     connection: Connection
     address: str
     heard_at: int | None = None
-    """None if a message has come since the last tick."""
+    """Time of the neighbour's last message; None if a message has arrived since the last tick."""
     have: Have | None = None
     has_place: bool = False
     has_claimed: bool = False
     owes_referral: bool = True
     promised: Reached = field(default_factory=Reached)
     promised_at: int = 0
-    """An announcement that the observer has yet to reach, and its time."""
+    """When `promised` was recorded: the announced progress that the observer has yet to reach."""
     is_ahead: bool = False
-    """Whether the observer has not reached the last such announcement in time."""
+    """Whether the observer failed to reach the neighbour's announced progress in time."""
     useful_at: int = 0
     needed_until: int = 0
-    """Requests of clients have taken this connection, and it stays open for them."""
+    """Time until which the connection stays open for requests in flight."""
     suspected_until: int = 0
-    """It may have dropped requests of clients."""
+    """Time until which the neighbour is avoided because it may have dropped client requests."""
     request: FetchSupply | FetchSnapshot | None = None
     requested_at: int = 0
     announced_epoch: int = 0
-    """The epoch in its last announcement before the request."""
+    """The epoch that the neighbour had announced when `request` was sent."""
     answer: Supply | SnapshotChunk | None = None
-    """The answer to `request`, until the next turn."""
+    """The response to `request`, held until the next turn verifies it."""
     owed_confirmations: int = 0
-    """How many it may still send. Each costs a verification."""
+    """Number of epoch confirmations that the neighbour may still send. Each costs a signature verification."""
     took_ms: int = 0
     waited_ms: int = 0
-    """How long its last answer took, and its recent ones together."""
+    """Decaying sum of the neighbour's recent response times. `took_ms` is the latest response time."""
     offer: tuple[CheckpointCertificate, MerkleRoot] | None = None
-    """The snapshot that it has sent in place of its log."""
+    """The snapshot that the neighbour offered instead of its log."""
 
 
 def put_bounded(table: dict[_K, _V], key: _K, value: _V, most: int) -> None:
-    """Make an entry the newest one of a table, and remove the oldest if there are more than `most`."""
+    """Insert `key` as the newest entry, and evict the oldest entry if the table exceeds `most` entries."""
     table.pop(key, None)
     table[key] = value
     if len(table) > most:
@@ -154,23 +155,23 @@ class Sources:
         self._world = world
         self.neighbours: dict[Connection, Neighbour] = {}
         self.faults: int = 0
-        """Neighbours that were replaced because they sent something false, or too little."""
+        """Number of times that a neighbour was dropped for sending invalid data or withholding data."""
         self.was_in_step: bool = False
-        """Whether the observer has reached an announcement, other than that of an empty observer that is cut off."""
+        """Whether the observer has ever caught up with a neighbour, not counting empty and isolated observers."""
         self._keeps_guests_until = 0
         self._confirmations: list[tuple[Neighbour, EpochConfirmation]] = []
         self._referred: dict[bytes, dict[bytes, SignedAddress]] = {}
-        """For each informant its last records, by their encoding."""
+        """The address records in each neighbour's latest referral, keyed by their encoding."""
         self._members: dict[bytes, tuple[SignedAddress, bytes]] = {}
         """The newest record of each member's key, with its encoding."""
         self._rests_until: dict[str, int] = {}
         self._barred: dict[bytes, tuple[int, int]] = {}
-        """For each `identity` with a fault: until when it is not used, and for how long that was."""
+        """The expiry time and duration of the ban on each faulty neighbour, by `identity`."""
         self._pause_ms, self._visit_at, self._visits_member = TICK_MS, context.now, False
         self._settled = self._settling = self._settles_at = 0
-        """Positions that the observer had one and two periods ago: a source below `_settled` withholds or lags."""
+        """The executed positions one and two periods ago. A source below `_settled` is lagging or withholding."""
 
-    # -- what others read -------------------------------------------------------------------------
+    # -- accessors --------------------------------------------------------------------------------
 
     @property
     def placed(self) -> list[Neighbour]:
@@ -179,7 +180,7 @@ class Sources:
 
     @property
     def names(self) -> list[str]:
-        """Return their names."""
+        """Return the names of the neighbours that serve this observer."""
         return [each.connection.holder.decode() for each in self.placed]
 
     @property
@@ -208,7 +209,11 @@ class Sources:
 
     @property
     def is_behind(self) -> bool:
-        """Return whether the observer is late for announcements. Those may be false, so one alone rarely counts."""
+        """Return whether the observer lags behind its neighbours.
+
+        Announcements may be false, so they count only if they are backed by a certificate, f + 1 members or all
+        sources.
+        """
         chain, placed = self._chain, self.placed
         members = sum(each.is_ahead and self.is_member(each) for each in self.neighbours.values())
         sources = sum(each.is_ahead for each in placed)
@@ -218,20 +223,20 @@ class Sources:
         return bool(members or sources) and (is_certified or is_vouched or sources == len(placed))
 
     def distance(self, neighbour: Neighbour) -> int:
-        """Return how many observers are on the way to a member through a neighbour, by its own word."""
+        """Return the number of observer hops to a member through `neighbour`, as reported by that neighbour."""
         return 0 if self.is_member(neighbour) else MAX_HOPS if neighbour.have is None else max(1, neighbour.have.hops)
 
     # -- connections ------------------------------------------------------------------------------
 
     def connect(self, connection: Connection, address: str) -> None:
-        """Add the connection that a `DialSource` has led to."""
+        """Register a connection that was opened for a `DialSource` effect."""
         who = self.identity(connection)
         is_barred = who in self._barred and self._context.now < self._barred[who][0]
         if is_barred or connection.public_key == self._world.public_key or who in map(self.identity, self.neighbours):
             self._context.effects.append(CloseGossip(connection, "the connection is not needed"))
             return
         guests = [each for each in self.neighbours.values() if not each.has_place]
-        # A wait in line at a member neither ends for a visit, nor prevents one: that member may never give a place.
+        # A pending claim at a member does not count as a visit, because that member may never grant a slot.
         visited = [each for each in guests if not (each.has_claimed and self.is_member(each))]
         self.neighbours[connection] = added = Neighbour(connection, address)
         self.send(added, BeginVisit(self._world.record))
@@ -245,7 +250,7 @@ class Sources:
             self.hurry()
 
     def drop(self, neighbour: Neighbour, reason: str, *, is_fault: bool = False) -> None:
-        """Close a connection; after a fault, avoid the neighbour for a time."""
+        """Close the connection to a neighbour, and ban the neighbour temporarily if `is_fault` is set."""
         connection, now = neighbour.connection, self._context.now
         if connection in self.neighbours:
             self.disconnect(connection)
@@ -275,7 +280,7 @@ class Sources:
         return taken
 
     def receive(self, connection: Connection, payloads: Iterable[bytes | memoryview]) -> None:
-        """Take the messages of a neighbour; the next turn verifies an answer."""
+        """Decode and handle a neighbour's messages. Responses are verified in the next turn."""
         for payload in payloads:
             neighbour = self.neighbours.get(connection)
             if neighbour is None:
@@ -291,7 +296,7 @@ class Sources:
             case Have():
                 self._on_have(neighbour, message)
             case EpochConfirmation():
-                if neighbour.owed_confirmations:  # a surplus is no fault: a later epoch may have more members
+                if neighbour.owed_confirmations:  # a surplus is not a fault: a later epoch may have more members
                     neighbour.owed_confirmations -= 1
                     self._confirmations.append((neighbour, message))
             case Referral(records) if neighbour.owes_referral:
@@ -313,7 +318,7 @@ class Sources:
         self._members = {key: held for key, held in self._members.items() if self._is_member_key(key)}
         put_bounded(self._referred, neighbour.connection.holder, valid, INFORMANTS)
 
-    # -- places -----------------------------------------------------------------------------------
+    # -- serving slots ----------------------------------------------------------------------------
 
     def _on_have(self, neighbour: Neighbour, have: Have) -> None:
         if neighbour.have is None:
@@ -322,7 +327,7 @@ class Sources:
         if neighbour.has_place:
             return
         others = self.placed
-        # A further member takes the place of the present one; a further observer that of the least useful source.
+        # A new member replaces the current member source; a new observer replaces the least useful source.
         rivals = list(filter(self.is_member, others)) if self.is_member(neighbour) else None
         if have.place is PlaceState.YOURS and neighbour.has_claimed:
             neighbour.has_place, neighbour.useful_at = True, self._context.now
@@ -340,13 +345,13 @@ class Sources:
             self.send(neighbour, ClaimPlace())
 
     def tick(self, *, is_busy: bool) -> None:
-        """Judge all neighbours, and visit the next one when due. No source is to blame while the observer `is_busy`."""
+        """Evaluate all neighbours and start a visit if one is due. Lag triggers no new claim while `is_busy`."""
         now = self._context.now
         if now >= self._settles_at:
             self._settles_at = now + VISIT_MS
             self._settled, self._settling = self._settling, self._chain.commits.executed
         if self._chain.why_unavailable():
-            self._settled = self._settling = 0  # those positions may be false
+            self._settled = self._settling = 0  # those positions may be invalid
         for neighbour in list(self.neighbours.values()):
             self._judge(neighbour, is_busy=is_busy)
         if not self.neighbours:
@@ -383,13 +388,13 @@ class Sources:
     # -- visits -----------------------------------------------------------------------------------
 
     def hurry(self) -> None:
-        """Visit other addresses soon, a member's first: the present sources may not suffice."""
+        """Bring the next visit forward, starting with a member, because the current sources may not suffice."""
         if self._pause_ms == VISIT_MS:
             self._visits_member = False
         self._pause_ms, self._visit_at = TICK_MS, min(self._visit_at, self._context.now + TICK_MS)
 
     def keep_guests(self, for_ms: int) -> None:
-        """End no visit for a time: requests of clients need another way than the sources."""
+        """Keep visited neighbours connected for `for_ms` milliseconds, as alternative routes for client requests."""
         self._keeps_guests_until = self._context.now + for_ms
 
     def _visit(self) -> None:

@@ -1,6 +1,6 @@
-"""One replica around one consensus engine, as a pure state machine.
+"""The replica: a pure state machine that hosts one consensus engine.
 
-`Replica.step(input) -> outputs` hosts the engine together with the batches, the signing guard, checkpoints, catching up
-and reconfigurations. `recover` builds a replica from its log, `DurabilityGate` delays its outputs until the log is
-durable, and `Executor` applies decided batches exactly once.
+This package owns batching, the signing guard, checkpoints, catch-up and reconfiguration. Start with `replica.py`, which
+defines `Replica.step(input) -> outputs`. `recovery.py` rebuilds a replica from its log, and `durability_gate.py` delays
+its outputs until the log is durable.
 """

@@ -1,4 +1,4 @@
-"""What every part of a replica needs in a step: the epoch, the time, and where outputs, records and timers go."""
+"""The context that all components of a replica share: the epoch, the clock, outputs, log records and timers."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -22,7 +22,7 @@ from bftkit.replication.replica.settings import ReplicaSettings
 
 
 class ReplicaContext:
-    """The epoch of one replica, the time, and the outputs of the current step."""
+    """Holds a replica's current epoch and time, and collects the outputs of the current step."""
 
     __slots__ = (
         "_armed",
@@ -46,15 +46,15 @@ class ReplicaContext:
         step_index: int,
         first: EpochConfig,
     ) -> None:
-        """`first` is the configuration of this replica's first epoch."""
+        """Create the context from recovered state; `first` is the configuration of the replica's first epoch."""
         self.settings: ReplicaSettings = settings
-        """This replica in the current epoch."""
+        """The replica's settings for the current epoch."""
         self.transitions: tuple[EpochTransition, ...] = transitions
         """Every epoch transition since the first epoch of the group."""
         self.now: int = 0
         """The monotonic clock in milliseconds."""
         self.halted: str = ""
-        """Why this replica has stopped for good; empty while it runs."""
+        """Why this replica has stopped permanently; empty while it is running."""
         self.next_index: int = next_index
         """Log index of the next record."""
         self.step_index: int = step_index
@@ -63,7 +63,7 @@ class ReplicaContext:
         self._incarnations = incarnations
         self._outputs: list[ReplicaOutput] = []
         self._armed: dict[str, None] = {}
-        """Timers of the replica itself that are set."""
+        """Names of the pending timers, excluding the engine's."""
 
     def begin_step(self, now: int) -> None:
         """Set the time of the next step."""
@@ -74,14 +74,14 @@ class ReplicaContext:
         self.settings = settings
 
     def trusts_members(self, epoch: int) -> bool:
-        """Return whether the members of an epoch trust each other to have verified what clients sign."""
+        """Return whether the members of `epoch` trust each other to verify client signatures."""
         config = self._first if epoch == self._first.epoch else self.transitions[epoch - 1].config
         return config.fault_model is FaultModel.CRASH
 
     # -- outputs --------------------------------------------------------------------------------------------------
 
     def emit(self, *outputs: ReplicaOutput) -> None:
-        """Append outputs to those of the current step."""
+        """Add outputs to the result of the current step."""
         self._outputs.extend(outputs)
 
     def take_outputs(self) -> list[ReplicaOutput]:
@@ -90,14 +90,17 @@ class ReplicaContext:
         return outputs
 
     def stop(self, report: LeftReport | HaltedReport | DivergedReport | ForgotReport) -> None:
-        """Stop for good, and report why."""
+        """Stop the replica permanently and emit the report that explains why."""
         self.halted = report.detail
         self.emit(report)
 
     # -- log ------------------------------------------------------------------------------------------------------
 
     def append(self, kind: RecordKind, value: Any, *, barrier: bool, replaces_earlier: bool = False) -> int:
-        """Append a record to the log; return its index. With `replaces_earlier`, the engine needs none before it."""
+        """Append a record to the log and return its index.
+
+        Set `replaces_earlier` if the engine no longer needs any earlier record.
+        """
         if barrier:
             # The first barrier of a run also makes the run itself durable: after a restart, its number must not be used
             # again.
@@ -110,29 +113,33 @@ class ReplicaContext:
         return index
 
     def append_body(self, ref: BatchRef, payload: tuple[bytes | memoryview, ...] = ()) -> int:
-        """Append a batch body to the log, or once more if it is stored already; return the index of the record.
+        """Append a batch body to the log and return the record's index.
 
-        The record is a barrier, so that no message of the engine that uses the body overtakes it.
+        An empty `payload` rewrites a body that is already stored. The record is a barrier, so the body is durable
+        before any engine message that depends on it is sent.
         """
         return self._write(Append(RecordKind.BODY, payload, barrier=True, ref=ref, epoch=self.settings.epoch))
 
     def append_incarnations(self, *, barrier: bool = False) -> None:
-        """Log the runs of this replica and the marks of its peers."""
+        """Log this replica's incarnations and its peers' progress marks."""
         self.append(RecordKind.INCARNATIONS, self._incarnations.record(self.next_index), barrier=barrier)
 
     def renew_incarnations(self) -> None:
-        """Log the newest record of runs and marks once more, so that the log can be trimmed up to here."""
+        """Log the incarnation record again, so that the old copy does not prevent log trimming."""
         if self._incarnations.index is not None:
             self.append_incarnations()
 
     @property
     def needed_from(self) -> int:
-        """Return the log index of the oldest record that the engine or the detection of rollbacks needs."""
+        """Return the log index of the oldest record that the engine or rollback detection needs."""
         marks = self._incarnations.index
         return self.step_index if marks is None else min(self.step_index, marks)
 
     def append_transitions(self, transitions: Sequence[EpochTransition]) -> None:
-        """Log transitions to later epochs: durable before any message of those, so that a crash cannot undo them."""
+        """Log transitions to later epochs.
+
+        Each record is a barrier, so a crash cannot undo a transition once a message of the new epoch has been sent.
+        """
         for transition in transitions:
             self.append(RecordKind.EPOCH_TRANSITION, transition, barrier=True, replaces_earlier=True)
         self.transitions += tuple(transitions)
@@ -145,7 +152,7 @@ class ReplicaContext:
     # -- timers ---------------------------------------------------------------------------------------------------
 
     def arm(self, timer: str, delay_ms: int, jitter_ms: int = 0) -> None:
-        """Set a timer of the replica, unless it is set already."""
+        """Set a replica timer unless it is already pending."""
         if timer not in self._armed:
             self._armed[timer] = None
             self.emit(SetTimer(timer, delay_ms, jitter_ms))
@@ -155,5 +162,5 @@ class ReplicaContext:
         return timer in self._armed
 
     def disarm(self, timer: str) -> None:
-        """Count a timer as not set: it has fired, or the next `arm` should set it anew."""
+        """Mark a timer as no longer pending, so that the next `arm` sets it again."""
         self._armed.pop(timer, None)

@@ -1,4 +1,4 @@
-"""Decided positions: log them, and give them to the application in order."""
+"""Log decided positions and pass them to the application in order."""
 
 from dataclasses import dataclass
 
@@ -19,7 +19,7 @@ from bftkit.replication.replica.sync.log_budget import LogBudget
 
 @dataclass(eq=False)
 class Decisions:
-    """Takes what the engine decided or a peer proved, and passes it on for execution."""
+    """Logs commits from the engine or from peers, and schedules their execution."""
 
     _context: ReplicaContext
     _commits: CommitLog
@@ -33,7 +33,10 @@ class Decisions:
 
     def __post_init__(self) -> None:
         self._old_reads = {ref.digest for ref in self._bodies.held if ref.reads}
-        """Batches of reads that were in the log at the start. A client that still waits sends its read again."""
+        """Digests of read batches recovered from the log.
+
+        These are not answered; waiting clients resend their reads.
+        """
 
     def decide(self, entry: CommitEntry) -> None:
         """Log the next decided position, whether the engine decided it or a peer proved it, and execute it."""
@@ -43,13 +46,13 @@ class Decisions:
         self.execute_ready()
 
     def execute_ready(self) -> None:
-        """Give decided batches to the application, in order, up to the first one whose body is missing."""
+        """Pass decided batches to the application in order, stopping at the first missing body."""
         commits, settings = self._commits, self._context.settings
         while (refs := commits.next_refs) is not None:
             held = 0
             while held < len(refs) and self._bodies.holds(refs[held]):
                 held += 1
-            # If the epoch ends within the batches that are here, the missing ones behind them are not needed.
+            # If the epoch ends within the available batches, the missing batches after them are not needed.
             if held < len(refs) and not self._epoch_end.lies_within(refs[:held]):
                 return
             self._epoch_end.follow(refs)
@@ -57,14 +60,15 @@ class Decisions:
             epoch = epoch if position > settings.start else epoch_at(self._context.transitions, position)
             trusted = self._context.trusts_members(epoch)
             stable = self._checkpoints.stable.position
-            # After a restart, no certificate comes for a state before the stable one: save this one in its place.
+            # After a restart, states older than the stable checkpoint are never certified. Save this state instead.
             is_overdue = position == stable and self._pending_snapshots.has_before(stable)
             execute = commits.execute_next(self._budget.schedule(), epoch, trusted, stable, is_overdue=is_overdue)
             if execute.snapshot:
                 self._pending_snapshots.add(execute.position)
             self._mempool.on_executing(execute.refs + execute.reads)
             if execute.reads:
-                # Reads delay no command: the voters for their position have the bodies, and enough of them answer.
+                # A missing read batch must not delay commands. The members that voted for it have the body and will
+                # answer.
                 reads = (ref for ref in execute.reads if self._bodies.holds(ref) and ref.digest not in self._old_reads)
                 execute = replace(execute, reads=tuple(reads))
             self._context.emit(execute)

@@ -1,9 +1,9 @@
-"""Hold outputs of a replica back until the log records that they depend on are durable.
+"""Hold back a replica's outputs until the log records that they depend on are durable.
 
-The runtime and the simulator both pass all outputs of a replica through this gate. It appends log records at once, and
-delays every later output until the log is durable up to the last barrier. Outputs that are marked `early` or invisible
-outside may pass the barrier. No message passes the start of an epoch, because the runtime must enter the epoch before
-it can sign, encode or decode messages of it.
+The runtime and the simulator both pass all outputs of a replica through this gate. It appends log records immediately,
+and delays every later output until the log is durable up to the last barrier. Outputs that are marked `early` or
+invisible to peers may pass the barrier. No message passes the start of an epoch, because the runtime must enter the
+epoch before it can sign, encode or decode that epoch's messages.
 """
 
 from collections import deque
@@ -19,9 +19,9 @@ _MESSAGES = frozenset((Send, Broadcast))
 
 
 class DurabilityGate:
-    """Orders outputs against the durability of the log.
+    """Delays outputs until the preceding barrier record is on disk.
 
-    `append` writes an `Append` and returns its log index. `durable_index` is the highest index that is on disk already.
+    `append` writes an `Append` and returns its log index. `durable_index` is the highest index that is already on disk.
     """
 
     __slots__ = ("_append", "_appended", "_barrier", "_durable", "_entering", "_waiting")
@@ -32,13 +32,13 @@ class DurabilityGate:
         self._barrier = durable_index
         self._durable = durable_index
         self._entering = 0
-        """Number of `EnterEpoch` outputs that wait."""
+        """Number of queued `EnterEpoch` outputs."""
         self._waiting: deque[tuple[int, ReplicaOutput]] = deque()
-        """Each output with the log index that must be durable before it."""
+        """Queued outputs, each with the log index that must be durable before it is released."""
 
     @property
     def needs_sync(self) -> bool:
-        """Return whether any output waits for the disk."""
+        """Return whether any output is waiting for a disk sync."""
         return bool(self._waiting)
 
     @property
@@ -48,11 +48,11 @@ class DurabilityGate:
 
     @property
     def depth(self) -> int:
-        """Return the number of outputs that wait."""
+        """Return the number of queued outputs."""
         return len(self._waiting)
 
     def submit(self, outputs: Iterable[ReplicaOutput]) -> list[ReplicaOutput]:
-        """Take outputs in order; return those to perform now. `durable` returns the others later."""
+        """Submit outputs in order and return those that can be performed now. `durable` releases the rest."""
         ready: list[ReplicaOutput] = []
         for output in outputs:
             kind = type(output)
@@ -62,8 +62,8 @@ class DurabilityGate:
                 # or a peer supplies them again (decision 0007).
                 if output.barrier:  # type: ignore[union-attr]
                     self._barrier = self._appended
-            # `DeleteBodies` never waits, just like `Append`: later, it would delete a body that was stored again
-            # meanwhile.
+            # Like `Append`, `DeleteBodies` never waits. If delayed, it could delete a body that has since been stored
+            # again.
             elif (
                 self._barrier <= self._durable
                 or kind is DeleteBodies
@@ -71,13 +71,13 @@ class DurabilityGate:
             ):
                 ready.append(output)
             else:
-                # While an `EnterEpoch` waits, even timers and bodies behind it must wait: they belong to the new epoch.
+                # While an `EnterEpoch` waits, even timers and bodies after it must wait: they belong to the new epoch.
                 self._entering += kind is EnterEpoch
                 self._waiting.append((self._barrier, output))
         return ready
 
     def durable(self, index: int) -> list[ReplicaOutput]:
-        """Note that the log is durable up to an index; return the outputs to perform now, in order."""
+        """Record that the log is durable up to `index`, and return the released outputs in order."""
         self._durable = max(self._durable, index)
         ready: list[ReplicaOutput] = []
         entering = self._entering

@@ -1,7 +1,7 @@
-"""Deliver inputs to the engine, and turn the outputs of the engine into outputs of its replica.
+"""Deliver inputs to the engine and translate its outputs into replica outputs.
 
-Votes of the replica itself (for checkpoints, for the end of an epoch) pass through here as well, so that the signing
-guard sees every statement before it is signed.
+The replica's own votes (for checkpoints, for the end of an epoch) pass through here as well, so that the signing guard
+sees every statement before it is signed.
 """
 
 from collections import deque
@@ -42,10 +42,10 @@ from bftkit.replication.replica.signing_guard import SigningGuard
 from bftkit.replication.replica.sync.commit_log import CommitLog
 
 MAX_QUEUED_INPUTS = 4_096
-"""Inputs that may wait for a paused engine. Beyond this the replica drops messages; their senders repeat them."""
+"""Maximum number of queued inputs for a paused engine. Excess messages are dropped; their senders retransmit them."""
 
 ENGINE_TIMER = "engine/"
-"""Prefix of the engine's timers among the replica's."""
+"""Name prefix that distinguishes engine timers from replica timers."""
 
 _ABOUT_DECISIONS = (EpochEnded, CaughtUp, CheckpointStable)
 
@@ -55,7 +55,7 @@ _MESSAGES = frozenset((Send, Broadcast))
 
 @dataclass(eq=False)
 class EngineHost:
-    """The engine of the current epoch, with the inputs that it has not taken yet, and everything that is signed.
+    """Runs the current epoch's engine, queues its inputs, and checks its votes with the signing guard.
 
     The queue is normally emptied within the step that filled it. It grows while the engine is paused: until the replica
     knows that its disk was not rolled back, and while the group pauses voting to abandon an epoch without progress.
@@ -68,14 +68,14 @@ class EngineHost:
     _stall: StallDetector
     _commits: CommitLog
     _requests: Mapping[type, Callable[[Any], None]]
-    """Handlers of the outputs that other parts of the replica take, such as `Commit` and `FetchBatches`."""
+    """Handlers for engine outputs that other components process, such as `Commit` and `FetchBatches`."""
 
     def __post_init__(self) -> None:
         self.inputs: deque[EngineInput] = deque()
-        """Inputs that the engine has not taken yet."""
+        """Inputs that have not been delivered to the engine yet."""
         self._was_paused = False
         self.is_pending: bool = False
-        """Whether the engine starts once enough members have returned this replica's marks."""
+        """Whether the engine's start is deferred until enough members return this replica's progress mark."""
         self._view, self._awaits_leader = -1, False
         """The last view that was reported to the operator, and whether it had no leader yet."""
         emit = self._context.emit
@@ -92,7 +92,7 @@ class EngineHost:
     # -- epochs ---------------------------------------------------------------------------------------------------
 
     def enter_epoch(self) -> None:
-        """Replace the engine by that of the epoch that the replica has entered, and start it."""
+        """Build and start the engine for the epoch that the replica has just entered."""
         settings = self._context.settings
         start = CheckpointCertificate(settings.genesis.start, None)
         self.engine = settings.build_engine(start, ())
@@ -110,23 +110,23 @@ class EngineHost:
             self._perform(self.engine.start(self._context.now))
 
     def close_epoch(self) -> None:
-        """Sign nothing more in this epoch, except its end, and inform the engine before any other input."""
+        """Stop signing anything but the handoff in this epoch, and notify the engine ahead of all queued inputs."""
         self.guard.close_epoch()
         self.inputs.appendleft(EpochEnded(self._context.now, self._commits.position))
 
     # -- inputs ---------------------------------------------------------------------------------------------------
 
     def queue(self, event: EngineInput) -> None:
-        """Queue an input for the engine, which takes it in the same step unless it is paused."""
+        """Queue an input for the engine. It is delivered in the same step unless the engine is paused."""
         self.inputs.append(event)
 
     def receive(self, event: Received) -> None:
-        """Queue a message of another member's engine; drop it if too many wait, because engines repeat lost ones."""
+        """Queue an engine message, or drop it if voting is paused or the queue is full. Engines retransmit."""
         if not self._stall.voting_paused and len(self.inputs) < MAX_QUEUED_INPUTS:
             self.inputs.append(event)
 
     def deliver(self) -> bool:
-        """Step the engine with each queued input and perform its outputs; return whether it took any.
+        """Deliver queued inputs to the engine and perform its outputs; return whether any input was delivered.
 
         After a pause, inputs about decisions come first. In order of arrival, a leader would learn of old batches
         before it learns that they are decided, and would propose them again at positions that are taken.
@@ -137,7 +137,7 @@ class EngineHost:
             self._was_paused = False
             late = tuple(queue)
             queue.clear()
-            # They count as having arrived now, because an engine's clock never goes back.
+            # Restamp the delayed inputs, because an engine's clock must be monotonic.
             queue.extend(replace(event, now=context.now) for event in _decisions_first(late, self._commits.used))
         while queue and not context.halted:
             if self.is_pending or self._stall.voting_paused:
@@ -145,8 +145,8 @@ class EngineHost:
                 break
             event = queue.popleft()
             if type(event) is CheckpointStable:
-                # Not earlier: until the engine knows of the checkpoint, it may repeat votes below it, and the guard
-                # must still have their slots to let them pass.
+                # The guard must not advance any earlier. Until the engine knows of the checkpoint, it may repeat votes
+                # below it, and the guard must still have their slots to let them pass.
                 self.guard.stable(event.checkpoint.position)
             outputs = self.engine.step(event)
             # `_view` is -1 until the first view of an engine was reported. That report must not wait for an output.
@@ -158,13 +158,13 @@ class EngineHost:
     # -- outputs --------------------------------------------------------------------------------------------------
 
     def broadcast_signed(self, vote: SignedMessage) -> None:
-        """Sign and broadcast a vote of the replica itself, if its role and the signing guard allow it."""
+        """Sign and broadcast a replica-level vote, if the replica's role and the signing guard allow it."""
         has_vote = self._context.settings.has_vote
         if (has_vote or (SenderRole.LEARNER, type(vote).__name__) in ALLOWED) and not self._incarnations.awaits_marks:
             self._perform([Broadcast(vote)])
 
     def report_misbehaviour(self, finding: Reject | ReportEquivocation) -> None:
-        """Report to the operator what a member did that a correct one would not do."""
+        """Report a member's protocol violation or equivocation to the operator."""
         if isinstance(finding, Reject):
             self._context.emit(RejectedReport(finding.reason, finding.sender))
         else:
@@ -175,8 +175,8 @@ class EngineHost:
         """Turn the outputs of one engine step into outputs of the replica, in the same order.
 
         All `Persist` records of the step and the newly signed slots become one log record, so that a crash cannot keep
-        one without the other. It stands where the first of them stood: records that move forward only delay what lies
-        between. Messages that the signing guard refuses are dropped.
+        one without the other. The combined record is emitted at the first `Persist` or signed message. Persisting early
+        is safe, because it only delays the outputs in between. Messages that the signing guard refuses are dropped.
         """
         persists: list[Persist] = []
         signed: list[Any] = []
@@ -194,8 +194,8 @@ class EngineHost:
                     recorded = True
                     self._record_step(persists, new_slots)
                 continue
-            # The record moves in front of the first signature. Behind it, a crash could keep the signed message at the
-            # peers and lose the slot here, and the replica might then sign another content for the same slot.
+            # The record must precede the first signature. Otherwise a crash could lose the slot after peers have
+            # received the message, and the replica could then sign different content for the same slot.
             if not recorded and any(output is one for one in signed):
                 recorded = True
                 self._record_step(persists, new_slots)
@@ -203,9 +203,9 @@ class EngineHost:
         self._report_view()
 
     def _report_view(self) -> None:
-        """Report a change of view, and again once its leader is known.
+        """Report a view change, and report it again once the leader is known.
 
-        Where every position takes a view of its own, report only views that decided nothing.
+        For engines that use a new view for every position, report only views that decided nothing.
         """
         settings = self._context.settings
         decided = self._commits.position - settings.start if settings.spec.view_for_each_position else 0
@@ -218,11 +218,11 @@ class EngineHost:
                 self._context.emit(ViewReport(f"view {status.view}, {status.mode}", status.view, status.leader))
 
     def _admit_signatures(self, outputs: list[Any]) -> tuple[list[EngineOutput], list[Statement]]:
-        """Ask the signing guard about signed messages; return the refused outputs and the new statements."""
+        """Check messages with the signing guard; return the refused outputs and the new statements."""
         refused: list[EngineOutput] = []
         new_slots: list[Statement] = []
         for output in outputs:
-            # A message that bears a signature already is passed on, not signed.
+            # A message that already has a signature is only being forwarded.
             if getattr(output.message, "signature", None):
                 continue
             statement = output.message.statement()

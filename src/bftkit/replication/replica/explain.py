@@ -1,4 +1,4 @@
-"""Explain in words why a replica commits nothing."""
+"""Explain to an operator why a replica is not committing."""
 
 from typing import NamedTuple
 
@@ -35,7 +35,7 @@ class ExplainedParts(NamedTuple):
 
 
 def explain(context: ReplicaContext, status: EngineStatus, parts: ExplainedParts) -> list[str]:
-    """Return sentences that say what a replica waits for, and from which members."""
+    """Return human-readable lines that describe what the replica is waiting for, and from which members."""
     settings, names = context.settings, context.settings.membership
     if context.halted:
         return [f"It has stopped for good: {context.halted}."]
@@ -89,7 +89,7 @@ def explain(context: ReplicaContext, status: EngineStatus, parts: ExplainedParts
 
 
 def lack_of_members(settings: ReplicaSettings, peers: Peers) -> str:
-    """Say that fewer members are connected than a decision needs; returns an empty string if there are enough."""
+    """Return an explanation if too few members are connected for a quorum, or an empty string otherwise."""
     quorum = settings.membership.quorum
     # Count this replica as well, unless it is a learner.
     present = settings.has_vote + sum(peers.connected[peer] for peer in settings.other_members)
@@ -99,7 +99,7 @@ def lack_of_members(settings: ReplicaSettings, peers: Peers) -> str:
 
 
 def lack_of_witnesses(settings: ReplicaSettings, incarnations: IncarnationTracker) -> str:
-    """Say how many members a replica needs before its first vote; returns an empty string if it has had them."""
+    """Return an explanation if the replica needs more witnesses for its first vote, or an empty string otherwise."""
     if not incarnations.awaits_witnesses:
         return ""
     needed = settings.membership.quorum.witnesses(is_member=settings.has_vote)

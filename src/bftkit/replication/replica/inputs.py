@@ -1,6 +1,6 @@
-"""Inputs that a replica receives from the runtime, beside `Received` and `TimerFired` of the core.
+"""Inputs that a replica receives from the runtime, in addition to the core's `Received` and `TimerFired`.
 
-Each has `now`: the monotonic clock in milliseconds.
+Every input has a `now` field: the monotonic clock in milliseconds.
 """
 
 from collections.abc import Hashable
@@ -22,17 +22,17 @@ class Submission(msgspec.Struct, frozen=True, gc=False):
     """One client request. The node has verified its signature."""
 
     token: int
-    """The runtime's number for this request, which `Refuse` repeats; 0 if it must not be refused any more."""
+    """The runtime's identifier for this request, echoed by `Refuse`; 0 if the request may no longer be refused."""
     key: bytes
     """Identifies the request, so that this replica does not put it into two batches."""
     data: bytes
-    """The encoded request, as it will stand in a batch."""
+    """The encoded request, as it will appear in a batch."""
     count: int
     """Number of commands in the request."""
     client: bytes = b""
-    """The name in the client's certificate. Clients take turns."""
+    """The name in the client's certificate, used for fair queueing."""
     is_read: bool = False
-    """Whether it is a read. Those get batches of their own."""
+    """Whether the request is a read. Reads are batched separately from commands."""
 
 
 class Submitted(msgspec.Struct, frozen=True, gc=False):
@@ -43,23 +43,23 @@ class Submitted(msgspec.Struct, frozen=True, gc=False):
 
 
 class Executed(msgspec.Struct, frozen=True, gc=False):
-    """The application has executed every position up to this one."""
+    """The application has executed every position up to and including `position`."""
 
     now: int
     position: int
     state_root: bytes | None = None
-    """The roots at this position, if `Execute` requested them."""
+    """The state root at this position, if `Execute` requested the roots."""
     sessions_root: bytes | None = None
     quick_commands: int | None = None
-    """How many commands the application has lately executed in a short time; None if the runtime does not measure."""
+    """Recent number of commands that the application executes in the target time for a batch; None if not measured."""
     time_ms: int = 0
     """The agreed time of the state, in Unix milliseconds."""
     next_due_ms: int | None = None
-    """The earliest timer of the application; None if it has none."""
+    """Due time of the application's earliest timer, in Unix milliseconds; None if no timer is set."""
     agenda: Agenda | None = None
-    """What the state needs of the replica, if the application governs or takes evidence."""
+    """The application's pending governance work; None unless it governs the group or accepts evidence."""
     snapshot_root: bytes = b""
-    """With the roots, `Checkpoint.snapshot_root`."""
+    """The value for `Checkpoint.snapshot_root`, if `Execute` requested the roots."""
 
 
 class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
@@ -71,20 +71,20 @@ class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
 
 
 class SnapshotWanted(msgspec.Struct, frozen=True, gc=False):
-    """An operator makes a backup, and needs a snapshot of this height or a later one."""
+    """A backup needs a snapshot at `height` or later."""
 
     now: int
     height: int
 
 
 class SnapshotFetched(msgspec.Struct, frozen=True, gc=False):
-    """An operator fetches a chunk of a snapshot for a backup."""
+    """A backup has fetched a snapshot chunk."""
 
     now: int
 
 
 class ChunksLost(msgspec.Struct, frozen=True, gc=False):
-    """The stored chunks of a snapshot that is being fetched are damaged or deleted. No peer is to blame."""
+    """The locally stored chunks of a snapshot download were damaged or deleted. No peer is at fault."""
 
     now: int
     head: MerkleRoot
@@ -97,19 +97,19 @@ class SnapshotInstalled(msgspec.Struct, frozen=True, gc=False):
     certificate: CheckpointCertificate
     head: MerkleRoot
     problem: str = ""
-    """Why it was rejected; empty if it was installed."""
+    """Why the snapshot was rejected; empty if it was installed."""
     changes: ChangeState | None = None
     """Pending reconfigurations in the installed state."""
     is_outdated: bool = False
-    """Whether it was rejected only because the application has executed beyond it."""
+    """Whether the snapshot was rejected only because the application has already executed past it."""
     time_ms: int = 0
-    """As in `Executed`, for the installed state."""
+    """The agreed time of the installed state, in Unix milliseconds."""
     next_due_ms: int | None = None
     agenda: Agenda | None = None
 
 
 class OrderControlCommand(msgspec.Struct, frozen=True):
-    """An operator requests a reconfiguration. Form and signatures of the command are verified."""
+    """An operator requests a reconfiguration. The command's structure and signatures are already verified."""
 
     now: int
     command: AnyControl
@@ -128,7 +128,7 @@ class EngineLoaded(msgspec.Struct, frozen=True):
 class ChainProvided(msgspec.Struct, frozen=True):
     """An operator provided the chain of epochs, with all signatures verified.
 
-    It helps a replica that missed too many epochs.
+    The chain lets a replica catch up after it has missed too many epochs.
     """
 
     now: int
@@ -137,11 +137,11 @@ class ChainProvided(msgspec.Struct, frozen=True):
 
 
 class TimeWanted(msgspec.Struct, frozen=True):
-    """The agreed time should reach a time once the clocks show it, even if no command comes and no timer is due."""
+    """Request that the agreed time advance to `time_ms` once the clocks reach it, even if the group is idle."""
 
     now: int
     time_ms: int
-    """Unix milliseconds."""
+    """The target time, in Unix milliseconds."""
 
 
 class ConfirmationsWanted(msgspec.Struct, frozen=True):
@@ -150,14 +150,14 @@ class ConfirmationsWanted(msgspec.Struct, frozen=True):
     now: int
     nonce: bytes
     requester: Any
-    """The runtime's handle, which the outputs repeat."""
+    """The runtime's opaque handle for the requester, echoed by `SendConfirmation`."""
     sender: Hashable
-    """Identifies the requester's share of the rate limit."""
+    """The key under which the requester is rate-limited."""
     is_observer: bool = False
 
 
 class DiskMeasured(msgspec.Struct, frozen=True, gc=False):
-    """The free space on this replica's disk, and what its log and snapshots take there."""
+    """A measurement of the free disk space and of the space used by the log and snapshots."""
 
     now: int
     free_bytes: int
@@ -173,12 +173,12 @@ class LinkUp(msgspec.Struct, frozen=True, gc=False):
 
 
 class SetAway(msgspec.Struct, frozen=True, gc=False):
-    """Tell the other members not to wait for this one as a leader, or to do so again."""
+    """Announce that this member is unavailable as a leader, or that it is available again."""
 
     now: int
     is_away: bool
     early: bool = False
-    """Whether the word must overtake what waits for the disk."""
+    """Whether the announcement bypasses outputs that are waiting for a disk sync."""
 
 
 class LinkDown(msgspec.Struct, frozen=True, gc=False):

@@ -1,7 +1,7 @@
-"""The processor time that a message costs its receiver.
+"""Estimate the CPU time that a message costs its receiver.
 
-A member charges it to the sender's account; the simulator adds it to virtual time. All figures are
-medians of one core of an AMD EPYC with Python 3.11.
+A member counts this cost against the sender's rate limit; the simulator adds it to virtual time. All figures are
+medians measured on one AMD EPYC core with Python 3.11.
 """
 
 from typing import Any
@@ -10,12 +10,13 @@ from bftkit.core.batch import BatchBody
 from bftkit.replication.replica.messages import ClockReading, ConfirmEpoch, FetchBodies, OfferBodies, SnapshotChunk
 
 MESSAGE_US = 20
-"""Microseconds to decode a message and to check its form, without its signatures. Measured with PBFT votes that pass
-through `bftkit.replication.member.ingress` with a verifier that does nothing."""
+"""Microseconds to decode a message and validate its structure, excluding signatures.
+
+Measured with PBFT votes that pass through `bftkit.replication.member.ingress` with a verifier that does nothing.
+"""
 
 LONE_MESSAGE_US = 40
-"""Microseconds more for a message that the node handles, or sends, in a turn of its own: each request and each
-answer."""
+"""Additional microseconds for a message that needs its own event loop iteration, as requests and responses do."""
 
 DATA_BYTES_PER_US = 300
 """Bytes of raw data received in one microsecond: the socket, TLS, copies and SHA-256. Measured on a node that is
@@ -30,8 +31,10 @@ ed25519-zebra."""
 
 
 KNOWN_SIGNATURE_US = 10
-"""Microseconds to find one signature in the verifier's cache, with the certificate around it. Measured with PBFT view
-changes that hold 256 certificates."""
+"""Microseconds to find one signature in the verifier's cache, including the enclosing certificate.
+
+Measured with PBFT view changes that hold 256 certificates.
+"""
 
 
 LISTED_US = 2
@@ -39,7 +42,7 @@ LISTED_US = 2
 
 
 def listed_us(message: Any) -> int:
-    """Return the microseconds for the batches that a message lists."""
+    """Return the cost, in microseconds, of looking up the batches that a message lists."""
     match message:
         case OfferBodies():
             return LISTED_US * len(message.refs)
@@ -49,7 +52,7 @@ def listed_us(message: Any) -> int:
 
 
 def signing_us(message: Any) -> int:
-    """Return the microseconds for the signature with which a request for a clock reading or a lease is answered."""
+    """Return the cost, in microseconds, of signing the response to a clock reading or lease request."""
     return SIGNATURE_US if type(message) is ConfirmEpoch or (type(message) is ClockReading and message.asks) else 0
 
 
@@ -64,10 +67,13 @@ def data_length(message: Any) -> int:
 
 
 def processing_us(fields: int, signatures: int = 0, known: int = 0, *, data: int = 0) -> int:
-    """Return the microseconds for a message with this many signatures that had to be verified.
+    """Return the cost of processing a message, in microseconds.
 
-    `known` is the number of other signatures, which the receiver had verified before. The message has `data` bytes of
-    raw data and `fields` other bytes.
+    Args:
+        fields: Size of the structured fields, in bytes.
+        signatures: Number of signatures that had to be verified.
+        known: Number of signatures found in the verifier's cache.
+        data: Size of the raw data, in bytes.
     """
     transfer = fields // FIELD_BYTES_PER_US + data // DATA_BYTES_PER_US
     return MESSAGE_US + transfer + signatures * SIGNATURE_US + known * KNOWN_SIGNATURE_US

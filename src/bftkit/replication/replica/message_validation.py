@@ -1,4 +1,4 @@
-"""Validate a decoded message before the replica receives it: its form, and every signature in it.
+"""Validate the structure and signatures of a decoded message before the replica receives it.
 
 The runtime and the simulator both call this code, so they accept the same messages.
 """
@@ -51,12 +51,14 @@ from bftkit.replication.replica.rollback.incarnation import NO_MARK, ProgressMar
 from bftkit.replication.replica.settings import ReplicaSettings
 
 IsRedundant = Callable[[ReplicaSettings, ReplicaIndex, Any], bool]
-"""Arguments: settings of the epoch, sender, message. Return whether the message has no effect any more, see
-`EngineSpec.is_redundant`."""
+"""Predicate for messages that can no longer have any effect; see `EngineSpec.is_redundant`.
+
+Its arguments are the epoch's settings, the sender and the message.
+"""
 
 
 class Redundant(msgspec.Struct, frozen=True):
-    """Stands for a redundant message. Its signatures were not verified."""
+    """Placeholder for a redundant message, whose signatures were not verified."""
 
 
 REDUNDANT = Redundant()
@@ -77,11 +79,14 @@ def validate_message(
     message: Any,
     is_redundant: IsRedundant = nothing_is_redundant,
 ) -> Any:
-    """Return a valid message; raise MalformedMessage if no correct replica would have sent it.
+    """Validate a message from another replica.
 
-    Return None if it needs an epoch that this replica does not know, so that it cannot be verified. Return `REDUNDANT`
-    without verifying signatures if `is_redundant` says that the engine has no use for it. Parts that cannot be verified
-    here, and are not needed, are removed from the returned message.
+    Return the message, stripped of parts that are neither needed nor verifiable. Return None if verification requires
+    an epoch that this replica does not know. Return `REDUNDANT`, without verifying signatures, if the engine has no use
+    for the message according to `is_redundant`.
+
+    Raises:
+        MalformedMessage: If no correct replica would have sent the message.
     """
     kind = type(message)
     _authorize(settings, sender, kind.__name__ if kind in _REPLICA_TYPES else ENGINE_MESSAGES)
@@ -104,7 +109,7 @@ def validate_message(
     if kind is SnapshotAvailable:
         return _validate_snapshot_offer(settings, verify, message)
     claims: Callable[[ReplicaIndex, Any], Iterable[MemberSignature]] = settings.spec.claims
-    # Check the form before any signature: a malformed message must not cost a verification.
+    # Check the structure before any signature: a malformed message must not cost a verification.
     if kind in _REPLICA_TYPES:
         problem = message_problem(settings.context, settings.spec, message)
         claims = partial(message_claims, settings.spec)
@@ -127,7 +132,7 @@ def _authorize(settings: ReplicaSettings, sender: ReplicaIndex, request: str) ->
 def _without_invalid_marks(
     settings: ReplicaSettings, verify: VerifySignature, sender: ReplicaIndex, message: PeerStatus
 ) -> PeerStatus:
-    """Remove progress marks whose signature is not valid. That is no fault: a replica may have changed its key."""
+    """Remove progress marks with invalid signatures. This is not misbehaviour: the signer's key may have changed."""
 
     def is_valid(mark: ProgressMark, signer: ReplicaIndex) -> bool:
         key = settings.membership.public_key(signer)
@@ -148,7 +153,7 @@ def _verify_claims(
     verify: VerifySignature,
     sender: ReplicaIndex | None = None,
 ) -> None:
-    """Verify signatures of members of an epoch. A learner can sign only for itself."""
+    """Verify signatures against an epoch's membership. A learner's signature is valid only in its own message."""
     for signer, statement, signature in claims:
         # Indices of learners follow those of the members. Only a learner's own message may have the signature of a
         # learner.
@@ -167,12 +172,12 @@ def _verify_links(genesis: Genesis, links: Sequence[EpochTransition], verify: Ve
 
 
 def _validate_snapshot_offer(settings: ReplicaSettings, verify: VerifySignature, message: SnapshotAvailable) -> Any:
-    """Return the offer of a snapshot if the members of its epoch certified it, or if it is the start of that epoch.
+    """Validate a snapshot offer, which must be certified by its epoch's members or be the start of that epoch.
 
-    The signers of an earlier epoch may have left since: `StateTransfer` decides whether to believe them.
+    The signers of an earlier epoch may have left since: `StateTransfer` decides whether to trust them.
     """
     if message.epoch > settings.epoch and not message.links:
-        return None  # the sender takes this replica to be further than it is: it has lost its data, for example
+        return None  # the sender overestimates the epoch of this replica, which may have lost its data
     known = settings.genesis if message.epoch >= settings.epoch else settings.earlier.get(message.epoch)
     if known is None or (message.epoch < settings.epoch and message.certificate.position >= settings.start):
         return None
@@ -198,11 +203,14 @@ def validate_body(
     body: BatchBody,
     is_redundant: IsRedundant = nothing_is_redundant,
 ) -> BatchBody | Redundant | None:
-    """Return a valid batch body; raise MalformedMessage if it must not be ordered.
+    """Validate a batch body and return it.
 
-    Return None for one of a later epoch, and `REDUNDANT`, before any signature is verified, for one that the replica
-    would not take. It takes one of an earlier epoch only if its log names the digest, so that one is not checked. The
-    signatures of clients are verified when the batch is executed.
+    Return None if the body belongs to a later epoch. Return `REDUNDANT`, without verifying signatures, if the replica
+    would not store it. A body from an earlier epoch is not checked, because the replica accepts it only if its log
+    contains the digest. Client signatures are verified when the batch is executed.
+
+    Raises:
+        MalformedMessage: If the batch must not be ordered.
     """
     _authorize(settings, sender, BatchBody.__name__)
     ref = body.ref
@@ -227,7 +235,8 @@ def _origin_problem(settings: ReplicaSettings, verify: VerifySignature, body: Ba
     ref, header = body.ref, decode_header(body.header)
     if price_us(request_count(body.blob), ref.count, ref.size) > full_us(settings.limits.max_batch_bytes):
         return "a batch costs more than a full one"
-    # Also if the origin itself has sent it: else it could have a correct leader propose what no other member takes.
+    # Verify the signature even if the sender is the origin. Otherwise the origin could make a correct leader propose a
+    # batch that no other member accepts.
     statement = batch_statement(settings.domain, header, sha256(body.blob).digest())
     if not verify(settings.membership.public_key(ref.origin), statement, header.signature):
         return "a batch without the signature of its origin"
@@ -235,7 +244,10 @@ def _origin_problem(settings: ReplicaSettings, verify: VerifySignature, body: Ba
 
 
 def _readings_problem(settings: ReplicaSettings, verify: VerifySignature, body: BatchBody) -> str | None:
-    """Return why the readings of a batch do not prove its time, or None. No clock is read: all members judge alike."""
+    """Return why a batch's clock readings do not prove its timestamp, or None.
+
+    The local clock is not consulted, so all members reach the same result.
+    """
     readings, membership = decode_header(body.header).readings, settings.membership
     signers = [reading.signer for reading in readings]
     if len(signers) != membership.quorum.clocks or signers != sorted(set(signers)):

@@ -1,4 +1,4 @@
-"""Messages between replicas beside those of the engine: batch bodies, checkpoints, catching up, and epochs."""
+"""Engine-independent messages between replicas, for batch bodies, checkpoints, catch-up and epochs."""
 
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Any
@@ -26,13 +26,13 @@ MAX_LISTED = 512
 
 
 LINKS_BYTES = 56 * 1024
-"""Maximum length of the epoch transitions in one message. Its frame has 64 KiB, and may also hold a certificate."""
+"""Maximum size of the epoch transitions in one message. This leaves room for a certificate in the 64 KiB frame."""
 
 
 MAX_RECENT_SNAPSHOTS = 8
 
 RecentSnapshots = Annotated[tuple[Digest, ...], Meta(max_length=MAX_RECENT_SNAPSHOTS)]
-"""The `snapshot_digest` of a member's last snapshots, including those that it has deleted since."""
+"""The `snapshot_digest` of each of a member's recent snapshots, including deleted ones."""
 
 
 def snapshot_digest(certificate: CheckpointCertificate, head: MerkleRoot) -> bytes:
@@ -51,21 +51,21 @@ class FetchBodies(ReplicaMessage, frozen=True, tag="fetch-bodies"):
 
 
 class OfferBodies(ReplicaMessage, frozen=True, tag="offer-bodies"):
-    """The sender has these bodies, and they wait to be ordered. The receiver may fetch them."""
+    """Offer the bodies of undecided batches, which the receiver may then fetch."""
 
     refs: Annotated[tuple[BatchRef, ...], Meta(min_length=1, max_length=MAX_LISTED)]
 
 
 class Probe(ReplicaMessage, frozen=True, tag="probe"):
-    """Measures the round trip to a member, which sends it back. It waits behind batches, as a proposal does."""
+    """Measures the round-trip time to a member, which echoes it. Like a proposal, it queues behind batches."""
 
     sent_ms: Number
-    """The monotonic clock of the member that measures."""
+    """Send time on the probing member's monotonic clock, in milliseconds."""
     is_echo: bool = False
 
 
 class FetchVotedPosition(ReplicaMessage, frozen=True, tag="fetch-voted"):
-    """Request a `VotedPosition`, for the reads of the sender's own program."""
+    """Request a `VotedPosition`, which the sender needs to serve local reads."""
 
     token: Number
 
@@ -78,18 +78,18 @@ class VotedPosition(ReplicaMessage, frozen=True, tag="voted"):
 
 
 class Ping(ReplicaMessage, frozen=True, tag="ping"):
-    """Shows that two members hear each other, and whom the sender backs; `member.leadership` handles it."""
+    """A heartbeat that also names the leader that the sender supports; see `member.leadership`."""
 
     is_fit: bool = False
-    """Whether the sender votes in the epoch of this message, and hears a quorum."""
+    """Whether the sender votes in this message's epoch and can reach a quorum."""
     backs: ReplicaIndex | None = None
     leads: bool = False
-    """Whether a quorum backs the sender."""
+    """Whether a quorum supports the sender as leader."""
     asks: bool = False
     """Whether the receiver should answer."""
     answers: bool = False
     time_ms: Integer = 0
-    """In an answer, the sender's wall clock in Unix milliseconds. It is not signed, and only metrics show it."""
+    """In a reply, the sender's wall clock in Unix milliseconds. The value is unsigned and used only for metrics."""
 
 
 class CheckpointVote(
@@ -112,25 +112,25 @@ class StableCheckpoint(ReplicaMessage, frozen=True, tag="stable"):
 
 
 class PeerStatus(ReplicaMessage, frozen=True, tag="progress"):
-    """How far the sender is. Replicas send it when they connect, and after the last commit until all are equal."""
+    """The sender's progress. Replicas send it on connecting, and after the last commit until all have converged."""
 
     position: Number
     height: Number
     stable: Number
     wants_reply: bool = False
-    """Whether the receiver should answer with its own status: the sender has none yet, or one that differs."""
+    """Whether the receiver should reply with its status, because that status is unknown or has not converged."""
     mark: ProgressMark | None = None
-    """How far the sender's log was when it last signed something; None if it has signed nothing in this run."""
+    """The sender's progress mark as of its last signature; None if it has signed nothing since it started."""
     receiver_mark: ProgressMark | None = None
     """The newest mark of the receiver that the sender has stored, or `NO_MARK`; None in a broadcast."""
     is_away: bool = False
-    """Whether the sender stops, or cannot lead for now: no member should wait for it as a leader."""
+    """Whether the sender is stopping or temporarily unable to lead, so that members should not wait for it."""
     receiver_is_away: bool = False
-    """Whether the sender knows that of the receiver; False in a broadcast."""
+    """Whether the sender considers the receiver unavailable as a leader; False in a broadcast."""
 
 
 class FetchCommits(ReplicaMessage, frozen=True, tag="fetch-commits"):
-    """Request the positions that were decided after this one."""
+    """Request the commits that follow position `after`."""
 
     after: Number
     through: Number = 0
@@ -138,11 +138,11 @@ class FetchCommits(ReplicaMessage, frozen=True, tag="fetch-commits"):
 
 
 class FetchState(ReplicaMessage, frozen=True, tag="fetch-state"):
-    """Request the offer of a snapshot at this position or a later one: the sender has no state."""
+    """Request a snapshot offer for `position` or later, because the sender has no state."""
 
     position: Number
     needs_new: bool = False
-    """Whether the sender has found no usable offer for seconds, so that all members should take another snapshot."""
+    """Whether all members should take a new snapshot, because the sender has had no usable offer for a while."""
 
 
 class Commits(ReplicaMessage, frozen=True, tag="commits"):
@@ -150,9 +150,9 @@ class Commits(ReplicaMessage, frozen=True, tag="commits"):
 
     entries: Annotated[tuple[CommitEntry, ...], Meta(max_length=MAX_LISTED)]
     position: Number
-    """The last position that is decided at the sender."""
+    """The sender's last decided position."""
     epoch: Number = 0
-    """Epoch of the entries, whose members signed the proofs. It is that of the receiver."""
+    """The epoch whose members signed the proofs. It must be the receiver's current epoch."""
     parent: Digest = ZERO_DIGEST
     """The commit hash before the first entry."""
 
@@ -169,9 +169,9 @@ class SnapshotAvailable(ReplicaMessage, frozen=True, tag="snapshot"):
     epoch: Number = 0
     """Epoch whose members signed the certificate."""
     links: Links = ()
-    """The epoch transitions from the receiver's epoch to that one."""
+    """The transitions that lead from the receiver's epoch to `epoch`."""
     gone: MerkleRoot | None = None
-    """The snapshot that the receiver requested, if the sender does not have it any more."""
+    """The snapshot that the receiver requested, if the sender no longer has it."""
     recent: RecentSnapshots = ()
 
 
@@ -184,16 +184,16 @@ class ConfirmEpoch(ReplicaMessage, frozen=True, tag="confirm-epoch"):
 
 
 class EpochConfirmation(ReplicaMessage, frozen=True, tag="confirmation"):
-    """A member had not entered a later epoch when it received a nonce. Any party may relay this message."""
+    """A member's signed statement that it was still in `epoch` when it received `nonce`. Any party may relay it."""
 
     epoch: Number
     nonce: Digest
     signer: ReplicaIndex
     snapshots: RecentSnapshots = ()
-    """An observer counts these snapshots as offers of the member."""
+    """The member's recent snapshots, which an observer counts as snapshot offers."""
     signature: RunSignature = b""
     first_schema: OptionalDigest = b""
-    """See `InstalledApplication`. An observer with another one must not execute the log from its start."""
+    """Digest of the initial schema. An observer with a different schema must not replay the log from the start."""
 
     def covered(self, domain: bytes) -> bytes:
         """Return the bytes that the member signs in the domain of the epoch."""
@@ -211,8 +211,7 @@ class EpochTransitions(ReplicaMessage, frozen=True, tag="handoffs"):
 
     links: Links
     state_is_behind: bool = False
-    """Whether the sender has no log of the epochs before, and its oldest snapshot is of a later epoch than `links`
-    lead to."""
+    """Whether the sender lacks the log of the earlier epochs, and its oldest snapshot is newer than `links` reach."""
 
 
 class FetchSnapshot(ReplicaMessage, frozen=True, tag="fetch-snapshot"):
@@ -220,7 +219,7 @@ class FetchSnapshot(ReplicaMessage, frozen=True, tag="fetch-snapshot"):
 
     position: Positive
     head: MerkleRoot
-    """Identity of the snapshot. Chunks of another encoding of the same state would not fit."""
+    """Identifies the snapshot. Chunks from different encodings of the same state cannot be mixed."""
     number: Number
 
 
@@ -232,8 +231,10 @@ class SnapshotChunk(ReplicaMessage, frozen=True, tag="chunk"):
     number: Number
     data: Payload
     path: ChunkPath
-    """Merkle path, which proves that the chunk belongs to the snapshot. For a typed state, the nodes before the chunk
-    and behind it: see `bftkit.protocol.state.stream`."""
+    """Merkle path, which proves that the chunk belongs to the snapshot.
+
+    For a typed state, it holds the tree nodes before and after the chunk; see `bftkit.protocol.state.stream`.
+    """
 
 
 class NoProgress(ReplicaMessage, frozen=True, tag="stalled"):
@@ -244,7 +245,7 @@ class NoProgress(ReplicaMessage, frozen=True, tag="stalled"):
 
 
 class ReadyVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="ready"):
-    """The sender could start the next epoch: it has the engine and the configuration that it needs."""
+    """A vote that the sender has the engine and configuration needed to start the next epoch."""
 
     prepared_at: Number
     """Height of the batch with the PREPARE command."""
@@ -258,22 +259,22 @@ class ReadyVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 class ChangeVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="requested"):
-    """The application has requested a change in the state that the sender has executed."""
+    """A vote that the application, in the sender's executed state, has requested a reconfiguration."""
 
     change: Digest
-    """Its digest."""
+    """Digest of the requested reconfiguration."""
     signature: Signature = b""
 
     def statement(self) -> Statement:
-        """Return the statement that takes the place of the operators'."""
+        """Return the statement that members sign to authorize the reconfiguration instead of the operators."""
         return request_statement(self.change)
 
 
 class ClockReading(ReplicaMessage, frozen=True, tag="clock"):
-    """What the wall clock of the sender shows. The receiver may put it into the header of a batch."""
+    """A signed reading of the sender's wall clock, which the receiver may include in a batch header."""
 
     time_ms: ReadingMs
-    """Unix milliseconds."""
+    """The wall-clock time, in Unix milliseconds."""
     asks: bool
     """Whether the receiver should answer with its own reading."""
     signature: RunSignature
@@ -281,11 +282,11 @@ class ClockReading(ReplicaMessage, frozen=True, tag="clock"):
     lacks_quorum: bool = False
     """Whether too few members have answered the sender's last request."""
     others: Annotated[tuple[SignedReading, ...], Meta(max_length=MAX_MEMBERS)] = ()
-    """In the answer to such a request, where members trust each other: recent readings of third members."""
+    """Recent readings from other members, relayed in reply to `lacks_quorum` if the members trust each other."""
 
 
 class TransitionVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="handoff"):
-    """The genesis of the next epoch, as the sender computed it after it executed the last batch of this one."""
+    """A vote for the next epoch's genesis, which the sender computed after executing the current epoch's last batch."""
 
     genesis: Digest
     """Digest of the genesis of the next epoch."""
@@ -297,7 +298,7 @@ class TransitionVote(SignedMessage, frozen=True, array_like=True, forbid_unknown
 
 
 def first_links(links: Sequence[EpochTransition]) -> tuple[EpochTransition, ...]:
-    """Return as many of the first epoch transitions as fit into one message, at least one."""
+    """Return the longest prefix of `links` that fits in one message, but at least one transition."""
     size = 0
     for count, link in enumerate(links[:MAX_LINKS]):
         size += len(canonical(link))
@@ -354,7 +355,7 @@ LEARNER_MESSAGES = (BatchBody, CheckpointVote, TransitionVote, EpochTransitions,
 
 
 BULK_MESSAGES = (Commits, SnapshotChunk, Probe)
-"""Messages that wait behind all others."""
+"""Messages that are sent with the lowest priority."""
 
 
 def message_claims(spec: EngineSpec, sender: ReplicaIndex, message: Any) -> Iterator[MemberSignature]:
@@ -387,7 +388,7 @@ def checkpoint_problem(membership: Membership, proof: CheckpointCertificate) -> 
 
 
 def _commits_problem(context: EngineContext, spec: EngineSpec, message: Commits) -> str | None:
-    # The receiver appends the entries one after the other, and would ignore all behind a gap.
+    # The receiver appends entries in order and would ignore every entry after a gap.
     for earlier, later in zip(message.entries, message.entries[1:], strict=False):
         if later.position != earlier.position + 1:
             return "entries with a gap"

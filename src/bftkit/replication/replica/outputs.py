@@ -1,4 +1,4 @@
-"""Outputs of a replica, beside `Send`, `Broadcast`, `SetTimer` and `CancelTimer` of the core.
+"""Outputs of a replica, in addition to the core's `Send`, `Broadcast`, `SetTimer` and `CancelTimer`.
 
 The runtime passes them through the durability gate and performs them in order.
 """
@@ -27,9 +27,9 @@ class Append(msgspec.Struct, frozen=True, gc=False):
     """
 
     kind: int
-    """A `bftkit.replication.replica.records.RecordKind`."""
+    """The record type; see `bftkit.replication.replica.records.RecordKind`."""
     payload: tuple[bytes | memoryview, ...]
-    """The record. Empty for a batch body that is stored already and must be written to the log once more."""
+    """The encoded record; empty to rewrite a batch body that is already stored."""
     barrier: bool
     ref: BatchRef | None = None
     """The batch, if the record is a body. Its `content` is the SHA-256 of the payload."""
@@ -40,8 +40,9 @@ class Append(msgspec.Struct, frozen=True, gc=False):
 STATES_KEPT = 3
 """Maximum number of states that the runtime keeps in memory until one of them is at a stable checkpoint.
 
-There is no limit in bytes. To take snapshots at all, an application must have room for copies of its state, and this
-is their number. The runtime keeps more than one only if earlier checkpoints become stable without a copy here."""
+There is no size limit: an application that takes snapshots must have memory for this many copies of its state. The
+runtime keeps more than one only if earlier checkpoints become stable without a local copy.
+"""
 
 
 class Execute(msgspec.Struct, frozen=True, gc=False):
@@ -49,7 +50,7 @@ class Execute(msgspec.Struct, frozen=True, gc=False):
 
     position: int
     first_height: int
-    """Height of the first batch. The others follow without a gap."""
+    """Height of the first batch. The remaining batches have consecutive heights."""
     refs: tuple[BatchRef, ...]
     certificate: QuorumCertificate | None
     roots: bool
@@ -61,13 +62,13 @@ class Execute(msgspec.Struct, frozen=True, gc=False):
     trusts_members: bool = False
     """Whether the members of this epoch trust each other. Then the signatures of clients are not verified again."""
     stable: int = 0
-    """Position of the stable checkpoint. The states of earlier ones are needed only for snapshots."""
+    """Position of the stable checkpoint. States at earlier checkpoints are needed only for snapshots."""
     reads: tuple[BatchRef, ...] = ()
-    """Batches of reads, which have no height. They are answered after all others."""
+    """Read batches, which have no height. They are answered after the batches in `refs` are executed."""
 
 
 class SendBody(msgspec.Struct, frozen=True, gc=False):
-    """Send a batch body that is stored here."""
+    """Send a locally stored batch body to a peer."""
 
     to: ReplicaIndex
     ref: BatchRef
@@ -80,11 +81,11 @@ class DeleteBodies(msgspec.Struct, frozen=True, gc=False):
 
 
 class SaveSnapshot(msgspec.Struct, frozen=True, gc=False):
-    """Write the kept state at a stable checkpoint to disk, together with its certificate. `SnapshotSaved` follows."""
+    """Write the retained state at a stable checkpoint to disk, with its certificate. `SnapshotSaved` follows."""
 
     certificate: CheckpointCertificate
     links: tuple[EpochTransition, ...] = ()
-    """The transitions to the epoch of the certificate, to be saved with it."""
+    """The transitions that lead to the certificate's epoch, to be saved with the snapshot."""
 
 
 class SendSnapshotChunk(msgspec.Struct, frozen=True, gc=False):
@@ -101,7 +102,10 @@ class StoreChunk(msgspec.Struct, frozen=True, gc=False):
     height: int
     head: MerkleRoot
     number: int
-    """Chunks arrive in order. A number that is stored already replaces that chunk and discards all later ones."""
+    """Index of the chunk.
+
+    Chunks arrive in order; repeating an index replaces that chunk and discards all later ones.
+    """
     data: bytes
 
 
@@ -111,9 +115,9 @@ class InstallSnapshot(msgspec.Struct, frozen=True, gc=False):
     certificate: CheckpointCertificate
     head: MerkleRoot
     links: tuple[EpochTransition, ...] = ()
-    """The transitions to the epoch of the certificate, to be saved with it."""
+    """The transitions that lead to the certificate's epoch, to be saved with the snapshot."""
     replaces_log: bool = False
-    """Whether the replica continues from this state only. Its own may be further, but of a log that does not count."""
+    """Whether to install the snapshot even if the local state is ahead, because the local log was discarded."""
     certified_height: int = LARGEST_NUMBER
     """Blocks above this height must be discarded: after the gap, no certified hash can ever link to them."""
 
@@ -132,10 +136,10 @@ class LoadEngine(msgspec.Struct, frozen=True):
 
 
 class EnterEpoch(msgspec.Struct, frozen=True):
-    """Enter another epoch. All later outputs belong to it.
+    """Enter a new epoch. All later outputs belong to that epoch.
 
-    The runtime cancels the timers of the old engine, signs, encodes and decodes messages as `settings` say from now on,
-    and closes its connections to replicas that are no longer part of the group.
+    The runtime cancels the timers of the old engine, signs, encodes and decodes messages according to `settings` from
+    now on, and closes its connections to replicas that are no longer part of the group.
     """
 
     settings: ReplicaSettings
@@ -149,7 +153,7 @@ class Trim(msgspec.Struct, frozen=True, gc=False):
 
 
 class Refuse(msgspec.Struct, frozen=True, gc=False):
-    """Inform a client that its request was not accepted. It will not execute because of this submission."""
+    """Notify a client that its request was refused. This submission will not be executed."""
 
     token: int
     reason: Reason

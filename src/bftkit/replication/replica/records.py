@@ -25,37 +25,40 @@ class RecordKind(IntEnum):
     """The end of an epoch and the start of the next one: `reconfig.epoch_chain.EpochTransition`. All later
     records belong to the next epoch."""
     INCARNATIONS = 6
-    """Runs of this replica and marks of its peers: `IncarnationsRecord`. Only the newest one counts."""
+    """This replica's incarnations and its peers' marks: `IncarnationsRecord`.
+
+    The newest record supersedes the others.
+    """
     RUN = 7
     """Decided positions in the log of an observer: `bftkit.replication.member.gossip.messages.CommitRun`."""
     AHEAD = 8
     """A certified checkpoint that is not executed yet: `bftkit.core.checkpoint.CheckpointCertificate`."""
 
     DISCARDED = 9
-    """A certified state replaces the log of the epoch: the last height that is known to be true, as an integer."""
+    """A certified state replaced the epoch's log. The payload is the last height that is known to be valid."""
     NAMED = 10
-    """A proposer has used its budget for a batch number: its index and the `bftkit.core.batch.BatchRef`."""
+    """A proposer has used its fetch budget for a batch number: the proposer's index and a `BatchRef`."""
 
 
 class IncarnationsRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """State of `bftkit.replication.replica.rollback.tracker` that survives a restart."""
 
     incarnations: tuple[Incarnation, ...] = ()
-    """Runs of this replica, the newest one last."""
+    """This replica's incarnations (process runs), oldest first."""
     peer_marks: tuple[tuple[str, ProgressMark], ...] = ()
     """The newest mark of each other replica, by name."""
     lost_mark: ProgressMark | None = None
     """Proof that the disk was rolled back. With it, the replica never votes again."""
     log: bytes = b""
-    """Identity of this log, which every mark of the replica names."""
+    """Random identifier of this log, included in each of the replica's progress marks."""
     is_witnessed: bool = False
     """Whether enough members have stored a mark of this log, so that the replica may have voted."""
 
 
 class SnapshotManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Data that is stored with a snapshot, in one atomic file: its certificate, and the transitions to its epoch.
+    """Metadata that is stored atomically with a snapshot: its certificate and the transitions to its epoch.
 
-    So the log may be trimmed below the snapshot without losing either.
+    This allows the log to be trimmed up to the snapshot without losing either.
     """
 
     certificate: CheckpointCertificate
@@ -91,7 +94,7 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 def split_body(payload: bytes) -> tuple[bytes, memoryview]:
     """Split a stored batch body into header and blob. Raise ValueError if the payload is too short."""
-    end, left = 0, 1  # the header is one msgpack array, of scalars and further arrays
+    end, left = 0, 1  # the header is one msgpack array, of scalars and nested arrays
     while left:
         head = payload[end : end + 3]
         if head and 0x90 <= head[0] <= 0x9F:  # fixarray
@@ -107,7 +110,7 @@ def split_body(payload: bytes) -> tuple[bytes, memoryview]:
 
 
 def _skip_scalar(payload: bytes, at: int) -> int:
-    """Return the index behind a msgpack integer, boolean or short byte string."""
+    """Return the offset after the msgpack integer, boolean or short byte string that starts at `at`."""
     if at + 1 >= len(payload):
         raise ValueError("a stored body is cut short")
     first = payload[at]

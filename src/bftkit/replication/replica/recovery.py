@@ -1,4 +1,4 @@
-"""Build a replica from its newest snapshot and the log records behind it."""
+"""Rebuild a replica from its newest snapshot and the log records after it."""
 
 from collections.abc import Callable, Iterable, Sequence
 from operator import itemgetter
@@ -61,20 +61,25 @@ def recover(
     links: tuple[EpochTransition, ...] = (),
     find_engine: Callable[[str], EngineSpec] | None = None,
 ) -> Replica:
-    """Build the replica that a log describes; an empty log describes a new replica.
+    """Rebuild a replica from its log. An empty log yields a new replica.
 
-    - `settings` are those of this replica's first epoch. For a new member of a group that was reconfigured before, they
-      are those of the epoch that it joins.
-    - `snapshot` is the certificate of the newest durable snapshot, with the identity of its chunks. The caller restores
-      its state into the executor. Without that identity the state is lost, and the replica fetches another one.
-    - `records` are the records behind the snapshot, in order; `next_index` is the index of the next one.
-    - `changes` are the pending reconfigurations in the state of the snapshot.
-    - `links` are the epoch transitions that lead to the epoch of the snapshot, or to that of `settings` for a new
-      member.
-    - `find_engine` returns an installed engine by name, in case the log leads to a later epoch.
+    Args:
+        settings: Settings for the replica's first epoch. For a member that joins later, this is the epoch that it
+            joins.
+        snapshot: Certificate and Merkle root of the newest durable snapshot, which the caller restores into the
+            executor. A root of None means that the state is lost and must be fetched from a peer.
+        records: The log records after the snapshot, in order.
+        next_index: Log index of the next record to be written.
+        changes: The pending reconfigurations in the snapshot's state.
+        links: The transitions that lead to the snapshot's epoch or, for a new member, to the epoch of `settings`.
+        find_engine: Looks up an installed engine by name. Required if the log leads to a later epoch.
 
-    Raise CorruptLog if the records do not fit together, and ConfigurationError if this replica cannot run in the epoch
-    to which they lead.
+    Returns:
+        The replica, which has not been started yet.
+
+    Raises:
+        CorruptLog: If the records are inconsistent.
+        ConfigurationError: If this replica cannot run in the log's last epoch.
     """
     start = CheckpointCertificate(settings.genesis.start, None)
     history = _History(settings, snapshot[0] if snapshot else start, links)
@@ -92,7 +97,7 @@ def recover(
     guard = history.guard(settings.spec)
     # The previous run discarded the slots below this checkpoint, so nothing there may be signed again.
     guard.stable(stable.position)
-    # These changes are from the snapshot. If the log has led to a later epoch, they are over.
+    # These changes are from the snapshot. If the log has led to a later epoch, they are obsolete.
     if changes is None or changes.epoch != settings.epoch:
         changes = ChangeState.at_start(settings.genesis.config)
     incarnations = IncarnationTracker(*history.lives)
@@ -150,7 +155,7 @@ class _History:
         self.links = links
         """Every epoch transition since the first epoch of the group."""
         self._skipped: list[EpochTransition] = []
-        """Transitions after `links`, to epochs in which this replica has no place."""
+        """Transitions after `links` that lead to epochs that do not include this replica."""
         self.commits = CommitLog(base.checkpoint, settings.limits.checkpoint_interval)
         self.step_index: int | None = None
         self.continued_at: int | None = None
@@ -160,7 +165,7 @@ class _History:
         self.ahead: CheckpointCertificate | None = None
         """The last certificate that was logged before its position was executed."""
         self.named: list[tuple[ReplicaIndex, BatchRef]] = []
-        """The further versions of batches that were stored in this epoch, each with its proposer."""
+        """Alternative batch versions that were stored in this epoch, each with its proposer."""
         self._epoch = len(links)
         self._start = base.position, self._epoch
         self._config = links[-1].config if links else settings.genesis.config
@@ -169,10 +174,10 @@ class _History:
         self._stables: list[CheckpointCertificate] = [base] if base.certificate is not None else []
         """Stable checkpoints of the current epoch."""
         self._bodies: dict[bytes, tuple[BatchBody, int]] = {}
-        """Each batch with its last index. Only control batches keep their blob."""
+        """Each batch with the log index of its newest copy. Only control batches keep their blob."""
 
     def take(self, record: LoggedRecord) -> None:
-        """Apply one record. Of epochs before the snapshot's, only bodies and marks of runs matter."""
+        """Apply one record. Records from earlier epochs are ignored unless their kind is in `_CROSS_EPOCH_KINDS`."""
         if record.epoch > self._epoch:
             raise CorruptLog(f"record {record.index} is of epoch {record.epoch}, but the log has no transition to it")
         try:
@@ -210,7 +215,7 @@ class _History:
                 stable = _stables.decode(record.payload)
                 self._stables.append(stable)
                 if stable.position > self.commits.position:
-                    # The replica had installed a snapshot here, which is damaged or deleted by now.
+                    # The replica had installed a snapshot here, which has since been damaged or deleted.
                     self.commits.skip_to_checkpoint(stable.checkpoint)
                 if self.commits.passes_through(stable.checkpoint):
                     self.commits.certified_height = stable.checkpoint.height
@@ -228,7 +233,7 @@ class _History:
                 raise ValueError(f"unknown kind {record.kind}: a newer version of the library may have written it")
 
     def _follow(self, link: EpochTransition, index: int) -> None:
-        """Follow a transition to the next epoch in which this replica has a place.
+        """Replay a transition, deferring it until the log reaches an epoch that includes this replica.
 
         A replica that skips epochs logs all their transitions. If the process crashed before the last one was durable,
         the replica has not left its epoch.
@@ -240,7 +245,7 @@ class _History:
             self._skipped = []
 
     def _enter(self, link: EpochTransition, index: int) -> None:
-        """Enter the next epoch as the replica did, and undo decisions after the cut at the end of the previous one."""
+        """Replay the entry into the next epoch, and undo any decisions after the end of the previous epoch."""
         if link.config.epoch <= self._epoch:
             return  # the snapshot is of that epoch or a later one
         start = link.start
@@ -288,12 +293,12 @@ class _History:
         return guard
 
     def undecided(self, settings: ReplicaSettings) -> list[BatchRef]:
-        """Return the batches that can still get a height, in the order of their arrival."""
+        """Return the batches that can still be committed, in order of arrival."""
         refs = (body.ref for body, _ in self._bodies.values())
         return [ref for ref in refs if ref.epoch == settings.epoch and ref not in self.commits.used]
 
     def bodies(self, settings: ReplicaSettings) -> BodyIndex:
-        """Return those batches, and the ones that were decided behind the snapshot."""
+        """Return an index of the undecided batches and the batches decided after the snapshot."""
         bodies, undecided = BodyIndex(settings), set(self.undecided(settings))
         for position, ref in self.commits.batches(with_reads=True):
             bodies.record_commits((ref,), position)

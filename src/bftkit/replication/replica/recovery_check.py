@@ -1,7 +1,7 @@
-"""Check before a replica starts that snapshot, log, epochs, engine and application state fit together.
+"""Check at startup that the snapshot, log, epoch chain, engine and application state are consistent.
 
-Each part is verified by itself when it is read. But if one of them was restored from another backup, or belongs to
-another member, each is valid and their combination is not.
+Each component is verified individually when it is read. But if one was restored from a different backup or belongs to
+another member, each can be valid while their combination is not.
 """
 
 from itertools import pairwise
@@ -24,7 +24,7 @@ def start_problem(
     decided: int,
     executor: Executor,
 ) -> str | None:
-    """Return how the first two parts contradict each other, or None.
+    """Return a description of the first inconsistency in the recovered state, or None.
 
     Call it after `recover` and before `Replica.start`. `first` is the genesis of the replica's first epoch, and
     `decided` the last position that the engine has decided.
@@ -38,9 +38,9 @@ def start_problem(
 
 
 def lost_height(settings: ReplicaSettings, commits: CommitLog, bodies: BodyIndex, executed: int) -> int | None:
-    """Return the first unexecuted height whose batch is lost for good, or None.
+    """Return the first unexecuted height whose batch is permanently lost, or None.
 
-    Other groups fetch a damaged batch from another member. In a group of one, the replica would wait for ever.
+    This only applies to a group of one, which would wait forever. Larger groups fetch the batch from a peer.
     """
     if settings.others:
         return None
@@ -49,7 +49,7 @@ def lost_height(settings: ReplicaSettings, commits: CommitLog, bodies: BodyIndex
 
 
 def _chain_problem(first: Genesis, context: ReplicaContext) -> str | None:
-    """Compare the epoch transitions of snapshot and log with each other and with the genesis."""
+    """Check that the stored epoch transitions form a chain from the genesis to the current epoch."""
     links, settings = context.transitions, context.settings
     later = links[first.config.epoch :]
     if later and later[0].parent != first.digest():

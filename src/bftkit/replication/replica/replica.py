@@ -1,4 +1,4 @@
-"""The replica: one consensus engine and everything around it, as one state machine.
+"""The replica: a consensus engine and its supporting components, combined into one state machine.
 
 `Replica.step` takes one input and returns the outputs that the runtime performs, in order. This file builds the parts
 of a replica, shows which of them handles each input, and moves them to the next epoch. Batches (`batching`), lagging
@@ -97,7 +97,7 @@ from bftkit.replication.replica.time.readings import READINGS_TIMER, ClockReadin
 
 
 class Replica:
-    """One replica of a group, from epoch to epoch.
+    """One replica of a group. The same instance is used across epochs.
 
     `bftkit.replication.replica.recovery.recover` builds it from the log. Call `start` once, then `step` for each input.
     """
@@ -127,7 +127,7 @@ class Replica:
         self.pending_snapshots: PendingSnapshots = PendingSnapshots()
         self.stall: StallDetector = StallDetector(len(settings.membership), settings.tuning.progress_ms)
         self._places: list[ReplicaIndex | None] = []
-        """For each replica of the previous epoch its index in this one, or None."""
+        """Maps each replica index of the previous epoch to its current index, or to None if the replica was removed."""
         # Each part uses only parts that are built before it.
         host = EngineHost(context, engine, guard, incarnations, self.stall, commits, self._request_handlers())
         self.host: EngineHost = host
@@ -172,7 +172,7 @@ class Replica:
         self._messages = self._message_handlers()
         self._timers = self._timer_handlers()
 
-    # -- what others read -----------------------------------------------------------------------------------------
+    # -- accessors ------------------------------------------------------------------------------------------------
 
     @property
     def settings(self) -> ReplicaSettings:
@@ -191,11 +191,11 @@ class Replica:
 
     @property
     def halted(self) -> str:
-        """Return why this replica has stopped for good; an empty string while it runs."""
+        """Return why this replica has stopped permanently, or an empty string while it is running."""
         return self.context.halted
 
     def status(self) -> EngineStatus:
-        """Return the engine's status, completed by what the replica itself waits for."""
+        """Return the engine's status, extended with what the replica itself is waiting for."""
         status = self.engine.status()
         if self.incarnations.awaits_marks:
             return self.detector.waiting_for_marks(status)
@@ -210,7 +210,7 @@ class Replica:
         return structs.replace(status, waiting_on=missing)
 
     def explain(self, status: EngineStatus | None = None) -> list[str]:
-        """Return sentences that say what this replica waits for, and from which members; by default by its `status`."""
+        """Return human-readable lines that describe what this replica is waiting for, and from which members."""
         parts = ExplainedParts(
             self.incarnations,
             self.bodies,
@@ -226,17 +226,17 @@ class Replica:
         return explain(self.context, status or self.status(), parts)
 
     def readable_position(self, entered: int) -> int:
-        """Return the position up to which readers may be answered from the state; -1 after the end of the epoch.
+        """Return the position up to which reads may be served from the local state, or -1 if reads must wait.
 
-        The other replicas may have begun the next epoch long ago, so a read index of the old engine may be stale. The
-        readers wait until the shell is in the next epoch as well (`entered` is its epoch) and requests a new read
-        index. They also wait while the replica has no state.
+        Once the epoch has ended, the old engine's read index may be stale, because other replicas may have started the
+        next epoch long ago. Reads wait until the runtime, whose epoch is `entered`, is also in the next epoch and
+        requests a new read index. They also wait while the replica has no state.
         """
         is_over = not self.epoch_end.takes_commits or self.settings.epoch != entered
         return -1 if is_over or self.commits.lacks_state else self.commits.executed
 
     def is_redundant(self, settings: ReplicaSettings, sender: ReplicaIndex, message: Any) -> bool:
-        """Return whether a message has no effect any more; see `EngineSpec.is_redundant`."""
+        """Return whether a message can no longer have any effect; see `EngineSpec.is_redundant`."""
         # The replica enters an epoch before the runtime does. Until then its engine is not that of `settings`.
         is_current = settings.epoch == self.context.settings.epoch
         # A learner runs no engine of that spec, and has no use for any of its messages.
@@ -247,12 +247,17 @@ class Replica:
     def start(
         self, now: int, sign: SignBytes, run: bytes = b"", read_clock: ReadClock = lambda: 0, secret: bytes = b""
     ) -> list[ReplicaOutput]:
-        """Continue where the log ends: execute what the snapshot lacks, start the engine, offer it waiting batches.
+        """Start the replica: replay the commits after the snapshot, start the engine and offer it pending batches.
 
-        `now` is the monotonic clock in milliseconds, `sign` signs this member's batches and clock readings. `run` is
-        `RUN_BYTES` random bytes that identify this run of the process; without them, a rolled back disk is not
-        detected. `read_clock` is the wall clock; without it, this member's readings advance no time. `secret` is
-        random too, and is never sent: it makes the nonces of the epoch lease unpredictable.
+        Args:
+            now: The monotonic clock, in milliseconds.
+            sign: Signs this member's batches, clock readings and epoch confirmations.
+            run: `RUN_BYTES` random bytes that identify this incarnation. If empty, rollback detection is off.
+            read_clock: The wall clock. Without it, this member's readings never advance the agreed time.
+            secret: Random bytes that make the epoch lease's nonces unpredictable. They are never sent.
+
+        Returns:
+            The outputs, which the caller must perform in order.
         """
         settings = self.settings
         self.context.begin_step(now)
@@ -271,8 +276,8 @@ class Replica:
             self.host.start()
         newest = self.commits.newest
         if newest is not None and newest.position >= max(self.checkpoints.stable.position, settings.start + 1):
-            # Also if it is the checkpoint itself: the process may have crashed before the engine recorded that
-            # position.
+            # Do this even if the newest commit is at the checkpoint: the process may have crashed before the engine
+            # recorded that position.
             here = tuple(ref for entry in self.commits if entry.position > settings.start for ref in entry.refs)
             self.host.queue(CaughtUp(now, newest.position, here, newest.proof))
         self.next_epoch.resume()
@@ -424,7 +429,7 @@ class Replica:
                 self.dissemination.inform_engine()
                 self.decisions.execute_ready()
             if self.mempool.waiting_requests:
-                # Every decision, and every execution, may have freed a place for another batch of this replica.
+                # Any decision or execution may have made room for another batch from this replica.
                 self.dissemination.close_batches()
             if not (self.dissemination.has_news or (self.host.inputs and self.host.deliver())):
                 break
@@ -483,11 +488,11 @@ class Replica:
             else:
                 self.checkpointing.vote(checkpoint)
         self.checkpointing.on_executed()
-        # After skipping epochs, later positions wait until the replica has executed so far.
+        # After skipping epochs, later positions wait until the replica has executed up to the start of the epoch.
         self.decisions.execute_ready()
 
     def _on_snapshot_installed(self, event: inputs.SnapshotInstalled) -> None:
-        """Continue from the state of an installed snapshot, including a reconfiguration that was open there."""
+        """Continue from an installed snapshot, and resume any reconfiguration that is pending in its state."""
         certificate, commits = event.certificate, self.commits
         is_of_ended_epoch = event.head in self.state_transfer.earlier_installs
         source = self.state_transfer.on_snapshot_installed(event)
@@ -500,7 +505,7 @@ class Replica:
                 self.checkpointing.note_snapshot(certificate, event.head)
             self.decisions.execute_ready()
         elif not event.problem:
-            # A state behind the end of its epoch is false: a crash-tolerant epoch may have certified it.
+            # A state past the end of its epoch is invalid, even though a crash-tolerant epoch may have certified it.
             is_ahead = commits.roots_at(certificate.position) is None and not is_of_ended_epoch
             if is_ahead or commits.passes_through(certificate.checkpoint):
                 self._continue_from(event, source)
@@ -532,7 +537,7 @@ class Replica:
     # -- epochs ---------------------------------------------------------------------------------------------------
 
     def _start_epoch(self, settings: ReplicaSettings, transition: EpochTransition) -> None:
-        """Move every part to the next epoch, and start its engine."""
+        """Move every component to the next epoch and start the new engine."""
         before, members = self.settings.membership, settings.membership
         self._places = [members.index(replica.name) for replica in before.replicas]
         if (before.members, before.replicas) != (members.members, members.replicas):
@@ -571,6 +576,6 @@ class Replica:
         self.checkpointing.save_stable_state()
         start = f"{settings.epoch}, {settings.spec.name}, from height {transition.start.height + 1}"
         self.context.emit(EpochReport(start, transition))
-        # Peers that lack votes can enter with this certificate at once.
+        # This certificate lets peers that missed some votes enter the epoch immediately.
         self.context.emit(Broadcast(EpochTransitions((transition,))))
         self.catch_up.resume_in_next_epoch()

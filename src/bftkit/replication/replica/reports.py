@@ -1,4 +1,4 @@
-"""What a replica reports to its runtime: one report for each change of state, never one for each message."""
+"""Events that a replica reports to its runtime. Reports are emitted per state change, never per message."""
 
 import msgspec
 
@@ -11,10 +11,10 @@ from bftkit.replication.replica.rollback.incarnation import ProgressMark
 
 
 class Report(msgspec.Struct, frozen=True, gc=False):
-    """Base class of the reports. Programs decide by the type and its fields."""
+    """Base class for reports. Code must use the type and its fields, and never parse `detail`."""
 
     detail: str
-    """What happened, for people."""
+    """A human-readable description of the event."""
 
     @property
     def label(self) -> str:
@@ -26,7 +26,7 @@ class Report(msgspec.Struct, frozen=True, gc=False):
 
 
 class ViewReport(Report, frozen=True, tag="view"):
-    """The engine has entered another view, or has learned its leader."""
+    """The engine has entered a new view, or has learned its leader."""
 
     view: int
     leader: ReplicaIndex | None
@@ -39,26 +39,26 @@ class StableReport(Report, frozen=True, tag="stable"):
 
 
 class BehindReport(Report, frozen=True, tag="behind"):
-    """The replica lags so far that it fetches a snapshot."""
+    """The replica is so far behind that it is fetching a snapshot."""
 
 
 class CaughtUpReport(Report, frozen=True, tag="caught up"):
     """The replica has fetched the commits that it lacked, or installed a snapshot."""
 
     certificate: CheckpointCertificate | None = None
-    """The checkpoint of that snapshot."""
+    """The installed snapshot's checkpoint certificate; None if the replica only fetched commits."""
 
 
 class ChangeReport(Report, frozen=True, tag="change"):
-    """A reconfiguration has reached another phase."""
+    """A reconfiguration has reached a new phase."""
 
 
 class UnreadyReport(Report, frozen=True, tag="unready"):
-    """The replica could not run the next epoch."""
+    """The replica would be unable to run the requested epoch."""
 
 
 class EpochReport(Report, frozen=True, tag="epoch"):
-    """The replica has entered another epoch."""
+    """The replica has entered a new epoch."""
 
     transition: EpochTransition
 
@@ -67,7 +67,7 @@ class EpochReport(Report, frozen=True, tag="epoch"):
 
 
 class OversizedReport(Report, frozen=True, tag="oversized"):
-    """An own message was dropped because no frame can hold it."""
+    """An outgoing message was dropped because it exceeds the maximum frame size."""
 
 
 class DiskScarceReport(Report, frozen=True, tag="disk scarce"):
@@ -89,14 +89,14 @@ class DiskHasSpaceReport(Report, frozen=True, tag="disk has space"):
 
 
 class RejectedReport(Report, frozen=True, tag="rejected"):
-    """A member sent something that a correct one would not send."""
+    """A member sent a message that violates the protocol."""
 
     sender: ReplicaIndex | None = None
-    """None if it is not known which member is at fault."""
+    """The offending member, or None if unknown."""
 
 
 class AccusedReport(Report, frozen=True, tag="accused"):
-    """A member signed two statements for one slot."""
+    """A member equivocated: it signed conflicting statements for the same slot."""
 
     evidence: Evidence
 
@@ -108,20 +108,20 @@ class UnsignedReport(Report, frozen=True, tag="unsigned"):
 
 
 class StatesDifferReport(Report, frozen=True, tag="states differ"):
-    """No state can get a quorum at a height; the replica takes no commands from now on."""
+    """The members' states differ so that none can reach a quorum. The replica stops accepting commands."""
 
     height: int
 
 
-# -- after these the replica has stopped for good -------------------------------------------------
+# -- fatal reports: the replica has stopped permanently -------------------------------------------
 
 
 class LeftReport(Report, frozen=True, tag="left"):
-    """The replica is no member of the next epoch."""
+    """The replica is not a member of the next epoch."""
 
 
 class HaltedReport(Report, frozen=True, tag="halted"):
-    """The replica cannot follow what a quorum certified: its log contradicts it, or it cannot run the next epoch."""
+    """The replica halted because its log contradicts a quorum certificate, or because it cannot run the next epoch."""
 
 
 class DivergedState(msgspec.Struct, frozen=True):
@@ -141,4 +141,4 @@ class ForgotReport(Report, frozen=True, tag="forgot"):
     """The log lacks records that the replica had when it signed a message."""
 
     mark: ProgressMark
-    """The replica's own signed mark that proves it."""
+    """The replica's own signed progress mark, which proves the rollback."""

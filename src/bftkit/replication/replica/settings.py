@@ -1,4 +1,4 @@
-"""Everything that a replica is built from: its identity, its epoch, and its tuning."""
+"""A replica's settings: its identity, its epoch, and its tuning parameters."""
 
 from collections.abc import Sequence
 from copy import copy
@@ -25,31 +25,34 @@ class ReplicaTuning(msgspec.Struct, frozen=True):
     """Local limits and delays. Replicas need not agree on them."""
 
     batches_in_flight: int = 2
-    """While fewer batches of this replica are undecided, it closes the next one at once, however small."""
+    """Number of in-flight batches below which this replica closes the next batch immediately, however small."""
     collect_bytes: int = 2_097_152
-    """Maximum size of the commands that wait for a batch. Beyond it, clients are refused."""
+    """Maximum total size, in bytes, of the requests waiting for a batch. Additional requests are refused."""
     execution_lag: int = 192
-    """While more decided positions than this wait for execution, clients are refused."""
+    """Maximum number of decided positions that may await execution before client requests are refused."""
     fetch_retry_ms: int = 150
     """Delay before a missing batch body is requested from another member."""
     progress_ms: int = 250
-    """Delay after the last commit before peers receive a status, and between statuses while they differ."""
+    """Delay between the last commit and the status message to peers, and between repeats until they converge."""
     sync_grace_ms: int = 150
-    """Delay before entries are requested from a peer that is ahead: usually they arrive by themselves."""
+    """Delay before commits are requested from a peer that is ahead. They usually arrive through the engine first."""
     sync_entries: int = 64
     """Maximum number of decided positions in one `Commits` message."""
     lease_ms: int = LEASE_MS
-    """Duration of an epoch lease. The simulator shortens it; a longer one would void the reported tolerance."""
+    """Duration of an epoch lease. The simulator shortens it; a longer one would invalidate the fault tolerance."""
     snapshot_positions: int = 2048
-    """Number of positions after which the next checkpoint takes a snapshot."""
+    """Number of positions after which a snapshot is taken at the next checkpoint."""
     snapshot_bytes: int = 134_217_728
-    """Bytes of batch bodies after which the next checkpoint takes a snapshot; fewer if the state is small."""
+    """Batch volume in bytes after which a snapshot is taken at the next checkpoint. Lowered if the state is small."""
     snapshot_spread: float = 0.5
-    """By up to which part members lower their thresholds for a snapshot, each by another one. Below 1."""
+    """Maximum fraction, below 1, by which a member lowers its snapshot thresholds to stagger snapshots in the group."""
     max_log_bytes: int | None = None
-    """Limit of the log's size. None: 512 MiB to 2 GiB by free space, or four times the state if that is more."""
+    """Maximum log size in bytes.
+
+    If None, the limit is 512 MiB to 2 GiB depending on free space, or four times the state size if that is larger.
+    """
     snapshot_chunk_bytes: int = 262_144
-    """Length of snapshot chunks, equal on all members. Decision 0032 says how slow a connection may be for it."""
+    """Snapshot chunk size, which must be the same on all members. See decision 0032 for the bandwidth it requires."""
     snapshot_bytes_per_s: int = 33_554_432
     """Maximum rate at which snapshots are sent, to all peers together. It leaves bandwidth for votes and batches."""
 
@@ -58,24 +61,26 @@ class InstalledApplication(NamedTuple):
     """The state machine that a node runs."""
 
     name: str
-    """The name that it declares, or else that of its class."""
+    """The application's declared name, which defaults to its class name."""
     version: int
-    """The newest version that it can run; it can run all earlier ones as well."""
+    """The newest version that the application supports. All earlier versions are supported too."""
     is_typed: bool = False
-    """Whether its state is rows in a database. A snapshot then copies nothing, and a checkpoint's roots cover its
-    bytes."""
+    """Whether the state is stored as database rows.
+
+    If so, taking a snapshot copies nothing, and a checkpoint's roots cover the snapshot's bytes.
+    """
     skip: frozenset[tuple[int, int]] = frozenset()
-    """The log entries that it does not execute, see `bftkit.core.skip`."""
+    """The log entries that the application skips; see `bftkit.core.skip`."""
     needs_equal_offers: bool = False
-    """Whether no checkpoint certifies the bytes of its snapshots, so that f + 1 members must offer the same one."""
+    """Whether f + 1 members must offer the same snapshot, because checkpoints do not certify the snapshot's bytes."""
     schema: bytes = b""
     """The encoded schema of a typed program."""
     first_schema: bytes = b""
-    """Digest of the schema in the first state; empty if this node has not built that state itself."""
+    """Digest of the initial state's schema; empty if this node did not build that state itself."""
 
 
 def declare_name(name: str) -> str:
-    """Return the way out for an application that is refused because its class was renamed."""
+    """Return a hint for fixing an application that is rejected because its class was renamed."""
     return (
         f'If its class was only renamed, declare name="{name}" after its base Replicated, or the class attribute '
         f'application_name = "{name}" in a state machine of bytes'
@@ -83,13 +88,14 @@ def declare_name(name: str) -> str:
 
 
 class ReplicaSettings:
-    """One replica in one epoch: its index, engine and configuration.
+    """A replica's index, engine and configuration for one epoch.
 
-    Raises ValueError if the engine could stop for good with these weights or this number of members, or if the epoch
-    needs another application than the installed one.
+    Raises:
+        ValueError: If the engine could stall permanently with these weights or this number of members, or if the
+            installed application cannot run the epoch.
     """
 
-    def __init__(  # everything that a replica is built from
+    def __init__(
         self,
         own: ReplicaIndex,
         spec: EngineSpec,
@@ -102,10 +108,10 @@ class ReplicaSettings:
         self.spec = spec
         self.genesis = genesis
         self.earlier: dict[int, Genesis] = {}
-        """The genesis of earlier epochs, by number: a snapshot of one may be needed. `after` fills it."""
+        """The genesis of each earlier epoch, by number, for verifying older snapshots. Populated by `after`."""
         self.tuning: ReplicaTuning = tuning or ReplicaTuning()
         self.application = application
-        """None until it is known: then it counts as able to run every epoch."""
+        """The installed application; None if not yet known, in which case compatibility is not checked."""
         self.membership: Membership = genesis.config.membership()
         problem = (
             bounds_problem(genesis) or self._application_problem() or spec.leaders_problem(self.membership, options)
@@ -138,7 +144,7 @@ class ReplicaSettings:
         self.has_vote: bool = self.membership.has_vote(own)
         """Whether this replica is a member, not a learner."""
         self.distrusts: bool = spec.fault_model is FaultModel.BYZANTINE and self.membership.quorum.faults > 0
-        """Whether the epoch tolerates a Byzantine member. Only then are batches signed, and members limited."""
+        """Whether the epoch tolerates a Byzantine member. Only then are batches signed and members throttled."""
 
     @property
     def name(self) -> str:
@@ -157,11 +163,11 @@ class ReplicaSettings:
 
     @property
     def first_schema(self) -> bytes:
-        """Return the digest of the schema that this node began with; see `InstalledApplication`."""
+        """Return the digest of this node's initial schema; see `InstalledApplication`."""
         return b"" if self.application is None else self.application.first_schema
 
     def skips_batch(self, height: int) -> bool:
-        """Return whether the operators have voided the batch at a height, and with it any control command there."""
+        """Return whether operators have marked the batch at `height` as skipped, including any control command."""
         return self.application is not None and (height, BATCH) in self.application.skip
 
     def _application_problem(self) -> str | None:
@@ -180,7 +186,7 @@ class ReplicaSettings:
         return None
 
     def upgrade_problem(self, change: Change) -> str | None:
-        """Return why the installed program is not the one that a change upgrades to, or None."""
+        """Return why the installed application does not match the version that `change` upgrades to, or None."""
         installed, present = self.application, self.genesis.config.application_version
         if installed is None or (wanted := change.config.application_version) == present:
             return None
@@ -202,17 +208,18 @@ class ReplicaSettings:
         return self.spec.build(self.context, self.genesis, stable, records)
 
     def after(self, genesis: Genesis, spec: EngineSpec, between: Sequence[Genesis] = ()) -> "ReplicaSettings":
-        """Return the settings of this replica in a later epoch; `between` are the epochs that its log leads through.
+        """Return this replica's settings for a later epoch; `between` lists the intermediate epochs.
 
-        Raise ValueError if it has no place there, if another version of the engine or an older one of the application
-        is installed, or if the engine rejects its options.
+        Raises:
+            ValueError: If the epoch does not include this replica, the installed engine version differs, the installed
+                application is too old, or the engine rejects its options.
         """
         settings = ReplicaSettings.of(self.name, genesis, spec, self.tuning, self.application)
         settings.earlier = self.earlier | {known.config.epoch: known for known in (self.genesis, *between)}
         return settings
 
     def running(self, application: InstalledApplication) -> "ReplicaSettings":
-        """Return the same settings with a node's application; raise ValueError if it cannot run the epoch."""
+        """Return a copy of the settings with `application` installed; raise ValueError if it cannot run the epoch."""
         settings = copy(self)  # the engine's context stays: it may have another schedule of leaders than a new one
         settings.application = application
         problem = settings._application_problem()

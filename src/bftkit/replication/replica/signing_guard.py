@@ -1,8 +1,8 @@
 """Decide which statements a replica may sign, for every engine.
 
-A correct member signs at most one content for a slot (kind, view, position). It does not vote in a view that it has
-abandoned, nor at or below a stable checkpoint. Each signed slot is in the same log record as the engine step that led
-to it. This record is a barrier before the signature leaves the replica, so a restart restores all slots,
+A correct member never signs conflicting statements for the same slot (kind, view, position). It does not vote in a view
+that it has abandoned, nor at or below a stable checkpoint. Each signed slot is in the same log record as the engine
+step that led to it. This record is a barrier before the signature leaves the replica, so a restart restores all slots,
 except those of checkpoints.
 
 An epoch ends with one statement, the handoff. Once a replica has executed the end of the epoch, it signs nothing else
@@ -23,12 +23,14 @@ _UNKNOWN_KIND = SigningRule()
 _REPLICA_KINDS = {CHECKPOINT_KIND: SigningRule(guarded=False)}
 """Checkpoint votes are not bound to a view: they concern executed positions.
 
-After a restart another content may be signed. The log and the program determine the state, so it differs only if the
-program was corrected; and if the members had different states, no checkpoint could become stable otherwise."""
+After a restart, a replica may sign a different checkpoint for the same position. The log and the application determine
+the state, so the state differs only if the application was fixed. Without this exception, members whose states had
+diverged could never agree on a stable checkpoint.
+"""
 
 
 class SigningGuard:
-    """The slots that one replica has signed in one epoch, and the limits for what it may still sign."""
+    """Prevents equivocation by tracking the slots that a replica has signed in the current epoch."""
 
     __slots__ = ("_rules", "_slots", "epoch_closed", "low_watermark", "min_view")
 
@@ -36,7 +38,7 @@ class SigningGuard:
         self.enter_epoch(rules)
 
     def enter_epoch(self, rules: Mapping[str, SigningRule]) -> None:
-        """Start without slots in another epoch, whose engine has these rules."""
+        """Reset the guard for a new epoch, using the new engine's signing rules."""
         # The replica's own kinds come last, so that no engine can redefine them.
         self._rules = {**rules, **_REPLICA_KINDS}
         self._slots: dict[tuple[str, int, int], bytes] = {}
@@ -48,7 +50,7 @@ class SigningGuard:
         """Whether the epoch has ended. Only the statement that ends it may still be signed."""
 
     def close_epoch(self) -> None:
-        """Sign nothing more in this epoch, except its end."""
+        """Refuse every statement in this epoch from now on, except the handoff."""
         self.epoch_closed = True
 
     def admit(self, statement: Statement) -> str | None:
@@ -61,8 +63,8 @@ class SigningGuard:
         if self.epoch_closed and not ends_epoch:
             return f"{statement.kind} after the end of the epoch"
         earlier = self._slots.get(slot)
-        # Before the limits below: to repeat a signed statement is never equivocation, and peers may have lost the first
-        # copy.
+        # Check this before the limits below: repeating a signed statement is never equivocation, and peers may have
+        # lost the first copy.
         if earlier is not None:
             return None if earlier == statement.content else f"another content was signed for {slot}"
         if ends_epoch:
@@ -91,11 +93,11 @@ class SigningGuard:
         return None
 
     def contradicts(self, statement: Statement) -> bool:
-        """Return whether another content was signed for the slot of a statement."""
+        """Return whether different content was already signed for the statement's slot."""
         return self._slots.get(statement.slot, statement.content) != statement.content
 
     def has_signed(self, statement: Statement) -> bool:
-        """Return whether the slot of a statement is stored, with this content."""
+        """Return whether this exact statement is recorded as signed."""
         return self._slots.get(statement.slot) == statement.content
 
     def is_new(self, statement: Statement) -> bool:
@@ -105,8 +107,8 @@ class SigningGuard:
     def stable(self, position: int) -> None:
         """Refuse all statements at or below a stable checkpoint from now on, and delete their slots.
 
-        Of the slots without a position, those of the view just below the minimum stay: a replica may have to repeat the
-        message with which it abandoned that view.
+        Slots without a position are kept from the view just below `min_view` onwards, because a replica may have to
+        resend the message with which it abandoned that view.
         """
         self.low_watermark = max(self.low_watermark, position)
         self._slots = {
@@ -118,7 +120,7 @@ class SigningGuard:
         }
 
     def forget_abandoned_views(self) -> None:
-        """Delete the slots that the minimum view protects, except those of the view just below it."""
+        """Delete the slots that `min_view` makes redundant, except those in the view just below it."""
         self._slots = {
             slot: content
             for slot, content in self._slots.items()
@@ -130,11 +132,11 @@ class SigningGuard:
         return tuple(SignedSlot(*slot, content) for slot, content in self._slots.items())
 
     def slots_of(self, statements: list[Statement]) -> tuple[SignedSlot, ...]:
-        """Return statements in the form of the log."""
+        """Convert statements to their log representation."""
         return tuple([SignedSlot(s.kind, s.view, s.position, s.content) for s in statements])
 
     def restore(self, record: StepRecord, *, with_checkpoints: bool = False) -> None:
-        """Restore what the previous run recorded with one step. Only a signer restores checkpoint votes too."""
+        """Restore the guard's state from a logged step. Only a signer also restores checkpoint votes."""
         # Such a record contains all slots that still matter.
         if record.replaces_earlier:
             self._slots.clear()

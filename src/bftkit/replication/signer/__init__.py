@@ -1,5 +1,5 @@
-"""The decisions of a signer outside the node, without input or output: which statements it signs, and what it stores.
+"""The pure logic of a remote signer: which statements it signs, and what it persists.
 
-`bftkit.replication.signer.machine.SignerMachine` is driven by `bftkit signer run` and by the simulator. The member's
-side is `bftkit.replication.member.signing`.
+Start with `machine.py`. Its `SignerMachine` is driven by `bftkit signer run` and by the simulator. The member's side is
+`bftkit.replication.member.signing`.
 """

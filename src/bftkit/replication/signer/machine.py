@@ -1,7 +1,7 @@
-"""The signer of one member in one group: a request leads to a record to persist, and then to an answer.
+"""The remote signer for one member of one group. Each request yields a record to persist, followed by a response.
 
-It trusts the node in nothing (decision 0088). The domain, the key and the signing rules follow from the signer's own
-genesis, which only a verified transition replaces. The limits of its guard follow from what it has signed.
+The signer does not trust the node (decision 0088). The domain, the key and the signing rules follow from the signer's
+own genesis, which only a verified transition replaces. The limits of its guard follow from what it has signed.
 """
 
 from collections.abc import Callable, Container, Iterable, Mapping
@@ -22,7 +22,7 @@ from bftkit.replication.replica.signing_guard import SigningGuard
 from bftkit.replication.signer.messages import SignAnswer, SignRefusal, SignRequest
 
 SLOTS_PER_POSITION = 16
-"""The guard holds at most so many slots for each position that it keeps; PBFT needs two."""
+"""Maximum number of slots that the guard stores per retained position. PBFT needs two."""
 
 
 class SignerRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -31,9 +31,9 @@ class SignerRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     step: StepRecord
     """The state of the guard, as in the log of a replica."""
     genesis: Genesis | None = None
-    """The signer's epoch; only in a record that replaces the earlier ones."""
+    """The genesis of the signer's epoch; set only in a record that replaces all earlier records."""
     may_have_decided: bool = False
-    """Whether a statement of this epoch, whose slot may be deleted, rules out that the epoch is empty."""
+    """Whether a vote that could have led to a commit was signed in this epoch. The flag outlives the vote's slot."""
 
     @property
     def replaces_earlier(self) -> bool:
@@ -42,7 +42,7 @@ class SignerRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 def first_record(genesis: Genesis, steps: Iterable[StepRecord] = ()) -> SignerRecord:
-    """Return the record with which a new signer starts in an epoch; its node has logged `steps` there."""
+    """Return a signer's initial record for an epoch, including the slots that its node signed in `steps`."""
     guard = SigningGuard({})
     guard.stable(genesis.start.position)
     for step in steps:
@@ -52,22 +52,28 @@ def first_record(genesis: Genesis, steps: Iterable[StepRecord] = ()) -> SignerRe
 
 
 class SignerVerdict(NamedTuple):
-    """What the signer has decided about a request."""
+    """The signer's decision on a request."""
 
     record: SignerRecord | None
-    """Must be durable before `answer` is called, and before the next request is handled."""
+    """The record that must be durable before `answer` is called or the next request is handled."""
     public_key: bytes
     unsigned: SignAnswer
     """The answer, with the bytes to sign in place of each signature."""
 
     def answer(self, sign: Callable[[bytes, bytes], bytes]) -> SignAnswer:
-        """Return the answer. `sign` takes a public key and bytes; if it raises, the request may be handled again."""
+        """Sign and return the response, using `sign(public_key, data)`.
+
+        If `sign` raises, the request may be retried.
+        """
         results = [one if isinstance(one, SignRefusal) else sign(self.public_key, one) for one in self.unsigned.results]
         return msgspec.structs.replace(self.unsigned, results=tuple(results))
 
 
 class SignerMachine:
-    """Decides what is signed for one member of one group. It must not be used after a record could not be stored."""
+    """Decides which statements to sign for one member of one group.
+
+    Discard the instance if one of its records could not be persisted.
+    """
 
     def __init__(
         self,
@@ -77,7 +83,7 @@ class SignerMachine:
         find_engine: Callable[[str], EngineSpec],
         verify: VerifySignature,
     ) -> None:
-        """Continue from the stored records; raise ValueError if none of them replaces the earlier ones.
+        """Restore the signer from its log; raise ValueError if the log has no record with the full state.
 
         `keys` has the public keys that the driver can sign with, and may grow. `find_engine` may raise EngineError.
         """
@@ -100,7 +106,7 @@ class SignerMachine:
         config, members = self.genesis.config, self.genesis.config.membership()
         own = members.index(self._name)
         self.public_key: bytes | None = None if own is None else members.public_key(own)
-        """The member's key in that epoch; None if it has no place there."""
+        """The member's key in the signer's epoch; None if that epoch does not include the member."""
         self._digest, self._domain = self.genesis.digest(), self.genesis.domain()
         self._fallback = None if config.fallback is None else fallen_back_genesis(self.genesis).digest()
         # A correct member votes within one window above its stable checkpoint, so it needs no older slots than these.
@@ -116,14 +122,14 @@ class SignerMachine:
             self._guard.restore(record.step, with_checkpoints=True)
         self._may_have_decided = records[-1].may_have_decided or any(map(self._decides, self._guard.snapshot()))
         self._appended = len(self._guard)
-        """Slots that were added or loaded since old ones were last deleted."""
+        """Number of slots added or loaded since the last compaction."""
 
     def handle(self, request: SignRequest) -> SignerVerdict:
-        """Decide about any request that was decoded."""
+        """Decide which statements of a decoded, untrusted request may be signed."""
         before = self.genesis
         problem = self._follow(request) or self._problem(request)
         statements, guard = () if problem else request.statements, self._guard
-        # Never for a repeated request, whose answer was lost: it gets the same signatures again.
+        # Never compact on a retried request, which must get the same signatures as before.
         compacts = self._appended >= self._kept_positions and any(map(guard.is_new, statements))
         if compacts:
             self._forget_old_slots()
@@ -152,7 +158,7 @@ class SignerMachine:
         return SignerRecord(step, self.genesis, self._may_have_decided)
 
     def forget_checkpoints(self) -> SignerRecord:
-        """Allow other contents for the signed checkpoints, after the program was corrected; return the record to store.
+        """Allow checkpoints to be signed again after the application was fixed; return the record to persist.
 
         Only the signer's operator may cause this, never the node.
         """
@@ -160,7 +166,7 @@ class SignerMachine:
         return self.snapshot()
 
     def _follow(self, request: SignRequest) -> str:
-        """Enter the epoch that the request's transitions lead to; return why they are not valid."""
+        """Follow the request's epoch transitions; return why they are invalid, or an empty string."""
         links = [link for link in request.links if link.config.epoch > self.genesis.config.epoch]
         if links:
             try:
@@ -171,7 +177,7 @@ class SignerMachine:
         return ""
 
     def _problem(self, request: SignRequest) -> str:
-        """Return why nothing can be signed for a request; an empty string if its statements decide."""
+        """Return why the whole request must be refused, or an empty string."""
         epoch = self.genesis.config.epoch
         if request.epoch != epoch:
             return f"it is in epoch {epoch}, and the node in epoch {request.epoch}"
@@ -186,7 +192,10 @@ class SignerMachine:
         return self._engine_problem or ""
 
     def _objection(self, statement: Statement) -> str | None:
-        """Return why a statement must not reach the guard, which relies on a correct replica for these rules."""
+        """Return why a statement must be refused, or None.
+
+        This checks the rules that the guard leaves to the replica.
+        """
         kind, view, position = statement.slot
         # An operator's signature and a clock reading are statements too.
         if kind not in self._rules and kind not in (CHECKPOINT_KIND, HANDOFF_KIND, *UNGUARDED_KINDS):

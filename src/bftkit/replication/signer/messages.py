@@ -1,4 +1,4 @@
-"""What a member asks its signer, what the signer answers, and how the member judges it."""
+"""Messages between a member and its remote signer, and the signer status that the member reports."""
 
 from enum import StrEnum
 from typing import Annotated
@@ -11,29 +11,30 @@ from bftkit.core.statement import Statement
 from bftkit.protocol.reconfig.epoch_chain import Links
 
 MOST_STATEMENTS = 64
-"""Statements in one request."""
+"""Maximum number of statements in one request."""
 
 
 class SignRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="sign"):
-    """Sign these statements, in this order. Without any, it only asks whether the signer could.
+    """A request to sign statements in order. An empty request only checks whether the signer is ready.
 
-    A member has one open request, and repeats it unchanged until it is answered. So a driver needs no queue: it drops a
-    request while it has no connection, or if it has written that number to the present one.
+    A member has at most one outstanding request, and resends it unchanged until it is answered. A driver therefore
+    needs no queue: it drops a request if it is disconnected, or if it has already sent that number on the current
+    connection.
     """
 
     group: Number
     number: Number
-    """Counts the requests of one run of the member."""
+    """Sequence number of the request, counted since the member started."""
     epoch: Number
     genesis: Digest
     """Digest of the epoch's genesis. The signer only compares it with its own."""
     statements: Annotated[tuple[Statement, ...], Meta(max_length=MOST_STATEMENTS)] = ()
     links: Links = ()
-    """The next transitions after the epoch that the signer has named last."""
+    """The transitions that follow the epoch that the signer last reported."""
 
 
 class SignRefusal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The signing guard does not allow a statement; the member drops its message."""
+    """The signing guard refused a statement. The member drops the corresponding message."""
 
     reason: LongText
 
@@ -46,35 +47,41 @@ class SignAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     epoch: Number
     """The epoch that the signer is in."""
     results: Annotated[tuple[Signature | SignRefusal, ...], Meta(max_length=MOST_STATEMENTS)] = ()
-    """For each statement its signature, or why it gets none."""
+    """The signature or refusal for each statement, in request order."""
     problem: LongText = ""
-    """Why the signer can sign nothing in the requested epoch now. There are no results, and the member asks again."""
+    """Why the signer currently cannot sign in the requested epoch.
+
+    If set, `results` is empty and the member retries.
+    """
 
 
 class SignerState(StrEnum):
-    """Whether a member gets signatures."""
+    """The health of a remote signer, as seen by its member."""
 
     READY = "ready"
     SILENT = "silent"
     """The signer is not connected, or its answers take seconds."""
     REFUSING = "refusing"
-    """It answers, but lacks the key or the engine, is in another epoch, refuses all votes, or signs wrongly."""
+    """The signer responds but is unusable.
+
+    It lacks the key or the engine, is in a different epoch, refuses all votes, or returns invalid signatures.
+    """
 
 
 class SignerStatus(msgspec.Struct, frozen=True):
-    """What a member knows of its signer; the counts begin with the member's start."""
+    """A member's view of its remote signer. The counters are reset when the member starts."""
 
     state: SignerState
     problem: str
-    """Why the state is not READY, for people."""
+    """A human-readable explanation of why the state is not READY."""
     waiting: int
-    """Statements that wait for a signature."""
+    """Number of statements waiting for a signature."""
     refusals: int
-    """Statements that the signer's guard has refused."""
+    """Number of statements that the signer's guard has refused."""
     dropped: int
-    """Statements that had become obsolete, or found no place, before they were signed."""
+    """Number of statements dropped unsigned because they became obsolete or the queue was full."""
     answers: int
-    """Answers to requests with statements."""
+    """Number of responses to non-empty requests."""
     latency_ms: int
-    """How long the last of those took."""
+    """Latency of the last non-empty request, in milliseconds."""
     total_latency_ms: int

@@ -1,1 +1,4 @@
-"""Puts client requests into batches, and brings the body of each batch to every replica."""
+"""Batching of client requests, and dissemination of batch bodies to every replica.
+
+Start with `dissemination.py`; `tracks.py` has the flow control rules.
+"""

@@ -1,7 +1,7 @@
-"""Index of batch bodies: which are here, which are being fetched, and where each batch was committed.
+"""Track which batch bodies are stored, which are being fetched, and where each batch was committed.
 
-The bytes themselves are in the shell; the replica handles only references. A requested body is accepted from any peer:
-a proposal or a commit names it, and its digest proves that it is the right one.
+The runtime stores the bytes; the replica handles only references. A requested body is accepted from any peer: a
+proposal or a commit names it, and its digest proves that it is the right one.
 """
 
 from collections import deque
@@ -18,21 +18,24 @@ from bftkit.replication.replica.outputs import SendBody
 from bftkit.replication.replica.settings import ReplicaSettings
 
 RETRY_EACH_BELOW = 32
-"""Missing bodies up to which each is requested at every tick; with more, they are probably on their way."""
+"""Maximum number of missing bodies for which every request is retried on each tick.
+
+If more are missing and bodies keep arriving, the rest are probably in flight.
+"""
 
 TICKS_WHILE_FLOWING = 8
 """Ticks after which a committed body is requested again although many others are arriving."""
 
 RENEWED_BYTES = 16_777_216
-"""Bytes of old bodies that are appended to the log again at a time: a quarter of what may wait for the disk."""
+"""Maximum size of the old bodies that are rewritten to the log at a time: a quarter of the write backlog limit."""
 
 
 @dataclass(eq=False, slots=True)
 class _Fetch:
-    """A missing body."""
+    """The fetch state of a missing batch body."""
 
     sources: deque[ReplicaIndex]
-    """The peers to request it from; the next one comes first."""
+    """The peers to request the body from, in order."""
     ticks: int = 0
     """Ticks since the last request."""
 
@@ -43,11 +46,11 @@ class BodyIndex:
     def __init__(self, settings: ReplicaSettings) -> None:
         self._settings = settings
         self._held: dict[bytes, BatchRef] = {}
-        """Bodies that are here, by digest."""
+        """Locally stored batches, by digest."""
         self._wanted: dict[bytes, _Fetch] = {}
         """Bodies that are being fetched, by digest."""
         self.commands: dict[bytes, AnyControl] = {}
-        """Reconfiguration command of each control batch whose body is here, by batch digest."""
+        """The command in each locally stored control batch, by batch digest."""
         self._arrived = False
         """Whether a missing body has arrived since the last tick."""
         self._index: dict[bytes, int] = {}
@@ -55,32 +58,32 @@ class BodyIndex:
         self._decided_at: dict[bytes, int] = {}
         """Position of each decided batch that is not void."""
         self._needed_before = 0
-        """Lowest log index that anything but bodies needed at the last snapshot."""
+        """Lowest log index that was needed at the last snapshot, ignoring batch bodies."""
 
     def enter_epoch(self, settings: ReplicaSettings) -> tuple[bytes, ...]:
-        """Discard the undecided batches, and return the digests of those that were here."""
+        """Discard all undecided batches and return the digests of the stored bodies to delete."""
         self._settings = settings
         gone = self.discard([digest for digest in (*self._held, *self._wanted) if digest not in self._decided_at])
         for wanted in self._wanted.values():
-            wanted.sources = self._sources(())  # the indices may mean other replicas now
+            wanted.sources = self._sources(())  # replica indices may have changed
         return gone
 
     def holds(self, ref: BatchRef) -> bool:
-        """Return whether a body is here, and matches all fields of the reference."""
+        """Return whether the body is stored locally and matches every field of `ref`."""
         # The digest alone does not suffice: a Byzantine leader can name a batch correctly and claim a false size.
         return self._held.get(ref.digest) == ref
 
     def ref_of(self, digest: bytes) -> BatchRef | None:
-        """Return the batch with a digest, if its body is here."""
+        """Return the reference for `digest`, or None if the body is not stored locally."""
         return self._held.get(digest)
 
     @property
     def held(self) -> Iterable[BatchRef]:
-        """Return the batches whose bodies are here."""
+        """Return the batches whose bodies are stored locally."""
         return self._held.values()
 
     def is_known(self, digest: bytes) -> bool:
-        """Return whether a body with this digest is here."""
+        """Return whether a body with this digest is stored locally."""
         return digest in self._held
 
     def is_wanted(self, digest: bytes) -> bool:
@@ -88,11 +91,11 @@ class BodyIndex:
         return digest in self._wanted
 
     def is_committed(self, digest: bytes) -> bool:
-        """Return whether a batch takes effect, at a position that is not discarded yet."""
+        """Return whether a batch is committed, not void, and not yet trimmed."""
         return digest in self._decided_at
 
     def is_undecided(self, digest: bytes) -> bool:
-        """Return whether a body is here, and waits for a decision."""
+        """Return whether a batch is stored locally and still undecided."""
         return digest in self._held and digest not in self._decided_at
 
     def store(self, body: BatchBody, index: int) -> None:
@@ -115,14 +118,17 @@ class BodyIndex:
     # -- fetch and serve ------------------------------------------------------------------------------------------
 
     def want(self, refs: Sequence[BatchRef], sources: tuple[ReplicaIndex, ...]) -> list[Send]:
-        """Request the missing bodies from the first source now; later from the others, and then from all peers."""
+        """Request missing bodies from the first source. Retries go to the other sources, then to all peers."""
         missing = [ref.digest for ref in refs if ref.digest not in self._held]
         for digest in missing:
             self._wanted[digest] = _Fetch(self._sources(sources))
         return self._request(missing)
 
     def _sources(self, first: tuple[ReplicaIndex, ...]) -> deque[ReplicaIndex]:
-        """Return the peers to ask in turn. Learners come last: they may be members by now, and all that is up."""
+        """Return the peers to try, in order.
+
+        Learners are included last, because they may have been promoted and may be the only peers that are up.
+        """
         own = self._settings.own
         return deque(peer for peer in dict.fromkeys((*first, *self._settings.others)) if peer != own)
 
@@ -140,7 +146,10 @@ class BodyIndex:
         return self._request([digest for digest in self._wanted if not (flows and self._is_coming(digest))])
 
     def _is_coming(self, digest: bytes) -> bool:
-        """Return whether to wait for a body while others arrive: a committed one, so no vote depends on it."""
+        """Count a tick and return whether to postpone the retry.
+
+        Only committed bodies, which block no vote, can wait.
+        """
         self._wanted[digest].ticks += 1
         return digest in self._decided_at and self._wanted[digest].ticks < TICKS_WHILE_FLOWING
 
@@ -167,7 +176,7 @@ class BodyIndex:
     # -- commit and discard ---------------------------------------------------------------------------------------
 
     def record_commits(self, refs: Iterable[BatchRef], position: int) -> list[BatchRef]:
-        """Keep batches until a durable snapshot lies above their position; return those that are missing."""
+        """Mark batches as committed at `position`, and return those whose bodies are missing."""
         missing: list[BatchRef] = []
         for ref in refs:
             self._decided_at[ref.digest] = position
@@ -176,16 +185,16 @@ class BodyIndex:
         return missing
 
     def forget_commits(self, refs: Iterable[BatchRef]) -> None:
-        """Forget that batches were committed: that was behind the end of their epoch."""
+        """Unmark batches that were committed after the end of their epoch."""
         for ref in refs:
             self._decided_at.pop(ref.digest, None)
 
     def discard_through(self, position: int) -> tuple[bytes, ...]:
-        """Discard the batches that were committed up to a position; return the digests of those that were here."""
+        """Discard the batches committed up to `position`; return the digests of the stored bodies to delete."""
         return self.discard([digest for digest, decided in self._decided_at.items() if decided <= position])
 
     def discard(self, digests: Sequence[bytes]) -> tuple[bytes, ...]:
-        """Forget everything about batches; return the digests of those that were here."""
+        """Remove batches from the index and return the digests of the stored bodies to delete."""
         here = tuple(digest for digest in digests if digest in self._held)
         for digest in digests:
             for known in (self._wanted, self._decided_at, self._held, self._index, self.commands):
@@ -195,23 +204,23 @@ class BodyIndex:
     # -- the durable log ------------------------------------------------------------------------------------------
 
     def indices(self) -> Iterator[tuple[bytes, int]]:
-        """Yield digest and log index of each body that is here."""
+        """Yield the digest and log index of each stored body."""
         return iter(self._index.items())
 
     @property
     def oldest_index(self) -> int | None:
-        """Return the lowest log index of a body that is here."""
+        """Return the lowest log index of any stored body, or None if there is none."""
         return next(iter(self._index.values()), None)
 
     def note_needed(self, needed: int) -> int:
-        """Record the lowest log index that anything but bodies needs; return the lowest one with the bodies."""
+        """Record the lowest log index needed for other records; return the lowest index needed including bodies."""
         self._needed_before = needed
         return min(needed, self.oldest_index or needed)
 
     def stale_bodies(self) -> tuple[BatchRef, ...]:
-        """Return old bodies that alone keep the log from being trimmed, at most `RENEWED_BYTES`.
+        """Return up to `RENEWED_BYTES` of old bodies that are the only obstacle to trimming the log.
 
-        A body is stale if it is older than all else that the last snapshot needed: its batch has waited for long.
+        A body is stale if it is older than every other record that was needed at the last snapshot.
         """
         before = self._needed_before
         refs = [self._held[digest] for digest in takewhile(lambda digest: self._index[digest] < before, self._index)]
@@ -230,7 +239,7 @@ class BodyIndex:
 
     @property
     def decided_count(self) -> int:
-        """Return the number of batches whose position is stored."""
+        """Return the number of committed batches in the index."""
         return len(self._decided_at)
 
     def __len__(self) -> int:

@@ -1,4 +1,4 @@
-"""Client requests that wait for a batch, in one queue per client: clients take turns, and the busiest makes room."""
+"""A fair queue for client requests: clients are served round-robin, and the busiest client is evicted first."""
 
 from collections import OrderedDict, deque
 from collections.abc import Iterator
@@ -17,11 +17,11 @@ class _ClientQueue:
     def __init__(self) -> None:
         self.requests: deque[Submission] = deque()
         self.returned = 0
-        """How many of the first requests have come back from a batch."""
+        """Number of requests at the front of the queue that were requeued from a batch."""
         self.size = 0
-        """Length of its requests in bytes."""
+        """Total size of the client's queued requests, in bytes."""
         self.credit = 0
-        """Bytes that it may still add to batches before its turn ends."""
+        """Bytes that the client may still add to batches in its current turn."""
 
 
 class RequestQueue:
@@ -36,11 +36,11 @@ class RequestQueue:
     def __init__(self) -> None:
         self._queues: OrderedDict[bytes, _ClientQueue] = OrderedDict()
         self.count: int = 0
-        """Number of requests."""
+        """Number of queued requests."""
         self.size: int = 0
-        """Length of all requests in bytes."""
+        """Total size of the queued requests, in bytes."""
         self.commands: int = 0
-        """Commands in all requests."""
+        """Total number of commands in the queued requests."""
 
     def __len__(self) -> int:
         return self.count
@@ -50,7 +50,7 @@ class RequestQueue:
             yield from queue.requests
 
     def append(self, request: Submission) -> None:
-        """Add a request behind the others of its client."""
+        """Add a request to the end of its client's queue."""
         queue = self._queues.get(request.client)
         if queue is None:
             queue = self._queues[request.client] = _ClientQueue()
@@ -61,14 +61,14 @@ class RequestQueue:
         self.count += 1
 
     def put_back(self, request: Submission) -> None:
-        """Add a request that comes back from a batch, before those of its client that have been in none."""
+        """Requeue a request from a lost batch, ahead of the client's requests that were never batched."""
         self.append(request)
         queue = self._queues[request.client]
         queue.requests.insert(queue.returned, queue.requests.pop())
         queue.returned += 1
 
     def appendleft(self, request: Submission) -> None:
-        """Undo the `popleft` of a request: it is the very next one again."""
+        """Undo `popleft`, so that `request` is served next."""
         self.append(request)
         queue = self._queues[request.client]
         queue.requests.rotate()
@@ -107,7 +107,7 @@ class RequestQueue:
     def evict_for(self, client: bytes, size: int, max_bytes: int) -> list[Submission]:
         """Remove the newest requests of the busiest client until another client's request fits within `max_bytes`.
 
-        Return them. Nothing is removed if that client would then be the busiest itself.
+        Return the evicted requests. Nothing is evicted if `client` would become the busiest client.
         """
         excess = self.size + size - max_bytes
         if excess <= 0 or self.is_heaviest(client, size):

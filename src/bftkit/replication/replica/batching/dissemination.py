@@ -1,7 +1,8 @@
 """Dissemination of batches: put requests into batches, broadcast their bodies, and fetch missing ones.
 
-The engine orders short references to batches; this module brings the bodies to every replica (as in Narwhal,
-EuroSys'22). `bftkit.replication.replica.batching.tracks` says which ones are stored, and when the engine gets them.
+The engine orders short references to batches; this module delivers the bodies to every replica (as in Narwhal,
+EuroSys'22). `bftkit.replication.replica.batching.tracks` decides which bodies are stored and when the engine receives
+them.
 """
 
 from collections.abc import Callable, Sequence
@@ -32,13 +33,13 @@ from bftkit.replication.replica.sync.serving import SyncServer
 from bftkit.replication.replica.time.readings import ClockReadings, SignBytes
 
 FETCH_TIMER = "replica/fetch"
-"""Requests missing bodies from the next source, and looks at the batches that wait for a place."""
+"""Timer that retries missing bodies with the next source, and rechecks batches that are waiting for a window slot."""
 
 REQUEST_TICKS = 64
-"""Ticks of that timer after which a request of the engine is dropped; it asks again for what it still needs."""
+"""Number of `FETCH_TIMER` ticks after which an engine's batch request expires. The engine repeats it if necessary."""
 
 NO_VOTE = Reason.unavailable("this replica is a learner: members take commands")
-"""Reason for which a learner refuses requests."""
+"""The reason that a learner gives when it refuses a request."""
 
 
 @dataclass(eq=False, slots=True)
@@ -54,7 +55,7 @@ class _Request:
 
 @dataclass(eq=False)
 class Dissemination:
-    """The batches of one replica: their bodies here, and how the engine learns of them."""
+    """Creates, stores and fetches batch bodies, and notifies the engine when they are available."""
 
     _context: ReplicaContext
     _host: EngineHost
@@ -68,11 +69,11 @@ class Dissemination:
 
     def __post_init__(self) -> None:
         self.requested: dict[BatchRef, _Request] = {}
-        """What the engine has requested and not received, by the whole reference: a leader may falsify a field."""
+        """The engine's outstanding requests, keyed by the full reference because a leader may falsify any field."""
         self.has_news: bool = False
-        """Whether a body, a decision or a free place has come since the last call of `inform_engine`."""
+        """Whether a body arrived, a batch was decided or a window slot was freed since `inform_engine` last ran."""
         self.held_since: int | None = None
-        """Since when the next batch waits for clock readings; None if it does not."""
+        """Time at which the next batch started waiting for clock readings; None if it is not waiting."""
         self._begin_watch()
 
     def _begin_watch(self) -> None:
@@ -91,17 +92,17 @@ class Dissemination:
         }
 
     def start(self, sign: SignBytes) -> None:
-        """Continue with the batches of the log; fetch those whose position was logged while they were on their way."""
+        """Resume with the batches in the log, and fetch any committed bodies that are missing."""
         self._sign = sign
         self._fetch([ref for _, ref in self._commits.batches()], ())
         self.has_news = True
 
     def enter_epoch(self) -> None:
-        """Discard all undecided batches. The requests in the own ones wait again, unless this is a learner now."""
+        """Discard all undecided batches. Requeue local requests, or refuse them if this replica is now a learner."""
         self._delete(self._bodies.enter_epoch(self._context.settings))
         self._tracks.enter_epoch()
         self._mempool.take_back(lambda ref: True)
-        # Not for good: the name may have a certificate that is still valid.
+        # The refusal is temporary, because the client may have another certificate that is still valid.
         self._refuse(self._mempool.drop_revoked(), Reason.unavailable("a certificate of this client was revoked"))
         self.requested.clear()
         self.held_since = None
@@ -135,11 +136,11 @@ class Dissemination:
         self._context.emit(*(Refuse(token, reason, retry_ms) for token in tokens if token))
 
     def _is_overloaded(self) -> bool:
-        """Return whether so many commits wait for execution that new requests must be refused."""
+        """Return whether the execution backlog is too large to accept new requests."""
         return self._commits.waiting > self._context.settings.tuning.execution_lag
 
     def overload_ms(self, client: bytes, key: bytes, size: int) -> int:
-        """Return after how long a client may retry a request that would be refused now; 0 if it would be accepted.
+        """Return the retry delay in milliseconds if a request would be refused now, or 0 if it would be accepted.
 
         The check is cheap, so it comes before the signature of the request is verified.
         """
@@ -147,9 +148,9 @@ class Dissemination:
         return 0 if is_taken else self._context.settings.tuning.progress_ms
 
     def next_number(self) -> int:
-        """Return the number of the batch that is due now; 0 if the waiting requests have to wait on.
+        """Return the number for the next batch, or 0 if no batch should be created yet.
 
-        They wait in the mempool, where clients take turns, and not behind a long queue of decided batches.
+        Requests are better held in the mempool, which is fair to clients, than in a long queue of decided batches.
         """
         is_due = not self._host.guard.epoch_closed and self._mempool.is_batch_due(self._budget.room_in_flight())
         return self._tracks.free_number() if is_due else 0
@@ -167,20 +168,20 @@ class Dissemination:
 
     @property
     def has_own_undecided(self) -> bool:
-        """Return whether a batch of this replica waits for its decision."""
+        """Return whether any batch created by this replica is undecided."""
         return any(ref.origin == self._context.settings.own for ref in self._tracks.undecided)
 
     def order_empty(self) -> BatchRef | None:
-        """Broadcast a batch that only advances the time; return it, or None if it has no place now."""
+        """Broadcast and return an empty batch that advances the time; return None if no batch can be created now."""
         number = 0 if self._host.guard.epoch_closed else self._tracks.free_number()
         return self._make(number, [], 0) if number else None
 
     def order(self, command: AnyControl) -> bytes:
-        """Broadcast a command in a batch of its own; return its digest, or nothing if too many of them wait."""
+        """Broadcast a control command in its own batch; return the digest, or `b""` if the window is full."""
         number = self._tracks.free_number(is_control=True)
         if not number:
             return b""
-        # Members judge the end of an epoch by its own batch, even if the agreed time is later already.
+        # Members validate the end of an epoch against its batch's timestamp, even if the agreed time is already later.
         is_timed = isinstance(command, CommitChange) and command.change.not_before_ms > 0
         return self._make(number, [encode_control(command)], 1, control=True, is_timed=is_timed).digest
 
@@ -195,7 +196,7 @@ class Dissemination:
         is_timed: bool = False,
     ) -> BatchRef:
         settings, clocks = self._context.settings, self._readings
-        # Against the executed time, not that of an own batch in flight: this one may be decided before it.
+        # Compare with the executed time, not with a batch in flight: the new batch may be decided first.
         advances = clocks.time_ms > clocks.agreed_ms and settings.limits.clock_ms and not reads
         readings = clocks.highest if advances or is_timed else ()
         signer = (settings.domain, partial(self._sign, settings)) if settings.distrusts else None
@@ -221,7 +222,8 @@ class Dissemination:
         """Return whether a body would be stored: it is the first one of its number, or a commit or a vote needs it."""
         if self._tracks.takes(ref.epoch, ref.origin, ref.number):
             return not self._bodies.is_known(ref.digest)
-        # Its own turn must have come: a leader can have any digest fetched, under a false number that has a place.
+        # The real reference must be due: a leader could trigger a fetch of any digest by claiming a batch number within
+        # the window.
         request = self.requested.get(ref)
         is_due = request is not None and request.is_fetched and request.position <= self._commits.position + 1
         is_for_vote = is_due and ref not in self._commits.used
@@ -236,7 +238,7 @@ class Dissemination:
             self._store(body)
 
     def _store(self, body: BatchBody) -> None:
-        """Append a body to the log. The record is a barrier, so no message of the engine that uses it overtakes it."""
+        """Append a body to the log as a barrier, so that it is durable before the engine votes for it."""
         self._bodies.store(body, self._context.next_index)
         self._context.append_body(body.ref, (body.header, body.blob))
         if not self._bodies.is_committed(body.ref.digest):
@@ -244,10 +246,10 @@ class Dissemination:
         self.has_news = True
 
     def rewrite_old_bodies(self, needed: int) -> int:
-        """Append old bodies to the log again if only they keep it from being trimmed; return the first needed index.
+        """Rewrite old bodies that prevent log trimming, and return the lowest log index that is still needed.
 
-        Everything else is needed from index `needed` on. Without this, a batch behind a gap in its track could make the
-        log grow without bound.
+        `needed` is the lowest index needed for other records. Without rewriting, a batch after a gap in its track could
+        make the log grow without bound.
         """
         for named in self._tracks.further_versions:
             self._context.append(RecordKind.NAMED, named, barrier=True)
@@ -260,7 +262,7 @@ class Dissemination:
     # -- Inform the engine --------------------------------------------------------------------------
 
     def want(self, output: FetchBatches) -> None:
-        """Take note of batches that the engine needs for a vote."""
+        """Record the batches that the engine needs before it can vote."""
         settings = self._context.settings
         proposer = output.proposer if settings.distrusts and output.proposer != settings.own else None
         for ref in output.refs:
@@ -273,7 +275,10 @@ class Dissemination:
         self.has_news = True
 
     def _may_name(self, proposer: ReplicaIndex, ref: BatchRef) -> bool:
-        """Return whether to take note of a proposed batch. That is bounded for each proposer; the engine asks again."""
+        """Return whether a proposed batch is within the proposer's fetch budget.
+
+        If not, the engine asks again later.
+        """
         if ref in self._commits.used or self._bodies.holds(ref):
             return True
         if not self._tracks.is_in_range(ref.origin, ref.number):
@@ -284,7 +289,7 @@ class Dissemination:
         return is_first
 
     def inform_engine(self) -> None:
-        """Give the engine the batches that have opened, and those that it has requested."""
+        """Notify the engine of newly opened batches, and of requested batches that are now available."""
         self.has_news = False
         tracks, settled = self._tracks, list[BatchRef]()
         pending = tracks.open() if tracks.closed else []
@@ -299,12 +304,12 @@ class Dissemination:
             self._host.queue(BatchesAvailable(self._context.now, tuple(pending)))
         if settled:
             self._settle(settled)
-        # The last condition: a batch behind a gap waits for a decision, and must not keep an idle replica awake.
+        # Check `waiting` because a batch after a gap needs a decision first, and must not keep an idle replica awake.
         if self.requested or (tracks.closed and self._commits.waiting):
             self._arm()
 
     def _answer_requests(self) -> list[BatchRef]:
-        """Remove and return the requested batches for which the engine may vote now; fetch those whose turn it is."""
+        """Remove and return the requested batches that the engine may now vote for; fetch missing ones that are due."""
         answered: list[BatchRef] = []
         missing: dict[tuple[ReplicaIndex, ...], list[BatchRef]] = {}
         for ref, request in tuple(self.requested.items()):
@@ -354,7 +359,7 @@ class Dissemination:
             self._arm()
 
     def offer(self, output: ForwardBatches) -> None:
-        """Offer a member the batches that the engine forwards; it may have missed that some are void."""
+        """Offer forwarded batches to a member, and notify the engine of any that are already decided or void."""
         used = self._commits.used
         self._settle([ref for ref in output.refs if ref in used])
         refs = tuple(ref for ref in output.refs if ref not in used)
@@ -369,7 +374,7 @@ class Dissemination:
             self._context.emit(Send(sender, FetchBodies(digests)))
 
     def _on_fetch_bodies(self, sender: ReplicaIndex, message: FetchBodies) -> None:
-        """Send a peer the bodies that it requests, and offer a snapshot if some are discarded here."""
+        """Send a peer the bodies that it requests, and offer a snapshot if some are unavailable."""
         self._context.emit(*self._bodies.serve(sender, message.digests))
         if not all(map(self._bodies.is_known, message.digests)):
             # The missing ones may be discarded here because a snapshot contains their effect.
@@ -393,7 +398,7 @@ class Dissemination:
         self.has_news |= bool(self.requested or self._tracks.closed)
 
     def on_executed(self) -> None:
-        """Pass on the places of executed batches."""
+        """Release the window slots of executed batches."""
         self._tracks.on_executed()
         self.has_news |= bool(self.requested or self._tracks.closed)
 

@@ -1,9 +1,9 @@
-"""Replace a leader that is slow just within its engine's timeout.
+"""Detect and replace a slow leader that stays just within the engine's timeout.
 
 A Byzantine leader could delay every batch for nearly a whole timeout (Clement et al., "Aardvark", NSDI'09). As in Prime
 (Amir et al., TDSC'11), each member compares the time from the opening of a batch to its decision with its round trips
-to the others, which the leader cannot prolong. It suspects a leader that is late for long, and the engine replaces a
-leader that f + 1 members suspect. Engines whose leaders take turns judge them by themselves.
+to the others, which the leader cannot prolong. It suspects a leader that is persistently late, and the engine replaces
+a leader that f + 1 members suspect. Engines with rotating leaders do their own detection.
 """
 
 from collections.abc import Sequence
@@ -17,40 +17,40 @@ from bftkit.replication.replica.engine_io import EngineHost
 from bftkit.replication.replica.messages import OfferBodies, Probe
 
 PROMPT_MS = 100
-"""A decision within this time is never late, and costs no probe."""
+"""Decision latency, in milliseconds, that is always acceptable and triggers no probe."""
 
 ROUND_TRIPS = 6
-"""Round trips that it may take besides: for the body, a fetch, a proposal that is under way, and its own votes."""
+"""Round trips allowed in addition to `PROMPT_MS`: for the body, a fetch, a proposal in flight, and the votes."""
 
 PATIENCE_MS = 1_600
-"""Lateness after which a leader is suspected."""
+"""Accumulated lateness, in milliseconds, above which the leader is suspected."""
 
 PART = 16
-"""Lateness is forgiven at this part (1/16) of the time that passes."""
+"""Accumulated lateness decays by the elapsed time divided by this number."""
 
 MEMORY_MS = 60_000
-"""For how long a late track, and a slow leader, are remembered."""
+"""How long late tracks and replaced leaders are kept on record, in milliseconds."""
 
 
 class LeaderWatch:
-    """Measures how late the leader of one epoch is."""
+    """Measures the leader's decision latency during one epoch."""
 
     def __init__(self, context: ReplicaContext, host: EngineHost) -> None:
         self._context = context
         self._host = host
         self._opened: dict[tuple[ReplicaIndex, int], tuple[int, bool]] = {}
-        """For each open number: since when, and whether this member knows that the leader was sent its batch."""
+        """For each open batch: when it opened, and whether it is known to have been sent to the leader."""
         self._offered_until: dict[ReplicaIndex, int] = {}
-        """Until when the batches of each late track are offered to the leader at once."""
+        """For each late track, the time until which its batches are offered to the leader immediately."""
         self._round_trips_ms: dict[ReplicaIndex, int] = {}
         self._probed_at = self._judged_at = self._view_since = context.now - MEMORY_MS
         self._view = 0
         self._late_ms = 0.0
         self._replaced = self._replaced_at = 0
-        """How many leaders were replaced for being slow, and when the last one was."""
+        """Number of leaders that were replaced for being slow, and the time of the last replacement."""
 
     def on_opened(self, refs: Sequence[BatchRef]) -> None:
-        """Start the time of batches."""
+        """Start timing newly opened batches."""
         context, own = self._context, self._context.settings.own
         for ref in refs:
             # An origin may withhold its batches from the leader. So a leader is late only with those that it was sent.
@@ -60,12 +60,12 @@ class LeaderWatch:
                 context.emit(Send(leader, OfferBodies((ref,))))
 
     def forget(self, refs: Sequence[BatchRef]) -> None:
-        """Stop the time of batches whose decision this member has missed."""
+        """Stop timing batches whose decision this member missed."""
         for ref in refs:
             self._opened.pop((ref.origin, ref.number), None)
 
     def on_decided(self, refs: Sequence[BatchRef]) -> None:
-        """Judge the leader by a decision with these batches."""
+        """Add a decision's lateness to the total, and suspect the leader if the total exceeds the limit."""
         now = self._context.now
         if self._host.engine.view != self._view:
             self._enter_view()
@@ -100,12 +100,12 @@ class LeaderWatch:
         if len(self._round_trips_ms) < quorum.quorum:
             return float("inf")
         allowed_ms = PROMPT_MS + ROUND_TRIPS * sorted(self._round_trips_ms.values())[quorum.quorum - 1]
-        # One of f + 1 leaders is correct. If all of them were late, the measure is wrong: near members that answer
+        # One of f + 1 leaders is correct. If all of them were late, the estimate is wrong: nearby members that answer
         # probes and withhold their votes hide how far the others are.
         return allowed_ms << (self._replaced // quorum.weak if context.now < self._replaced_at + MEMORY_MS else 0)
 
     def on_probe(self, sender: ReplicaIndex, probe: Probe) -> None:
-        """Send a probe back, or note the round trip of an own one."""
+        """Echo a peer's probe, or record the round-trip time of a returned probe."""
         if probe.is_echo:
             self._round_trips_ms[sender] = max(0, self._context.now - probe.sent_ms)
         elif self._context.settings.has_vote:  # a learner may not send one

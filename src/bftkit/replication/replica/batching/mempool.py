@@ -1,8 +1,8 @@
 """The mempool: client requests, from their arrival until their batch is handed over for execution.
 
-Batch size adapts to the load. While few own batches are in flight, a new one is closed at once, however small; beyond
-that, requests are collected until a batch is full. It is full at the highest price of a batch, or when executing it
-would keep clients waiting for long (decision 0041). Clients take turns, so a faulty one cannot fill the mempool.
+Batch size adapts to the load. While this member has few batches in flight, it closes a new batch immediately, however
+small. Otherwise it collects requests until the batch reaches the maximum cost, or would take too long to execute
+(decision 0041). Clients are served round-robin, so a faulty client cannot fill the mempool.
 """
 
 import sys
@@ -18,24 +18,25 @@ from bftkit.replication.replica.inputs import Submission
 from bftkit.replication.replica.settings import ReplicaSettings
 
 _ARRAY_HEADER_BYTES = 5
-"""Longest msgpack header of the array of requests in a batch."""
+"""Maximum size of the msgpack array header that precedes the requests in a batch."""
 
 MIN_FULL_COMMANDS = 512
-"""However slow execution is, a batch has room for so many commands: each batch costs all members a message and a
-record."""
+"""Minimum command capacity of a batch, however slow execution is.
+
+Each batch costs every member a message and a log record.
+"""
 
 LONGEST_QUICK_TIMES = 8
-"""However many commands wait, a batch holds at most so many times those that are executed quickly: the callers of all
-members wait behind it."""
+"""Maximum batch size under load, as a multiple of `Executed.quick_commands`. A long batch delays every client."""
 
 MAX_REPEATS = 8
-"""Retransmissions of one request whose tokens are stored, to refuse each of them if the request is evicted."""
+"""Maximum number of retransmission tokens stored per request. Each token is refused if the request is evicted."""
 
 _is_read = attrgetter("is_read")
 
 
 class Mempool:
-    """Requests that are in no batch yet, and those in this member's batches in flight."""
+    """Holds unbatched requests, and the requests in this member's in-flight batches."""
 
     def __init__(self, settings: ReplicaSettings) -> None:
         self._settings = settings
@@ -43,21 +44,21 @@ class Mempool:
         self._known_keys: dict[bytes, tuple[int, ...]] = {}
         """Requests in progress by key, each with the tokens of its retransmissions."""
         self._in_flight: dict[bytes, tuple[BatchRef, list[Submission]]] = {}
-        """The own batches with their requests, by digest, oldest first."""
+        """This member's in-flight batches and their requests, by digest, oldest first."""
         self._bytes_in_flight = self._commands_in_flight = 0
         self._quick_commands = self._most_commands = sys.maxsize
         self._revoked: list[bytes] = []
         self.evicted: list[int] = []
-        """Tokens of requests that were evicted for those of others; the caller refuses them and empties this."""
+        """Tokens of evicted requests. The caller must refuse them and clear the list."""
 
     def has_room_for(self, client: bytes, key: bytes, size: int) -> bool:
-        """Return whether a request of this length would be admitted, or is in progress already."""
+        """Return whether a request of `size` bytes would be admitted or is already in progress."""
         if self._collecting.size + size <= self._settings.tuning.collect_bytes or key in self._known_keys:
             return True
         return not self._collecting.is_heaviest(client, size)
 
     def admit(self, submission: Submission) -> Reason | None:
-        """Add a request; return the reason if it is rejected. Retransmissions of one in progress are accepted."""
+        """Add a request and return None, or return the reason for refusing it. Retransmissions are always accepted."""
         # Retransmissions come before the limits: the request is in the mempool already, so another copy needs no room.
         repeats = self._known_keys.get(submission.key)
         if repeats is not None:
@@ -76,7 +77,7 @@ class Mempool:
         return None
 
     def _length_problem(self, submission: Submission) -> Reason:
-        """Return why no batch can hold a request."""
+        """Return the refusal reason for a request that is too large for a batch."""
         limits, size = self._settings.limits, len(submission.data) + _ARRAY_HEADER_BYTES
         return Reason.too_long("a batch of this request alone", size, limits, "max_batch_bytes")
 
@@ -86,13 +87,13 @@ class Mempool:
         return size <= max_bytes and price_us(requests, commands, size) <= full_us(max_bytes)
 
     def adapt_to_execution(self, quick_commands: int | None) -> None:
-        """Limit the next batches to the commands that are executed in a short time; None if that is unknown."""
+        """Adapt the batch size limits to the measured execution speed; see `Executed.quick_commands`."""
         quick = sys.maxsize if quick_commands is None else quick_commands
         self._quick_commands = max(MIN_FULL_COMMANDS, quick)
         self._most_commands = max(MIN_FULL_COMMANDS, LONGEST_QUICK_TIMES * quick)
 
     def is_batch_due(self, most_bytes: int) -> bool:
-        """Return whether the waiting requests should make a batch, where those in flight may have `most_bytes`."""
+        """Return whether to close a batch now, given a limit of `most_bytes` for all batches in flight."""
         waiting, in_flight = self._collecting, len(self._in_flight)
         if in_flight and self._bytes_in_flight + len(waiting.first().data) > most_bytes:
             return False
@@ -104,16 +105,16 @@ class Mempool:
         )
 
     def _share(self) -> int:
-        """Return the commands that a batch should have even if they are not executed quickly."""
-        # Over long links, batches must grow with the load, so that about one waits behind those in flight.
+        """Return the number of commands per batch that the current load requires, even if execution is slow."""
+        # On high-latency links, batches must grow with the load, so that about one batch queues behind those in flight.
         load = self._collecting.commands + self._commands_in_flight
         return min(load // (self._settings.limits.open_batches + 1), self._most_commands)
 
     def close_batch(self, most_bytes: int, make: Callable[[list[bytes], int, bool], BatchRef]) -> None:
-        """Have `make` build a batch from the next requests, their number of commands, and whether they are reads.
+        """Dequeue the next requests and build a batch by calling `make(requests, command_count, are_reads)`.
 
-        Of the requests that would fit, those of the first one's kind are taken: reads, or all others.
-        If the next request alone is longer than `most_bytes`, the batch is empty: its position earns the room for it.
+        A batch contains either only reads or no reads, depending on its first request. If that request alone exceeds
+        `most_bytes`, the batch is empty; deciding the empty batch adds to the log budget until the request fits.
         """
         waiting, room, share = self._collecting, most_bytes - self._bytes_in_flight, self._share()
         chosen: list[Submission] = []
@@ -140,17 +141,18 @@ class Mempool:
         self._commands_in_flight += count
 
     def on_executing(self, refs: Sequence[BatchRef]) -> None:
-        """Forget the requests of batches that are certain to be executed. A repetition then gets into another batch."""
+        """Stop tracking the requests in batches that are being executed. Later retransmissions are batched again."""
         for ref in refs:
             if ref.digest in self._in_flight:
                 for submission in self._land(ref):
                     del self._known_keys[submission.key]
 
     def take_back(self, is_lost: Callable[[BatchRef], bool]) -> None:
-        """Let the requests of own batches that will not be executed here wait again, before all others."""
+        """Requeue, at the front, the requests from in-flight batches for which `is_lost` returns True."""
         for ref in [ref for ref, _ in self._in_flight.values() if is_lost(ref)]:
             for submission in self._land(ref):
-                # Without its tokens it is never refused: it may have been executed, below a snapshot.
+                # Drop the tokens so that the request is never refused: an installed snapshot may already include its
+                # effect.
                 self._known_keys[submission.key] = ()
                 self._collecting.put_back(replace(submission, token=0))
 
@@ -160,13 +162,13 @@ class Mempool:
         return self._in_flight.pop(ref.digest)[1]
 
     def drain(self) -> list[int]:
-        """Remove the requests that are in no batch yet; return their tokens."""
+        """Remove all unbatched requests and return their tokens."""
         waiting = [token for submission in self._collecting for token in self._forget_request(submission)]
         self._collecting.clear()
         return waiting
 
     def _forget_request(self, submission: Submission) -> tuple[int, ...]:
-        """Forget a request that is in no batch; return its tokens."""
+        """Stop tracking an unbatched request and return its tokens."""
         return submission.token, *self._known_keys.pop(submission.key)
 
     def enter(self, settings: ReplicaSettings) -> None:
@@ -189,12 +191,12 @@ class Mempool:
 
     @property
     def in_flight(self) -> int:
-        """Return the number of own batches in flight that were made since the start."""
+        """Return the number of in-flight batches that this member has created since it started."""
         return len(self._in_flight)
 
     @property
     def waiting_bytes(self) -> int:
-        """Return the length of the requests that are not in a batch yet."""
+        """Return the total size of the unbatched requests, in bytes."""
         return self._collecting.size
 
     @property
@@ -204,7 +206,7 @@ class Mempool:
 
     @property
     def batched_requests(self) -> int:
-        """Return the number of requests in the own batches in flight."""
+        """Return the number of requests in this member's in-flight batches."""
         return sum(len(requests) for _, requests in self._in_flight.values())
 
     @property
@@ -219,5 +221,5 @@ class Mempool:
 
     @property
     def known_commands(self) -> int:
-        """Return the number of commands in progress: those that wait, and those in the own batches in flight."""
+        """Return the number of commands that are queued or in this member's in-flight batches."""
         return self._collecting.commands + self._commands_in_flight

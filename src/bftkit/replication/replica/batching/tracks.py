@@ -1,17 +1,17 @@
-"""The rules by which members share the group's work. A *track* is the batches of one origin in one epoch.
+"""Flow control that shares capacity fairly between members. A *track* is one origin's batches in one epoch.
 
 No batch costs more than a full one (`bftkit.core.batch.FULL_US`), each number takes effect once (`UsedNumbers`), and
-every track has the same few places, W = `Limits.open_batches`. A batch takes a place when it opens, and frees it when
-it is executed. So under load all busy tracks advance at the same rate, and a track that is alone gets everything. A
+every track has a window of W = `Limits.open_batches` slots. A batch occupies a slot when it opens, and frees it when it
+is executed. So under load all busy tracks advance at the same rate, and a single busy track gets the full capacity. A
 Byzantine origin can do no more than a member with busy clients, and no member has to be caught or punished.
 
-* **Take.** The first version of a number that arrives is stored, from any sender, up to `STORED_WINDOWS` × W ahead.
-* **Open.** The engine gets a batch, to propose it or to vote for it, only while its track has a place for it.
-* **Name.** Each proposer may have one further version of an open number fetched. It is for votes alone. So a
-  proposer has a budget of W × `max_batch_bytes` for each origin. Its use is logged, and survives a restart.
-* **Make.** An origin gives its next batch the lowest free number, if that has a place.
+* **Take.** The first version of each batch number is stored, from any sender, up to `STORED_WINDOWS` × W ahead.
+* **Open.** The engine may propose or vote for a batch only when its track has a free slot.
+* **Name.** Each proposer may trigger the fetch of one alternative version of an open number, for voting only. A
+  proposer thus has a budget of W × `max_batch_bytes` per origin. Its use is logged and survives a restart.
+* **Make.** An origin gives its next batch the lowest unused number, if that number is within the window.
 
-Where members trust each other, every batch is open. Decision 0068 has the reasons.
+If members trust each other, every batch is open. See decision 0068 for the rationale.
 """
 
 from collections import defaultdict, deque
@@ -25,18 +25,20 @@ from bftkit.replication.replica.context import ReplicaContext
 from bftkit.replication.replica.sync.commit_log import CommitLog
 
 STORED_WINDOWS = 4
-"""Windows of W numbers that are stored: this replica may learn of decisions later than the origin."""
+"""Number of windows ahead for which batches are stored, since this replica may learn of decisions after the origin."""
 
 HOLD_MS = 400
-"""Time after its decision at which a batch frees its place here even if it is not executed. Without it, a slow
-application would keep this replica from voting until it suspects the leader."""
+"""Milliseconds after which a decided batch releases its window slot even if it has not been executed.
+
+Without this limit, a slow application would block this replica's votes until it suspected the leader.
+"""
 
 _Slot = tuple[ReplicaIndex, int]
-"""An origin and a number."""
+"""A batch's origin and sequence number."""
 
 
 class Tracks:
-    """The undecided batches that are here, and the places that decided ones still take."""
+    """The stored undecided batches, and the window slots that decided batches still occupy."""
 
     def __init__(self, context: ReplicaContext, commits: CommitLog) -> None:
         self._context = context
@@ -44,14 +46,14 @@ class Tracks:
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
-        """Forget all batches: they end with their epoch."""
+        """Discard all batches, which are valid only within their epoch."""
         self._window = self._context.settings.limits.open_batches
         self._versions: dict[_Slot, list[BatchRef]] = {}
-        """The batches here for each unused number. Only the first one is proposed and watched."""
+        """The stored versions of each unused batch number. Only the first version is proposed and timed."""
         self.closed: dict[_Slot, BatchRef] = {}
-        """First versions that the engine has not got."""
+        """First versions of batches that have not been offered to the engine yet."""
         self._named: dict[_Slot, dict[ReplicaIndex, BatchRef]] = {}
-        """The missing version that each proposer has named."""
+        """For each batch number, the missing version that each proposer has referenced."""
         self._places: deque[tuple[int, ReplicaIndex, int]] = deque()
         """Position, origin and time of the decision for each batch that is not executed."""
         self._unexecuted = defaultdict[ReplicaIndex, int](int)
@@ -59,16 +61,16 @@ class Tracks:
     # -- take -----------------------------------------------------------------------------------------------------
 
     def is_in_range(self, origin: ReplicaIndex, number: int) -> bool:
-        """Return whether a number is not too far ahead to be stored."""
+        """Return whether a batch number is close enough to the origin's window for the batch to be stored."""
         return number <= self._commits.used.low[origin] + STORED_WINDOWS * self._window
 
     def takes(self, epoch: int, origin: ReplicaIndex, number: int) -> bool:
-        """Return whether a batch would be the first version of its number here."""
+        """Return whether a batch would be stored as the first version of its number."""
         is_new = epoch == self._context.settings.epoch and (origin, number) not in self._versions
         return is_new and not self._commits.used.is_used(origin, number) and self.is_in_range(origin, number)
 
     def add(self, ref: BatchRef) -> None:
-        """Add a batch with an unused number, whose body is here."""
+        """Add a locally stored batch whose number is unused."""
         versions = self._versions.setdefault((ref.origin, ref.number), [])
         if not versions:
             self.closed[ref.origin, ref.number] = ref
@@ -77,7 +79,7 @@ class Tracks:
     # -- open -----------------------------------------------------------------------------------------------------
 
     def has_place(self, ref: BatchRef) -> bool:
-        """Return whether the track of a batch has a place for it."""
+        """Return whether the batch's track has a free window slot for it."""
         if not self._context.settings.distrusts:
             return True
         free = self._commits.used.low[ref.origin] + self._window - ref.number
@@ -88,7 +90,7 @@ class Tracks:
         return free >= sum(origin == ref.origin for _, origin, _ in recent)
 
     def open(self) -> list[BatchRef]:
-        """Return the closed batches that have a place now, in the order of their numbers; they stay open."""
+        """Open and return the batches that now fit in their track's window, sorted by number."""
         opened = sorted(filter(self.has_place, self.closed.values()), key=attrgetter("number"))
         for ref in opened:
             del self.closed[ref.origin, ref.number]
@@ -102,7 +104,7 @@ class Tracks:
     # -- name -----------------------------------------------------------------------------------------------------
 
     def may_name(self, proposer: ReplicaIndex, ref: BatchRef) -> bool:
-        """Return whether a missing batch is the first one that a proposer names for its number."""
+        """Record a proposer's reference to a missing batch; return False if it already referenced another version."""
         return self._named.setdefault((ref.origin, ref.number), {}).setdefault(proposer, ref) == ref
 
     @property
@@ -116,7 +118,7 @@ class Tracks:
     # -- make -----------------------------------------------------------------------------------------------------
 
     def free_number(self, *, is_control: bool = False) -> int:
-        """Return the number for this member's next batch; 0 if it has no place. Operators' commands have a reserve."""
+        """Return this member's next batch number, or 0 if its window is full. Control commands have reserved slots."""
         own, used = self._context.settings.own, self._commits.used
         last = used.low[own] + self._window + (self._window if is_control else -self._unexecuted[own])
         for number in range(used.low[own] + 1, last + 1):
@@ -127,7 +129,7 @@ class Tracks:
     # -- follow the log -------------------------------------------------------------------------------------------
 
     def on_decided(self, position: int, refs: Iterable[BatchRef]) -> list[BatchRef]:
-        """Let decided batches keep their places; return the other versions of their numbers, which are void now."""
+        """Record decided batches, which keep their slots until executed; return their now void alternative versions."""
         void: list[BatchRef] = []
         for ref in refs:
             self._places.append((position, ref.origin, self._context.now))
@@ -138,7 +140,7 @@ class Tracks:
         return void
 
     def on_executed(self) -> None:
-        """Free the places of executed batches."""
+        """Release the window slots of executed batches."""
         while self._places and self._places[0][0] <= self._commits.executed:
             self._unexecuted[self._places.popleft()[1]] -= 1
 
@@ -160,5 +162,5 @@ class Tracks:
 
     @property
     def undecided(self) -> tuple[BatchRef, ...]:
-        """Return all undecided batches that are here."""
+        """Return all locally stored undecided batches."""
         return tuple(ref for versions in self._versions.values() for ref in versions)

@@ -1,4 +1,4 @@
-"""The numbers of batches that decisions have used: a function of the log, and a part of every checkpoint.
+"""Track which batch numbers have been decided. The set is derived from the log and included in every checkpoint.
 
 The first decided reference with a number uses it, and every later one is void. Safety rests on this rule alone; those
 in `bftkit.replication.replica.batching.tracks` only delay batches.
@@ -24,22 +24,22 @@ class UsedNumbers:
     __slots__ = ("_above", "low")
 
     def __init__(self, encoded: bytes = b"") -> None:
-        """`encoded` is from `encode`, by way of a certified checkpoint."""
+        """Restore the set from the output of `encode`, as stored in a certified checkpoint."""
         low, above = _decoder.decode(encoded) if encoded else ([], [])
         self.low: defaultdict[ReplicaIndex, int] = defaultdict(int, low)
-        """For each origin, the number up to which all are used."""
+        """The low watermark of each origin: every batch number up to it is used."""
         self._above = set(above)
-        """Origin and number of the other used ones."""
+        """The used (origin, number) pairs above the low watermarks."""
 
     def __contains__(self, ref: BatchRef) -> bool:
         return self.is_used(ref.origin, ref.number)
 
     def is_used(self, origin: ReplicaIndex, number: int) -> bool:
-        """Return whether a number of an origin is used."""
+        """Return whether a batch with this origin and number has been decided."""
         return number <= self.low[origin] or (origin, number) in self._above
 
     def use(self, ref: BatchRef) -> bool:
-        """Use the number of a decided reference; return False if the reference is void."""
+        """Mark a decided batch's number as used; return False if it was already used, which voids the batch."""
         origin, above, low = ref.origin, self._above, self.low[ref.origin]
         if ref.number <= low or (origin, ref.number) in above:
             return False
@@ -51,5 +51,5 @@ class UsedNumbers:
         return True
 
     def encode(self) -> bytes:
-        """Return the same bytes at every replica that has the same log."""
+        """Return a canonical encoding, which is identical on all replicas with the same log."""
         return canonical((sorted(track for track in self.low.items() if track[1]), sorted(self._above)))

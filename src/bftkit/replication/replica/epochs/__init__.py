@@ -1,1 +1,4 @@
-"""Ends an epoch of the group and starts the next one, with another engine or other members."""
+"""Reconfiguration: end an epoch and start the next with a different engine or membership.
+
+Start with `transition.py`, which describes the phases.
+"""

@@ -1,12 +1,12 @@
-"""The one place at which a replica decides whether it still trusts its epoch (decision 0099).
+"""Hold back commits and read indices unless the replica can still trust its epoch (decision 0099).
 
 Every commit, from the engine or from a peer, and every read index of the engine passes this gate:
 
-* A commit with the proof of a quorum passes.
-* The word of one member, which suffices in a crash-tolerant epoch, passes under a lease. Without a lease it waits.
-* Once the handoff is known and `needs_certified_log`, only the positions that lead to its commit hash pass.
+* A commit with a quorum certificate always passes.
+* A commit attested by a single member, which suffices in a crash-tolerant epoch, passes only under a lease.
+* Once the handoff is known and `needs_certified_log` holds, only the commits that lead to its commit hash pass.
 
-So a false commit is neither logged nor executed. The engine votes and appends as always, up to a limit.
+A forged commit is therefore neither logged nor executed. The engine keeps voting and appending, up to a limit.
 """
 
 from collections import deque
@@ -31,18 +31,21 @@ from bftkit.replication.replica.sync.commit_log import CommitLog
 from bftkit.replication.replica.sync.timers import arm_progress
 
 MAX_UNEXECUTED = 256
-"""Commits that may wait for execution before the replica neither requests nor accepts more from peers."""
+"""Maximum number of unexecuted commits. At this limit the replica stops requesting and accepting commits from peers."""
 
 UNCONFIRMED_RECORDS = 1_024
-"""Log records after which the engine gets no message of a peer without a lease. A crash-tolerant engine trusts its
-leader, so a Byzantine member could otherwise fill the memory and the disk of a member that has missed the handoff."""
+"""Number of records that may be logged without a lease before peer messages for the engine are dropped.
+
+A crash-tolerant engine trusts its leader, so a Byzantine member could otherwise fill the memory and the disk of a
+member that has missed the handoff.
+"""
 
 NO_LEASE = "it waits for a quorum of the members to confirm its epoch"
 
 
 @dataclass(eq=False)
 class CommitGate:
-    """Passes commits to `Decisions`, or holds them."""
+    """Passes commits to `Decisions` while the epoch is trusted, and holds them back otherwise."""
 
     _context: ReplicaContext
     _host: EngineHost
@@ -55,18 +58,18 @@ class CommitGate:
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
-        """Drop all that was held in the last epoch."""
+        """Drop the commits and the read index held in the previous epoch."""
         self._held: deque[CommitEntry] = deque()
-        """Commits of the engine. `record_limit` bounds them."""
+        """Engine commits that are held back, bounded by `record_limit`."""
         self._fetched: tuple[CommitEntry, ...] = ()
-        """The last commits from a peer."""
+        """The commits most recently fetched from a peer."""
         self._read_index: ReadIndexReady | None = None
         self.certified: CertifiedLog | None = None
-        """The rest of the epoch, if only the handoff proves it."""
+        """The epoch's remaining commits, if they must be verified against the handoff; otherwise None."""
         self.newest: EpochConfig = self._context.settings.genesis.config
         """The newest known epoch."""
         self.record_limit: int = self._context.next_index + UNCONFIRMED_RECORDS
-        """Log index from which on a message for the engine needs `extend_record_limit`."""
+        """Log index at which delivering another message to the engine requires `extend_record_limit`."""
         self.is_holding: bool = False
         """Whether each step must call `release`."""
 
@@ -78,13 +81,13 @@ class CommitGate:
         return NO_LEASE if self.is_holding else ""
 
     def on_transitions(self, later: Sequence[EpochTransition]) -> None:
-        """Take the verified transitions after this epoch; there is at least one."""
+        """Handle a non-empty sequence of verified transitions that follow the current epoch."""
         self.newest = later[-1].config
         if self.certified is None and needs_certified_log(self._context.settings.genesis.config, later):
             self.certified, self.is_holding = CertifiedLog(self._commits, later[0].start), True
 
     def extend_record_limit(self, sender: ReplicaIndex) -> bool:
-        """Allow further records if the epoch is still trusted; return whether the engine may get a message."""
+        """Raise `record_limit` if the epoch is still trusted; return whether the sender's message may be delivered."""
         is_trusted = self.certified is None and self._confirmations.has_lease()
         if is_trusted:
             self.record_limit = self._context.next_index + UNCONFIRMED_RECORDS
@@ -102,14 +105,14 @@ class CommitGate:
                 arm_progress(self._context)
 
     def on_read_index(self, output: ReadIndexReady) -> None:
-        """Handle a read index of the engine. Only the newest is held, because readers repeat their request."""
+        """Emit or hold a read index from the engine. Only the newest is held, because readers retry."""
         if self.is_holding or not self._confirmations.has_lease():
             self._read_index, self.is_holding = output, True
         else:
             self._context.emit(output)
 
     def on_fetched(self, message: Commits) -> bool:
-        """Handle commits from a peer, whose proofs are verified; return whether they were of use."""
+        """Handle verified commits from a peer, and return whether they advanced the catch-up."""
         before = self._commits.position
         is_page = self.certified is not None and self.certified.add(message.parent, message.entries)
         if any(entry.position == before + 1 for entry in message.entries):
@@ -119,7 +122,7 @@ class CommitGate:
         return is_page or self._commits.position > before
 
     def release(self) -> None:
-        """Pass on what the lease or the handoff allows now."""
+        """Release the held commits and read index, as far as the lease or the handoff allows."""
         commits, certified = self._commits, self.certified
         if certified is not None:
             for entries in (self._held, self._fetched):
@@ -154,7 +157,7 @@ class CommitGate:
 
     @property
     def is_contradicted(self) -> bool:
-        """Return whether the log contradicts the handoff: it has other positions, or the epoch ends elsewhere."""
+        """Return whether the log contradicts the handoff: its commits differ, or the epoch ends elsewhere."""
         if self.certified is None:
             return False
         end = self.certified.end.position

@@ -18,7 +18,7 @@ from bftkit.replication.replica.sync.serving import SyncServer
 from bftkit.replication.replica.time.readings import ReadClock, SignBytes
 
 LEASE_TIMER = "replica/lease"
-"""Causes a step, in which a replica that still waits for a lease repeats its request."""
+"""Timer that wakes a replica without a lease, so that it repeats its request."""
 
 _NEVER = 2**62
 
@@ -34,10 +34,13 @@ class Confirmations:
     renew_at: int = _NEVER
     """Time from which new work should call `renew`."""
     is_needed: bool = False
-    """Whether this replica follows less than a quorum. In a group of three, it is a quorum with any one peer."""
+    """Whether this replica needs a lease, because it accepts commits from less than a quorum.
+
+    A member of a group of three needs no lease: it forms a quorum with any one peer.
+    """
 
     def start(self, sign: SignBytes, read_clock: ReadClock, secret: bytes) -> None:
-        """Take the key and the wall clock of this replica, and the secret for its nonces."""
+        """Set the signing function, the wall clock, and the secret from which nonces are derived."""
         self._sign = sign
         self._lease = EpochLease(secret, read_clock, self._context.settings.tuning.lease_ms)
         self.enter_epoch()
@@ -55,7 +58,7 @@ class Confirmations:
         self._for_observers, self._for_clients = ConfirmationRelay[Any](), ConfirmationRelay[Any]()
 
     def has_lease(self) -> bool:
-        """Return whether the replica may act on the word of one member now; request a lease if it is due."""
+        """Return whether the replica may currently trust a single member; renew the lease if it is due."""
         if not self.is_needed:
             return True
         is_valid = self._lease.is_valid(self._context.now)
@@ -66,7 +69,7 @@ class Confirmations:
         return is_valid
 
     def renew(self) -> None:
-        """Send a nonce, unless one was just sent. After a request without a quorum, ask the peers to relay it."""
+        """Request a lease, unless a request was just sent. If the last request got no quorum, ask peers to relay it."""
         context = self._context
         if context.now >= self._retry_at:
             context.emit(Broadcast(ConfirmEpoch(self._lease.nonce(context.now), self._is_unanswered), early=True))
@@ -86,13 +89,16 @@ class Confirmations:
 
     @property
     def may_confirm(self) -> bool:
-        """Return whether this is a member that knows its epoch: a rolled back disk could lack a transition."""
+        """Return whether this member may confirm its epoch.
+
+        It must first rule out a rollback that lost a transition.
+        """
         return self._context.settings.has_vote and not self._incarnations.awaits_marks
 
     def confirm(self, nonce: bytes) -> EpochConfirmation:
         """Return this member's signed confirmation.
 
-        A member confirms until it *enters* the next epoch, also after it has signed the handoff. Otherwise a member
+        A member confirms until it *enters* the next epoch, even after it has signed the handoff. Otherwise a member
         whose signature the handoff still needs could get neither a lease nor the transition.
         """
         settings = self._context.settings

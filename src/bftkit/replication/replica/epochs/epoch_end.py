@@ -21,7 +21,7 @@ from bftkit.replication.replica.sync.serving import SyncServer
 
 @dataclass(eq=False)
 class EpochEnd:
-    """Where this epoch ends, and because of which request."""
+    """Tracks the position at which the current epoch ends, and the request that ends it."""
 
     _context: ReplicaContext
     _host: EngineHost
@@ -35,15 +35,15 @@ class EpochEnd:
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
-        """Forget the end of the last epoch."""
+        """Reset the state for a new epoch."""
         self.position: int | None = None
         """Last position of this epoch; None until the log contains its end."""
         self.request: ChangeRequest | None = None
-        """The change that ended this epoch; None until then."""
+        """The request that ended this epoch; None while the epoch is open."""
 
     @property
     def takes_commits(self) -> bool:
-        """Return whether further positions of this epoch count."""
+        """Return whether the epoch still accepts commits."""
         return self.position is None
 
     def resume(self) -> None:
@@ -52,7 +52,7 @@ class EpochEnd:
             self._readiness.begin_change()
 
     def follow(self, refs: Sequence[BatchRef]) -> None:
-        """Apply the reconfiguration commands of the next position to execute; end the epoch where one of them does.
+        """Apply the control commands in the next position to execute, and end the epoch if a command requires it.
 
         Every replica applies them at the same height, so all of them end the epoch at the same batch.
         """
@@ -69,9 +69,9 @@ class EpochEnd:
                 self._readiness.begin_change()
 
     def lies_within(self, refs: Sequence[BatchRef]) -> bool:
-        """Return whether the epoch ends within these first batches of the next position to execute.
+        """Return whether the epoch ends within `refs`, a prefix of the batches in the next position to execute.
 
-        The batches behind the end are then not needed, and members in the next epoch may have discarded them already.
+        The batches after the end are then not needed, and members in the next epoch may have discarded them already.
         """
         if self._commits.next_position <= self._context.settings.start:
             return False
@@ -89,7 +89,7 @@ class EpochEnd:
         self._bodies.forget_commits(self._commits.skip_to_checkpoint(checkpoint))
 
     def _end(self, position: int, height: int, change: OpenChange | None) -> None:
-        """End the epoch with a height; batches that the engine committed behind it have no effect."""
+        """End the epoch at `height`. Batches that the engine committed after that height have no effect."""
         if change is None:
             raise ValueError("an epoch ends only because of a change")
         settings = self._context.settings

@@ -1,4 +1,4 @@
-"""Replicas that are in another epoch than their peers: exchange epoch transitions, or skip to a later epoch."""
+"""Synchronize replicas that are in different epochs, by exchanging transitions or skipping to a later epoch."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -21,7 +21,7 @@ from bftkit.replication.replica.sync.peers import Peers
 from bftkit.replication.replica.sync.state_transfer import StateTransfer
 
 STUCK_AFTER_GRACES = 20
-"""Periods of `sync_grace_ms` without execution after an offer, until the peers that are silent count as down."""
+"""Number of `sync_grace_ms` periods without progress after a snapshot offer before silent peers are considered down."""
 
 
 @dataclass(eq=False)
@@ -39,21 +39,21 @@ class EpochSync:
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
-        """Forget what the peers have offered in the last epoch."""
+        """Discard the offers received in the previous epoch."""
         replicas = len(self._context.settings.membership.replicas)
         self._oldest_snapshots = [0] * replicas
-        """For each peer that no longer has what is missing here: the later epoch of its oldest snapshot; else 0."""
+        """The epoch of each peer's oldest snapshot if the peer has trimmed the commits that are needed; otherwise 0."""
         self._offered_at = (-1, 0)
-        """The executed position at the last such offer, and the time of the first offer at that position."""
+        """The executed position at the latest snapshot offer, and the time of the first offer at that position."""
         self._notified_at: list[int | None] = [None] * replicas
-        """Time of the last message to each peer about the difference between its epoch and this one."""
+        """Time at which each peer was last notified of an epoch mismatch."""
 
     def handlers(self) -> dict[type, Callable[[ReplicaIndex, Any], None]]:
         """Return the handler of each message of this module, by message type."""
         return {EpochTransitions: self._on_transitions, SnapshotAvailable: self._on_snapshot_available}
 
     def on_other_epoch(self, sender: ReplicaIndex, epoch: int) -> None:
-        """Send a replica in an earlier epoch the transitions that it missed; ask one in a later epoch for ours."""
+        """Send the missed transitions to a peer in an earlier epoch, or request them from a peer in a later epoch."""
         context, notified_at = self._context, self._notified_at[sender]
         if notified_at is not None and context.now - notified_at < context.settings.tuning.sync_grace_ms:
             return
@@ -90,14 +90,17 @@ class EpochSync:
             self._state_transfer.on_snapshot_available(sender, message)
 
     def _is_member(self, peer: ReplicaIndex) -> bool:
-        """Return whether a peer has a vote in this epoch or the newest one: promoted learners may be all that is up."""
+        """Return whether a peer votes in the current or the newest epoch.
+
+        Promoted learners may be the only live peers.
+        """
         settings, known = self._context.settings, self._next_epoch.known
         return settings.membership.has_vote(peer) or (bool(known) and peer in retained_peers(settings, known[-1]))
 
     def _on_snapshot_of_later_epoch(
         self, sender: ReplicaIndex, position: int, later: tuple[EpochTransition, ...]
     ) -> None:
-        """Skip to a later epoch once enough members offer no older snapshot: no peer can serve the missing commits."""
+        """Skip to a later epoch once enough snapshot offers show that no peer can serve the missing commits."""
         if self._state_transfer.is_useful(position):
             self._oldest_snapshots[sender] = later[-1].config.epoch
             context, executed = self._context, self._commits.executed

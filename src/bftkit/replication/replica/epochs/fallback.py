@@ -47,10 +47,10 @@ class EpochFallback:
 
     def __post_init__(self) -> None:
         self.has_signed: bool = False
-        """Whether this replica has signed that the epoch ends where it began."""
+        """Whether this replica has voted to abandon the epoch."""
 
     def enter_epoch(self) -> None:
-        """Watch the next epoch from its start."""
+        """Reset the state for a new epoch."""
         self.has_signed = False
 
     def genesis(self) -> Genesis | None:
@@ -71,14 +71,14 @@ class EpochFallback:
         return EpochTransition(request, genesis.start, genesis.parent, certificate, fell_back=True)
 
     def on_timer(self) -> None:
-        """Broadcast that this replica sees no progress, and take the next of the three steps when it is due."""
+        """Report a stalled epoch to the peers, and pause voting or vote to abandon the epoch when that is due."""
         config, genesis = self._context.settings.genesis.config, self.genesis()
         if config.fallback is None or genesis is None:
             self._stall.reset()  # the epoch has commits
             return
         if self.has_signed:
             self._host.broadcast_signed(TransitionVote(genesis.digest()))
-            # This replica will not vote again in this epoch, so it counts as paused for good.
+            # This replica will not vote again in this epoch, so it counts as permanently paused.
             self._context.emit(Broadcast(NoProgress(voting_paused=True)))
             return
         stall, now = self._stall, self._context.now
@@ -93,15 +93,15 @@ class EpochFallback:
             self._sign(genesis)
 
     def _may_sign(self) -> bool:
-        """Return whether no vote of this member can have helped to commit anything in this epoch."""
+        """Return whether this member may abandon the epoch, which requires that it has cast no deciding vote."""
         return not self._host.guard.epoch_closed and not self._host.engine.status().has_voted
 
     def on_no_progress(self, sender: ReplicaIndex, message: NoProgress) -> None:
-        """Count a member that sees no progress, and whether it has paused its engine."""
+        """Record a member's stall report, including whether it has paused its engine."""
         self._stall.on_no_progress(sender, self._context.now, voting_paused=message.voting_paused)
 
     def join(self, votes: VoteTally) -> None:
-        """Sign the end of the epoch without a pause if so many have signed it that one of them is honest.
+        """Vote to abandon the epoch without pausing first, once the signers must include an honest member.
 
         That member will not vote in this epoch again, so waiting for the engine is pointless.
         """
@@ -112,14 +112,14 @@ class EpochFallback:
             self._sign(genesis)
 
     def _sign(self, genesis: Genesis) -> None:
-        """Sign that this epoch ends where it began; from now on this replica signs nothing else in it."""
+        """Vote to abandon the epoch as empty. The replica signs nothing else in this epoch afterwards."""
         self.has_signed = True
         self._stall.reset()
         epoch, engine = self._context.settings.epoch, genesis.config.engine
         reason = f"epoch {epoch} commits nothing: this replica votes to continue with {engine}"
         self._context.emit(ChangeReport(reason))
-        # Before the signature: the guard now refuses every vote of the engine, so this member cannot help to commit a
-        # batch in an epoch that it has signed as empty.
+        # Close the epoch before signing. The guard then refuses every vote of the engine, so this member cannot help to
+        # commit a batch in an epoch that it has signed as empty.
         self._host.close_epoch()
         self._host.broadcast_signed(TransitionVote(genesis.digest()))
         arm_epoch_timer(self._context)

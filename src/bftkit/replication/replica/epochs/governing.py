@@ -1,7 +1,7 @@
-"""Have the log order what the application needs: the change that it has requested, and evidence (decision 0076).
+"""Submit application-requested reconfigurations and evidence of misbehaviour to the log (decision 0076).
 
-A member signs a change only if its own executed state requests it. The signatures of a quorum take the place of the
-operators', and from there on the reconfiguration is the usual one.
+A member signs a reconfiguration only if its own executed state requests it. A quorum of these signatures replaces the
+operators' authorization; the reconfiguration then proceeds as usual.
 """
 
 from dataclasses import dataclass
@@ -20,12 +20,12 @@ from bftkit.replication.replica.messages import ChangeVote
 from bftkit.replication.replica.sync.commit_log import CommitLog
 
 GOVERNING_TIMER = "replica/governing"
-"""Runs while the application's change or evidence is not executed."""
+"""Timer that retries a requested reconfiguration or an evidence report until it is executed."""
 
 
 @dataclass(eq=False)
 class Governing:
-    """The votes for the application's change, and the evidence that this member has found."""
+    """Collects votes for an application-requested reconfiguration, and reports evidence of misbehaviour."""
 
     _context: ReplicaContext
     _host: EngineHost
@@ -36,30 +36,33 @@ class Governing:
 
     def __post_init__(self) -> None:
         self.agenda: Agenda | None = None
-        """That of the executed state; None if the application neither governs nor takes evidence."""
+        """The agenda of the executed state; None if the application neither governs nor accepts evidence."""
         self._forget()
 
     def _forget(self) -> None:
         self._votes: dict[ReplicaIndex, ChangeVote] = {}
         """Newest vote of each member."""
         self._proposal = b""
-        """Digest of the own batch for the change. Another origin might withhold its batch from the leader."""
+        """Digest of this member's batch for the reconfiguration.
+
+        Other origins might withhold theirs from the leader.
+        """
         self._evidence: dict[ReplicaIndex, tuple[Evidence, bytes]] = {}
-        """The first evidence against each member, and the digest of the own batch with it."""
+        """The first evidence against each member, with the digest of the local batch that reports it."""
 
     def enter_epoch(self) -> None:
-        """Begin to act, at the start of a run or of an epoch. Votes and evidence have ended with their epoch."""
+        """Discard old votes and evidence, and schedule pending work. Called at startup and on entering an epoch."""
         self._forget()
         self._look_soon()
 
     def on_state(self, agenda: Agenda | None) -> None:
-        """Take the agenda of a state that was executed or installed."""
+        """Update the agenda after the application has executed a position or installed a snapshot."""
         if agenda != self.agenda:
             self.agenda = agenda
             self._look_soon()
 
     def on_evidence(self, evidence: Evidence) -> None:
-        """Keep the engine's evidence for the log, if the application takes it."""
+        """Queue the engine's evidence for the log, if the application accepts evidence."""
         if self.agenda is None or not self.agenda.takes_evidence or evidence.signer in self._evidence:
             return
         if evidence_problem(evidence, self._context.settings.spec.signing) is None:
@@ -67,13 +70,13 @@ class Governing:
             self._look_soon()
 
     def on_vote(self, sender: ReplicaIndex, message: ChangeVote) -> None:
-        """Count a vote, and order the change if it was the last one missing."""
+        """Count a vote, and propose the reconfiguration if the vote completes a quorum."""
         self._votes[sender] = message
         if (change := self._unordered_change()) is not None:
             self._propose(change, at_once=False)
 
     def on_timer(self) -> None:
-        """Sign the change, again if need be, and order what is missing in the log."""
+        """Resend the vote for the requested reconfiguration, and submit any command that is not in the log yet."""
         if (change := self._unordered_change()) is not None:
             self._host.broadcast_signed(ChangeVote(change.digest()))
             self._propose(change, at_once=True)
@@ -99,7 +102,7 @@ class Governing:
         return self._change() is not None or self._lacks_block() or bool(self._unreported())
 
     def _lacks_block(self) -> bool:
-        """Return whether a request waits for the first block of this epoch, because the last one was abandoned."""
+        """Return whether a request from an abandoned epoch is waiting for the first block of this epoch."""
         settings, agenda = self._context.settings, self.agenda
         is_outdated = agenda is not None and agenda.change is not None and agenda.epoch < settings.epoch
         return is_outdated and self._commits.height == settings.genesis.start.height and self._may_order()
@@ -108,7 +111,7 @@ class Governing:
         return self._context.settings.has_vote and not self._host.guard.epoch_closed
 
     def _change(self) -> Change | None:
-        """Return the requested change if it would end this epoch: the application may be behind or ahead of it."""
+        """Return the application's requested reconfiguration if it applies to the current epoch, or None."""
         change = None if self.agenda is None else self.agenda.change
         is_current = change is not None and change.config.epoch == self._context.settings.epoch + 1
         return change if is_current and self._may_order() else None
@@ -118,7 +121,7 @@ class Governing:
         return None if change is None or log.open is not None or log.is_closed(change.digest()) else change
 
     def _unreported(self) -> list[ReplicaIndex]:
-        """Return the members against which this one has evidence, and the executed state has none."""
+        """Return the members against which this replica has evidence that is not yet in the executed state."""
         settings, agenda = self._context.settings, self.agenda
         if agenda is None or not self._may_order():
             return []
@@ -126,7 +129,10 @@ class Governing:
         return [signer for signer in self._evidence if settings.membership.name(signer) not in accused]
 
     def _propose(self, change: Change, *, at_once: bool) -> None:
-        """Order a change that a quorum has signed. The first signer does so at once, the others on their timer."""
+        """Propose a reconfiguration once a quorum has signed it.
+
+        The lowest signer does so immediately; the others wait for their timers.
+        """
         settings, digest = self._context.settings, change.digest()
         signatures = {member: vote.signature for member, vote in self._votes.items() if vote.change == digest}
         if len(signatures) < settings.membership.quorum.quorum or self._bodies.is_undecided(self._proposal):

@@ -1,4 +1,4 @@
-"""The engine of a learner: it takes part in no consensus."""
+"""The placeholder engine for learners, which do not take part in consensus."""
 
 from bftkit.core.engine import EngineStatus
 from bftkit.core.inputs import CaughtUp, EngineInput

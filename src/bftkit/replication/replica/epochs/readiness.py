@@ -1,4 +1,4 @@
-"""Prepare the next epoch: ready votes, and the command that ends the present epoch (phases PREPARE and READY).
+"""Prepare the next epoch: ready votes, and the command that ends the current epoch (phases PREPARE and READY).
 
 When the log has committed an operators' request, each replica builds the next engine once and signs a ready vote. Once
 enough replicas have voted, the first of them orders the end of the epoch; the others do so if it does not.
@@ -40,7 +40,7 @@ from bftkit.replication.replica.time.readings import ClockReadings
 
 @dataclass(eq=False)
 class Readiness:
-    """The open change, and what is missing until the epoch can end: engines, ready votes, the start time."""
+    """Tracks what a pending reconfiguration still needs: engines, ready votes and its start time."""
 
     _context: ReplicaContext
     _host: EngineHost
@@ -51,14 +51,14 @@ class Readiness:
 
     def __post_init__(self) -> None:
         self.engines: dict[str, EngineSpec] = {self._context.settings.spec.name: self._context.settings.spec}
-        """Engines that the shell has loaded, by name."""
+        """Engines that the runtime has loaded, by name."""
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
-        """Forget the votes and the change of the last epoch."""
+        """Discard the previous epoch's votes and reconfiguration state."""
         membership = self._context.settings.membership
         self.problem: str = ""
-        """Why this replica could not run the requested epoch; empty if it could."""
+        """Why this replica cannot run the requested epoch; empty if it can."""
         self._buildable_change = b""
         """Digest of the change whose engines were built successfully, so that they are not built for every vote."""
         self._ready_votes: list[ReadyVote | None] = [None] * len(membership.replicas)
@@ -67,7 +67,7 @@ class Readiness:
         """Digest of the batch with which this replica has ordered the end of the epoch."""
 
     def on_control_command(self, event: OrderControlCommand) -> None:
-        """Order an operators' command, unless the same one is pending already; learners cannot order anything."""
+        """Submit an operator's command for ordering, unless it is already pending or this replica is a learner."""
         known = self._bodies.commands.items()
         if self._context.settings.has_vote and not any(
             command == event.command and self._bodies.is_undecided(digest) for digest, command in known
@@ -110,7 +110,7 @@ class Readiness:
                 self._vote_ready(change)
 
     def _vote_ready(self, change: OpenChange) -> None:
-        """Sign that this replica can run the next epoch, after building its engines; future members do so too."""
+        """Check that the next epoch's engines can be built, then vote ready. Learners due for promotion vote too."""
         config, engines = change.change.config, self.engines
         # A replica that will have no vote in the next epoch need not be able to run its engine.
         is_next_member = config.membership().voter(self._context.settings.name) is not None
@@ -143,12 +143,12 @@ class Readiness:
             self._context.emit(UnreadyReport(problem))
 
     def on_ready_vote(self, sender: ReplicaIndex, message: ReadyVote) -> None:
-        """Count a ready vote, and order the end of the epoch if it was the last one missing."""
+        """Count a ready vote, and propose the end of the epoch if there are now enough votes."""
         self._ready_votes[sender] = message
         self._order_end_if_ready(at_once=False)
 
     def on_reading(self) -> None:
-        """Order the end of the epoch if a clock reading was all that it waited for."""
+        """Propose the end of the epoch if a new clock reading shows that the start time has been reached."""
         if self._changes.open is not None and self._changes.open.change.not_before_ms:
             self._order_end_if_ready(at_once=False)
 
@@ -158,7 +158,7 @@ class Readiness:
         return self._changes.open is not None and not self._changes.open.ends_at
 
     def pending_step(self) -> tuple[str, tuple[ReplicaIndex, ...]]:
-        """Return what the open change waits for, in words, and from which members; ("", ()) if for nothing."""
+        """Return what the pending reconfiguration is waiting for and from which members, or `("", ())`."""
         change, members = self._changes.open, self._context.settings.membership
         if change is None or change.ends_at:
             return "", ()
@@ -223,7 +223,7 @@ def engines_of(config: EpochConfig) -> tuple[str, ...]:
 
 
 def check_engines_build(settings: ReplicaSettings, config: EpochConfig, engines: Mapping[str, EngineSpec]) -> None:
-    """Build the engines of the next epoch once, to check its configuration; raise ValueError if it does not fit.
+    """Build the next epoch's engines as a dry run; raise ValueError if the configuration is invalid.
 
     The result is discarded: the epoch builds its engine from its real start, in 0.05 ms with 4 members and 0.2 ms with
     100. Importing an engine takes longer, and is done only once.

@@ -16,7 +16,7 @@ from bftkit.replication.replica.settings import ReplicaSettings
 
 
 def later_transitions(settings: ReplicaSettings, links: Sequence[EpochTransition]) -> tuple[EpochTransition, ...]:
-    """Return the transitions that lead to epochs after the present one."""
+    """Return the transitions that lead to epochs after the current epoch."""
     return tuple(link for link in links if link.config.epoch > settings.epoch)
 
 
@@ -30,13 +30,14 @@ def reachable_transitions(
 ) -> tuple[EpochTransition, ...]:
     """Return the transitions that are safe to follow; `offered` has the epoch of each peer's oldest snapshot, or 0.
 
-    `later` has all known transitions. The result ends with the last epoch for which an honest member has a snapshot, of
-    this epoch or a later one: f + 1 offers prove that. But the replica must not wait for peers that the newest epoch
-    has removed nor, once it `is_stuck`, for those that may be down or lag too. If fewer than f + 1 are left, there are
-    two cases:
+    `later` holds all known transitions. The result ends with the last epoch for which an honest member has a snapshot
+    from that epoch or later, as proven by f + 1 offers. However, the replica must not wait for peers that the newest
+    epoch has removed. If `is_stuck`, it also does not wait for peers that may be down or lagging. If fewer than f + 1
+    peers remain, there are two cases:
 
-    * The members have kept a state, as they do for new members. The replica goes to that one.
-    * The group has no new members, and tolerates fewer Byzantine ones. So fewer offers include an honest one.
+    * The members have retained a snapshot, as they do for new members. The replica skips to that snapshot.
+    * The group has no new members and tolerates fewer Byzantine faults, so fewer offers suffice to include an honest
+      one.
     """
     newest, peers = later[-1].config.membership().quorum, retained_peers(settings, later[-1])
     weak = max(settings.membership.quorum.weak, newest.weak)
@@ -51,16 +52,19 @@ def reachable_transitions(
 def path_to_certified_state(
     settings: ReplicaSettings, later: tuple[EpochTransition, ...]
 ) -> tuple[EpochTransition, ...]:
-    """Return the transitions that a replica with a false log follows: up to a kept state, or else all."""
+    """Return the transitions to follow after discarding an invalid log.
+
+    The path ends at the last retained snapshot if there is one, and otherwise at the newest epoch.
+    """
     return _through_own_epoch(settings, _through_last_kept_state(settings, later)) or _through_own_epoch(
         settings, later
     )
 
 
 def path_after_replacement(settings: ReplicaSettings, links: Sequence[EpochTransition]) -> tuple[EpochTransition, ...]:
-    """Return the transitions to follow on an operator's word alone; none if peers can still show the way.
+    """Return the operator-supplied transitions to follow without confirmation from peers.
 
-    That is the case if so few peers are left from the present epoch that all of them may be faulty, or lag too.
+    The result is empty unless so few of the current epoch's peers remain that all of them may be faulty or lagging.
     """
     later = later_transitions(settings, links)
     if not later or index_after(settings, later[-1]) is None:
@@ -76,15 +80,16 @@ def retained_peers(settings: ReplicaSettings, link: EpochTransition) -> list[Rep
 
 
 def _most_absent(group: Quorum) -> int:
-    """Return how many peers may be unable to help a lagging member, although the group must go on.
+    """Return the maximum number of peers that may be unable to help a lagging member within the fault bound.
 
-    A quorum has left the n - q others behind, this member among them. Of that quorum, f may have failed since.
+    A quorum may have advanced without the other n - q members, including this one. Since then, f members of that quorum
+    may have failed.
     """
     return max(0, group.members - group.quorum - 1) + group.faults
 
 
 def _through_own_epoch(settings: ReplicaSettings, links: Sequence[EpochTransition]) -> tuple[EpochTransition, ...]:
-    """Return the transitions up to the last epoch that lists this replica: it cannot enter another one."""
+    """Return the transitions up to the last epoch that includes this replica."""
     count = len(links)
     while count and index_after(settings, links[count - 1]) is None:
         count -= 1
@@ -96,7 +101,7 @@ def _through_last_kept_state(
 ) -> tuple[EpochTransition, ...]:
     """Return the transitions up to the last epoch whose initial state the members have kept as a snapshot.
 
-    No older state is needed there, and the members can serve everything since, also those that joined then.
+    From that epoch on, no older state is needed, and even newly joined members can serve the whole log.
     """
     configs = (settings.genesis.config, *(link.config for link in later))
     kept = [number for number, pair in enumerate(pairwise(configs), 1) if keeps_final_state(*pair)]

@@ -7,20 +7,20 @@ from bftkit.core.ids import ReplicaIndex
 
 # All of these are counted in periods: `period_ms` is how often a member repeats `NoProgress`.
 STALL_VALID_FOR = 6
-"""A member's report of no progress expires after so many periods."""
+"""Number of periods after which a member's stall report expires."""
 PAUSE_ANNOUNCED_FOR = 8
-"""Periods for which a member pauses voting and broadcasts it, so that others may sign the end of the epoch."""
+"""Number of periods for which a member announces its voting pause, so that others may sign the end of the epoch."""
 PAUSE_KEPT_FOR = 8
-"""Periods for which it then stays paused without a broadcast: earlier ones may still be on their way."""
+"""Number of periods for which a member stays paused after its last announcement, which may still be in flight."""
 PAUSE_VALID_FOR = 3
-"""A member's report that it has paused expires after so many periods."""
+"""Number of periods after which a member's pause announcement expires."""
 
 
 class StallDetector:
-    """Reports of no progress in one epoch, by member; times are in milliseconds.
+    """Tracks each member's stall reports in one epoch. Times are in milliseconds.
 
     A quorum must pause at the same time. So the common wait starts only when enough members are not paused: members
-    that resume after a pause in vain wait for those that paused later, and all pause together next time.
+    that resume after an unsuccessful pause wait for those that paused later, and all pause together next time.
     """
 
     __slots__ = ("_own_pause_since", "_paused_at", "_paused_since", "_period_ms", "_stalled_at", "_stalled_since")
@@ -30,11 +30,11 @@ class StallDetector:
         self.enter_epoch(members)
 
     def enter_epoch(self, members: int) -> None:
-        """Forget all reports: another epoch starts."""
+        """Discard all reports at the start of a new epoch."""
         self._stalled_at: list[int | None] = [None] * members
         """Time of each member's last report."""
         self._paused_at: list[int | None] = [None] * members
-        """Time of each member's last report that it has paused; None after a report that it has not."""
+        """Time of each member's last pause announcement; None if its last report was not a pause."""
         self._paused_since: list[int] = [0] * members
         """Start of each member's current pause."""
         self._stalled_since: int | None = None
@@ -52,7 +52,7 @@ class StallDetector:
         return since is not None and now - since < PAUSE_ANNOUNCED_FOR * self._period_ms
 
     def announcement(self, now: int) -> bool | None:
-        """Return the `voting_paused` to broadcast, or None to broadcast nothing: at the end of a pause."""
+        """Return the `voting_paused` value to broadcast, or None during the silent final phase of a pause."""
         return None if self.voting_paused and not self.pause_is_announced(now) else self.voting_paused
 
     def on_no_progress(self, member: ReplicaIndex, now: int, *, voting_paused: bool) -> None:
@@ -69,7 +69,7 @@ class StallDetector:
         `enough` is the number of members that must agree, `patience_ms` how long they wait together before they pause.
         """
         if self._own_pause_since is not None:
-            # The pause was in vain: too few members have paused at the same time.
+            # The pause failed: too few members paused at the same time.
             if now - self._own_pause_since >= (PAUSE_ANNOUNCED_FOR + PAUSE_KEPT_FOR) * self._period_ms:
                 self.reset()
                 return False
@@ -84,11 +84,11 @@ class StallDetector:
         return False
 
     def reset(self) -> None:
-        """Resume voting and start to wait anew: the epoch makes progress, or too few members have paused."""
+        """Resume voting and restart the timeout, because the epoch made progress or too few members paused."""
         self._stalled_since = self._own_pause_since = None
 
     def _count_ready_to_pause(self, now: int) -> int:
-        """Count stalled members that are not paused, or are paused for good because they have signed already."""
+        """Count the stalled members that are either not paused, or permanently paused because they have signed."""
         return sum(
             self._is_recent(at, now, STALL_VALID_FOR)
             # A pause that is announced for longer than usual never ends.

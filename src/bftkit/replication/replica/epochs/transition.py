@@ -1,4 +1,4 @@
-"""End one epoch and start the next: a reconfiguration as one replica goes through it.
+"""End one epoch and start the next: a reconfiguration from the perspective of one replica.
 
 The phases, in order, each with the methods that carry it out:
 
@@ -7,14 +7,14 @@ The phases, in order, each with the methods that carry it out:
 2. READY (`Readiness`): replicas that can continue sign a ready vote. Once enough have, one member orders the end of the
    epoch.
 3. SEAL (`EpochEnd.follow`): the first valid end command in the log fixes the last height. The engine stops; batches
-   that it committed behind that height are queued again.
+   that it committed after that height are queued again.
 4. CERTIFY (`NextEpoch.on_end_executed`): after executing the last height, members sign the genesis of the next epoch:
    its configuration, first position, height and roots.
 5. ACTIVATE (`NextEpoch.try_enter`): with a quorum of signatures, the replica logs the transition durably and starts the
    next engine with all pending batches.
 
 Positions and heights continue across epochs, so a replica that missed a transition fetches the old epoch's commits and
-goes through the same phases. If peers have trimmed those commits, or if its log is false, it skips to a later epoch
+goes through the same phases. If peers have trimmed those commits, or if its log is invalid, it skips to a later epoch
 and installs a snapshot there (`skip_epochs`). An epoch that never commits anything ends differently: see `fallback`.
 """
 
@@ -67,12 +67,15 @@ from bftkit.replication.replica.sync.commit_log import CommitLog
 from bftkit.replication.replica.sync.timers import arm_sync
 
 LEAVE_TIMEOUT_MS = 10_000
-"""Time after which the word of one member suffices for a removed replica to stop: the others have disconnected it."""
+"""Milliseconds after which one member's confirmation is enough for a removed replica to stop.
+
+The other members may already have disconnected the replica.
+"""
 
 
 @dataclass(eq=False)
 class NextEpoch:
-    """The votes and the certified transitions that lead out of this epoch (phases CERTIFY and ACTIVATE)."""
+    """Collects the votes and certified transitions for the next epoch (phases CERTIFY and ACTIVATE)."""
 
     _context: ReplicaContext
     _host: EngineHost
@@ -87,7 +90,7 @@ class NextEpoch:
 
     def __post_init__(self) -> None:
         self._supplied: tuple[EpochTransition, ...] = ()
-        """The operator's chain, which may reach further than the transitions that peers send."""
+        """The operator-supplied epoch chain, which may be longer than the chain received from peers."""
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
@@ -96,15 +99,15 @@ class NextEpoch:
         self.genesis: Genesis | None = None
         """Start of the next epoch; None until this epoch is executed to its end."""
         self.votes: VoteTally = VoteTally(len(self._context.settings.membership))
-        """Members' votes for a genesis."""
+        """Members' votes for the next epoch's genesis."""
         self._learner_votes: dict[ReplicaIndex, TransitionVote] = {}
-        """Learners' votes for it: they count if the learner becomes a member."""
+        """Learners' votes for the next epoch's genesis. A vote counts if the learner becomes a member."""
         self._required_engine = ""
         """Engine of a certified next epoch: the replica must halt if it cannot be loaded."""
         self.proven: tuple[EpochTransition, ...] = ()
         """Certified transitions after this epoch, received from peers."""
         self._announced_by = 0
-        """Bit mask of the members that have sent such transitions."""
+        """Bit mask of the members that have sent certified transitions to later epochs."""
         self._removed_since: int | None = None
         """Time at which this replica learned that the group continues without it."""
 
@@ -115,7 +118,7 @@ class NextEpoch:
 
     @property
     def removal(self) -> tuple[EpochTransition, ...]:
-        """Return the certified transitions after this epoch if they remove this replica, and else none."""
+        """Return the certified transitions after this epoch if they remove this replica, or an empty tuple."""
         return () if self._removed_since is None else self.proven
 
     def on_timer(self) -> None:
@@ -138,7 +141,7 @@ class NextEpoch:
         self._fallback.resume()
 
     def pending_step(self) -> tuple[str, tuple[ReplicaIndex, ...]]:
-        """Return what a reconfiguration waits for, in words, and from which members; ("", ()) if for nothing."""
+        """Return what the reconfiguration is waiting for and from which members, or `("", ())`."""
         if self.genesis is not None:
             return f"signatures for epoch {self.genesis.config.epoch}", self.votes.missing(self.genesis.digest())
         if self._fallback.has_signed:
@@ -174,7 +177,7 @@ class NextEpoch:
             self._host.broadcast_signed(vote)
 
     def on_transition_vote(self, sender: ReplicaIndex, message: TransitionVote) -> None:
-        """Count a vote for the start of the next epoch, and enter it if that was the last one missing."""
+        """Count a vote for the next epoch's genesis, and enter that epoch if there are now enough votes."""
         if not self._context.settings.membership.has_vote(sender):
             self._learner_votes[sender] = message
             self.try_enter()
@@ -200,8 +203,9 @@ class NextEpoch:
             report_divergence(self._context, self._checkpoints, genesis.start.height)
         if certificate is None or same_members(config, genesis.config):
             return None if certificate is None else EpochTransition(request, genesis.start, genesis.parent, certificate)
-        # With other members, enough of the next ones must have signed as well: they hold the state. Retained members
-        # count on both sides, so the first certificate must contain every vote that was received, not only a quorum.
+        # If the membership changes, enough of the next epoch's members must have signed as well: they hold the state.
+        # Retained members count on both sides, so the first certificate must contain every vote that was received, not
+        # only a quorum.
         members, next_members = self._context.settings.membership, genesis.config.membership()
         retained = retained_members(config, genesis.config)
         voted = votes.signatures(digest)
@@ -260,8 +264,8 @@ class NextEpoch:
     def _settings_after(self, link: EpochTransition) -> ReplicaSettings | None:
         """Return this replica's settings in the epoch after a transition.
 
-        None while the shell loads the engine, and if the engine does not accept the configuration: then the replica
-        halts.
+        Return None while the runtime is loading the engine. If the engine rejects the configuration, halt the replica
+        and return None.
         """
         spec = self._readiness.engines.get(link.config.engine)
         if spec is None:
@@ -275,11 +279,11 @@ class NextEpoch:
             return None
 
     def _enter(self, settings: ReplicaSettings, link: EpochTransition) -> None:
-        """Start an epoch: a new engine, with the commit log, the sessions and the waiting requests of the last one."""
+        """Start an epoch with a new engine, carrying over the commit log, the sessions and the queued requests."""
         proven, before = later_transitions(settings, self.proven), self._context.settings
         for peer in before.others:
             if settings.membership.index(before.membership.name(peer)) is None:
-                # A removed replica learns of its removal now: after `EnterEpoch` the shell disconnects it.
+                # A removed replica learns of its removal now: after `EnterEpoch` the runtime disconnects it.
                 self._context.emit(Send(peer, EpochTransitions((link,))))
         self._context.emit(EnterEpoch(settings, link))
         self._start_epoch(settings, link)
@@ -291,7 +295,7 @@ class NextEpoch:
     # -- Follow transitions that peers have certified without this replica ----------------------------------------
 
     def rejects_fork(self, sender: ReplicaIndex, later: Sequence[EpochTransition]) -> bool:
-        """Report transitions that contradict the known ones, and return whether they do: old keys can sign a fork."""
+        """Return whether `later` forks from the known chain, and report the sender if so. Old keys can sign a fork."""
         if (epoch := first_fork(later, self.known)) is not None:
             self._context.emit(RejectedReport(f"a transition to another epoch {epoch} than the known one", sender))
         return epoch is not None
@@ -310,13 +314,13 @@ class NextEpoch:
         return is_news
 
     def on_chain_given(self, event: ChainProvided) -> None:
-        """Follow an operator's transitions if too few peers are left to show the way."""
+        """Follow an operator-supplied epoch chain, skipping ahead if too few known peers remain to catch up from."""
         self._supplied = event.links
         links = path_after_replacement(self._context.settings, event.links)
         if not links:
             self.try_enter()
         elif self._epoch_end.position is not None and self._commits.ends_at(links[-1].start):
-            # Its own log leads to the kept state, which the others may need from it.
+            # This replica's log leads to the retained snapshot, which the other members may need to fetch from it.
             self.proven = max(self.proven, links, key=len)
             self.try_enter()
         else:
@@ -325,8 +329,8 @@ class NextEpoch:
     def skip_to(self, links: Sequence[EpochTransition]) -> None:
         """Enter a later epoch without the state that it starts from.
 
-        The replica votes there at once, but executes nothing until it has installed a snapshot. If the engine is not
-        loaded yet, nothing happens: peers will repeat the offer that led here.
+        The replica votes there immediately, but executes nothing until it has installed a snapshot. If the engine is
+        not loaded yet, nothing happens: peers will repeat the offer that led here.
         """
         later = later_transitions(self._context.settings, links)
         settings = self._settings_after(later[-1])
@@ -339,14 +343,14 @@ class NextEpoch:
             arm_sync(self._context)
 
     def _distrust_blocks(self, later: Sequence[EpochTransition]) -> None:
-        """Until the handoff is reached, do not count blocks as certified that hostile keys may have signed for."""
+        """Treat blocks that compromised keys may have signed as uncertified until the log reaches the handoff."""
         self._commits.distrust_after(last_true_height(self._context.settings.genesis, self._checkpoints.stable, later))
 
     def discard_false_log(self) -> None:
         """Skip to a certified state, because the log contradicts the handoff.
 
-        That happens only if a member has lied while this replica had a lease, before the group tolerated lies. That
-        exceeds the fault bound of the epoch, so none of its checkpoints proves a block.
+        This happens only if a member was Byzantine in a crash-tolerant epoch while this replica held a lease. That
+        exceeds the epoch's fault bound, so none of the epoch's checkpoints proves a block.
         """
         context, links = self._context, path_to_certified_state(self._context.settings, self.known)
         if not links or self._required_engine == links[-1].config.engine not in self._readiness.engines:
@@ -367,7 +371,7 @@ class NextEpoch:
     def _leave_group(self, links: Sequence[EpochTransition], *, again: bool = False) -> None:
         """Stop this removed replica once an honest member has confirmed that the group continues without it.
 
-        Until then the others may still need its signature under the transition, or the certificate that it holds.
+        Until then the others may still need its signature on the transition, or the certificate that it holds.
         """
         context = self._context
         if self._removed_since is None:

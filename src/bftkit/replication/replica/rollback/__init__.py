@@ -1,1 +1,4 @@
-"""Detects a replica whose disk was emptied or restored from a backup, and keeps it from voting."""
+"""Rollback detection: stop a replica from voting if its disk was wiped or restored from a backup.
+
+Start with `tracker.py`, which explains the protocol.
+"""

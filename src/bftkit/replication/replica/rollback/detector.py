@@ -1,4 +1,4 @@
-"""Start to vote once enough members have returned this replica's marks, or stop if its log lacks votes."""
+"""Start voting once enough members have echoed this replica's progress mark, or stop if the log has lost votes."""
 
 from dataclasses import dataclass
 
@@ -20,7 +20,7 @@ from bftkit.replication.replica.sync.checkpoints import Checkpoints
 from bftkit.replication.replica.sync.peers import Peers
 
 AWAITS_WITNESSES = "confirmations that this is its first log"
-"""What a replica that has started without a log waits for, in its status."""
+"""Status text for a replica that started with an empty log and is waiting for witnesses."""
 
 
 @dataclass(eq=False)
@@ -35,7 +35,7 @@ class RollbackDetector:
     _next_epoch: NextEpoch
 
     def on_peer_status(self, sender: ReplicaIndex, message: PeerStatus) -> None:
-        """Look at the marks in a peer's status, then at its position."""
+        """Check the progress marks in a peer's status, then pass the status to `Peers`."""
         settings, incarnations = self._context.settings, self._incarnations
         if sender == settings.own:
             return
@@ -43,7 +43,7 @@ class RollbackDetector:
         # Look at the marks first: a replica that lost votes must not even answer.
         if message.receiver_mark is not None:
             if not incarnations.covers(message.receiver_mark):
-                # Log why this replica stops: any vote, also after a restart, could contradict a lost one.
+                # Log why this replica stops: any vote, even after a restart, could contradict a lost one.
                 incarnations.stop_voting(message.receiver_mark)
                 self._context.append_incarnations(barrier=True)
                 self._stop(f"{name} has shown", message.receiver_mark)
@@ -51,7 +51,7 @@ class RollbackDetector:
             incarnations.confirm(name, message.receiver_mark)
         if message.mark is not None:
             self._store_mark(sender, name, message.mark)
-        # After any status: another epoch may need fewer members.
+        # Check after every status, because a new epoch may require fewer confirmations.
         is_first_vote = incarnations.awaits_witnesses
         if incarnations.end_wait(settings):
             if is_first_vote:
@@ -60,7 +60,7 @@ class RollbackDetector:
         self._peers.on_status(sender, message)
 
     def _store_mark(self, sender: ReplicaIndex, name: str, mark: ProgressMark) -> None:
-        """Store the mark of a peer; answer at once if it is the first one, or contradicts the stored one."""
+        """Store a peer's progress mark. Reply immediately if the mark is new or contradicts the stored mark."""
         is_first = name not in self._incarnations.peer_marks
         if not self._incarnations.store_mark(name, mark):
             # The sender's disk was emptied or rolled back: return the stored mark, so that the sender stops.
@@ -71,7 +71,7 @@ class RollbackDetector:
             self._peers.send_status(sender)
 
     def resume(self) -> None:
-        """Stop again if a previous run found that the disk was rolled back; give a new log its first mark."""
+        """Stop again if a previous run detected a rollback; otherwise persist the identity of a new log."""
         if self._incarnations.lost_mark is not None:
             self._stop("an earlier start has found", self._incarnations.lost_mark)
         elif self._incarnations.awaits_witnesses:

@@ -1,6 +1,6 @@
-"""Incarnations of a replica, and the signed marks of how far its log was in each.
+"""Replica incarnations, and the signed progress marks that record how far the log reached in each.
 
-An incarnation is one run of the process, from start to stop. It has a number, which rises, and a random identity, which
+An incarnation is one run of the process, from start to stop. It has an increasing number and a random identity, which
 reveals two processes that continue from copies of one disk.
 """
 
@@ -15,16 +15,16 @@ from bftkit.core.epoch import EpochConfig
 from bftkit.core.ids import canonical
 
 RUN_BYTES = 16
-"""Length of the random identity of a run."""
+"""Length of an incarnation's random identifier, in bytes."""
 
 _PREFIX = b"bftkit/life\x00"
 
 
 class Incarnation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """One run of a replica."""
+    """One run of a replica's process, from start to stop."""
 
     number: int
-    """Number of this run among those in which the replica signed something, from 1."""
+    """Sequence number, starting at 1. Only runs in which the replica signed something are counted."""
     run: bytes
     """Random bytes that identify the run."""
     since: int
@@ -38,10 +38,10 @@ class ProgressMark(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     run: Annotated[bytes, Meta(max_length=RUN_BYTES)]
     since: Number
     index: Number
-    """Log index of the newest record that had to be durable before a message left."""
+    """Log index of the newest record that had to be durable before a message was sent."""
     signature: RunSignature = b""
     log: Annotated[bytes, Meta(max_length=RUN_BYTES)] = b""
-    """Identity of the log: that of the run that began it."""
+    """The log's identifier, which is the identifier of the run that created the log."""
 
     def covered(self, config: EpochConfig) -> bytes:
         """Return the bytes that the signature covers. They are the same in every epoch of a group."""
@@ -56,12 +56,12 @@ class ProgressMark(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
         # identity.
         if later.number == self.number:
             return later.run == self.run and later.index >= self.index
-        # With an intact disk, a run starts behind everything that the run before it had made durable.
+        # With an intact disk, a run starts after every record that the previous run made durable.
         return later.number > self.number and later.since > self.index
 
 
 NO_MARK = ProgressMark(0, b"", 0, 0)
-"""Stands for a replica of which no mark is known."""
+"""Placeholder for a replica whose progress mark is unknown."""
 
 
 def mark_problem(mark: ProgressMark) -> str | None:

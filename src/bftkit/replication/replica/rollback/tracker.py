@@ -1,18 +1,19 @@
-"""Detect a disk that was restored from a backup: the marks that replicas sign and store for each other.
+"""Detect disk rollback with progress marks, which replicas sign and store for each other.
 
-A rolled back disk is undamaged, and its log ends like any other. So every `PeerStatus` contains a signed mark of how
-far the log of its sender was. Members store the newest mark of each other, on their disks as well, and return it when
-they connect. If a replica receives a mark of its own that its log does not cover, it has lost votes. It then never
-votes again, not even after a restart, and must be replaced by a new member.
+A disk that was restored from a backup looks intact, so a replica cannot detect the rollback alone. Every `PeerStatus`
+therefore contains a signed mark of the sender's log length. Members persist each peer's newest mark and echo it when
+they connect. If a replica receives one of its own marks that its log does not cover, it has lost votes. It then never
+votes again, even after a restart, and must be replaced by a new member.
 
 A mark is signed with the key of the replica that it stops, so a Byzantine member cannot stop others.
 
-In each run, a replica casts no vote until enough members for a quorum, with itself, have returned its marks. Fewer
-could decide nothing with its vote anyway.
+After each start, a replica does not vote until a quorum, counting itself, has echoed its mark. This does not reduce
+availability, because fewer members could not decide anything anyway.
 
-An empty disk does not say whether the replica is new or has lost its log. So each log has a random identity, a member
-stores marks of only one log of each peer, and a replica casts its first vote only when more than half of the other
-members have durably stored a mark of its log: its *witnesses*. A second log would need one of them (decision 0057).
+An empty disk does not reveal whether the replica is new or has lost its log. So each log has a random identity, a
+member stores marks of only one log of each peer, and a replica casts its first vote only when more than half of the
+other members have durably stored a mark of its log: its *witnesses*. A second log would need one of the same witnesses
+(decision 0057).
 """
 
 from itertools import pairwise
@@ -26,7 +27,7 @@ from bftkit.replication.replica.rollback.incarnation import NO_MARK, Incarnation
 from bftkit.replication.replica.settings import ReplicaSettings
 
 INCARNATIONS_KEPT = 32
-"""Previous runs that a replica stores. It accepts marks of older ones without a check."""
+"""Number of past incarnations that a replica stores. Marks from older incarnations are accepted unchecked."""
 
 
 class IncarnationTracker:
@@ -48,33 +49,33 @@ class IncarnationTracker:
     )
 
     def __init__(self, record: IncarnationsRecord | None = None, index: int | None = None) -> None:
-        """Restore the newest record of the log, which has this index."""
+        """Restore the tracker from the log's newest `IncarnationsRecord`, found at `index`."""
         record = record or IncarnationsRecord()
         self.index = index
         """Log index of the newest `IncarnationsRecord`."""
         self.earlier: tuple[Incarnation, ...] = record.incarnations
-        """Previous runs, the newest one last."""
+        """Previous incarnations, oldest first."""
         self.current: Incarnation | None = None
-        """This run; None if rollback detection is off."""
+        """The current incarnation; None if rollback detection is off."""
         self.peer_marks: dict[str, ProgressMark] = dict(record.peer_marks)
         """The newest mark of each other replica, by name."""
         self.lost_mark: ProgressMark | None = record.lost_mark
         """A mark of this replica that its log does not cover: proof that the disk was rolled back."""
         self.log: bytes = record.log
-        """Identity of this replica's log; empty until a run has begun it."""
+        """Random identifier of this replica's log; empty until the first run creates the log."""
         self.is_witnessed: bool = record.is_witnessed
         """Whether enough members have stored a mark of this log. Until then the replica has never voted."""
         self.last_barrier: int = 0
-        """Log index of the newest record in this run that had to be durable before a message left."""
+        """Log index of the newest barrier record written in this run."""
         self._confirmed_by: dict[str, None] = {}
-        """Names of the members that returned their mark of this replica in this run."""
+        """Names of the members that have echoed this replica's mark since it started."""
         self.awaits_marks: bool = False
         """Whether this replica may not vote yet, because too few members have returned its mark."""
         self._is_recorded = False
         self._has_news = False
 
     def begin(self, run: bytes, next_index: int, settings: ReplicaSettings) -> None:
-        """Begin a run with this random identity; without one, rollback detection is off."""
+        """Begin an incarnation with the random identifier `run`. An empty identifier disables rollback detection."""
         if run:
             self.current = Incarnation(self.earlier[-1].number + 1 if self.earlier else 1, run, next_index)
             self.log = self.log or run
@@ -121,7 +122,7 @@ class IncarnationTracker:
         if mark.number >= self.current.number:
             is_current = (mark.number, mark.run) == (self.current.number, self.current.run)
             return is_current and mark.index <= self.last_barrier
-        # A run found all records of the run before it on the disk, so no mark of that earlier run can lie behind its
+        # Each run starts after all durable records of the previous run, so the earlier run's marks must precede that
         # start.
         for run, following in pairwise((*self.earlier, self.current)):
             if run.number == mark.number:
@@ -146,12 +147,12 @@ class IncarnationTracker:
 
     def confirm(self, name: str, mark: ProgressMark) -> None:
         """Record that a member has returned a mark that the log covers, or `NO_MARK`."""
-        # A member without a mark is no witness: it would accept a second log as well.
+        # A member without a mark is not a witness: it would accept a second log as well.
         if self.is_witnessed or mark != NO_MARK:
             self._confirmed_by[name] = None
 
     def end_wait(self, settings: ReplicaSettings) -> bool:
-        """Let the replica vote if it waits and enough members have returned its mark; return whether it starts now."""
+        """End the wait if enough members have echoed this replica's mark; return whether this call ended it."""
         if not self.awaits_marks or self.missing(settings) > 0:
             return False
         self.awaits_marks, self.is_witnessed = False, True
@@ -163,7 +164,7 @@ class IncarnationTracker:
 
     @property
     def has_news(self) -> bool:
-        """Return whether the log lacks this run, or the first mark of a peer's run."""
+        """Return whether this incarnation, or the first mark of a peer's incarnation, still has to be logged."""
         return self.current is not None and (self._has_news or not self._is_recorded)
 
     def record(self, index: int) -> IncarnationsRecord:
@@ -174,7 +175,7 @@ class IncarnationTracker:
         return IncarnationsRecord(runs[-INCARNATIONS_KEPT:], marks, self.lost_mark, self.log, self.is_witnessed)
 
     def note_barrier(self, index: int) -> None:
-        """Note that the log record at an index must be durable before later messages leave."""
+        """Record that the log record at `index` must be durable before later messages are sent."""
         self.last_barrier = index
 
 

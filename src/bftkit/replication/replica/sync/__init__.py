@@ -1,1 +1,4 @@
-"""Keeps the log of commits, certifies checkpoints, and brings lagging replicas up to date."""
+"""The commit log, checkpoints, read indices, and catch-up for lagging replicas.
+
+Start with `commit_log.py`, then read `checkpointing.py` and `catch_up.py`.
+"""

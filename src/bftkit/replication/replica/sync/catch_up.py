@@ -35,20 +35,20 @@ class CatchUp:
 
     def __post_init__(self) -> None:
         self._requested_from = -1
-        """Own position at the last request; if it is still the same, the next peer is asked."""
+        """The local position at the last request. If it has not advanced since, that request failed."""
         self._next_peer: ReplicaIndex = 0
-        """Index from which on the next peer to ask is searched: peers take turns."""
+        """The index at which the round-robin search for the next peer starts."""
 
     def forget_request(self) -> None:
-        """Do not blame a peer for the last request: it was answered, or the answer was ignored here."""
+        """Clear the outstanding request, so that it does not count as a peer's failure."""
         self._requested_from = -1
 
     def restart_turns(self) -> None:
-        """Begin with the first peer: in this epoch, the indices mean other replicas."""
+        """Restart the round-robin at the first peer, because the replica indices have changed."""
         self._next_peer = 0
 
     def resume_in_next_epoch(self) -> None:
-        """Continue to sync after the start of an epoch: peers may have commits of it already."""
+        """Resume catching up after entering an epoch, in which peers may already have commits."""
         arm_progress(self._context)
         if any(self._may_help(peer, self._commits.complete_through) for peer in self._context.settings.others):
             arm(self._context, SYNC_TIMER, self._context.settings.tuning.sync_grace_ms)
@@ -69,11 +69,11 @@ class CatchUp:
         if not ahead:
             return False
         if self._commits.waiting >= MAX_UNEXECUTED and not self._commits.lacks_state:
-            # If execution stays slower than the group, peers trim their logs in the end, and offer a snapshot.
+            # If execution stays slower than the group, peers eventually trim their logs and offer a snapshot.
             return True
         peer = next((candidate for candidate in ahead if candidate >= self._next_peer), ahead[0])
         if self._requested_from == own:
-            # The last request brought nothing: ignore what that peer claims until it sends a new status.
+            # The last request made no progress: ignore what that peer claims until it sends a new status.
             self._peers.ignore_status(peer)
         self._next_peer = peer + 1
         self._requested_from = own
@@ -91,7 +91,7 @@ class CatchUp:
         return claim is not None and claim.position > position
 
     def on_commits(self, sender: ReplicaIndex, message: Commits) -> None:
-        """Apply commits from a peer; their proofs are verified already. Request more while the peer has more."""
+        """Apply verified commits from a peer, and request more if the peer is still ahead."""
         context, commits = self._context, self._commits
         if (
             sender == context.settings.own

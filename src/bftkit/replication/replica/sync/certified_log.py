@@ -13,7 +13,7 @@ from bftkit.core.log import CommitEntry, extend_commit_hash
 from bftkit.replication.replica.sync.commit_log import CommitLog
 
 MAX_ENTRIES = 4_096
-"""Verified positions that are kept in memory. Of later positions only a hash is kept, and they are fetched again."""
+"""Maximum number of verified commits kept in memory. Later commits are reduced to a hash and fetched again."""
 
 
 class _Position(NamedTuple):
@@ -23,7 +23,7 @@ class _Position(NamedTuple):
 
 
 class CertifiedLog:
-    """The positions between the log of a member or an observer and the certified `end` of its epoch."""
+    """The verified commits between the end of the local log and the certified `end` of its epoch."""
 
     def __init__(self, commits: CommitLog, end: Checkpoint) -> None:
         self._commits = commits
@@ -60,7 +60,7 @@ class CertifiedLog:
         return True
 
     def next_entry(self) -> CommitEntry | None:
-        """Return the verified position that continues the log, or None."""
+        """Return the next verified commit to append to the log, or None."""
         lowest = self._lowest()
         return None if lowest is None or self.is_contradicted else lowest.entry
 

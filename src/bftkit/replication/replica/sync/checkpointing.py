@@ -1,4 +1,4 @@
-"""Checkpoints in action (PBFT §4.3): vote, make them stable, save snapshots at them, and trim the log."""
+"""The checkpoint protocol (PBFT §4.3): vote, stabilize checkpoints, save snapshots and trim the log."""
 
 from dataclasses import dataclass
 
@@ -30,7 +30,7 @@ from bftkit.replication.replica.sync.timers import arm_progress
 
 @dataclass(eq=False)
 class Checkpointing:
-    """Signs and certifies checkpoints, has snapshots saved at them, and trims the log behind those."""
+    """Signs and certifies checkpoints, schedules snapshots, and trims the log up to them."""
 
     _context: ReplicaContext
     _host: EngineHost
@@ -46,18 +46,18 @@ class Checkpointing:
         self._snapshot_due: CheckpointCertificate | None = None
         """Checkpoint whose snapshot is to be saved at the end of this step."""
         self._logged_ahead = 0
-        """Position of the last certificate that this run has logged before executing so far."""
+        """Position of the last certificate that was logged ahead of execution since startup."""
         self._needed_from = 0
         """Log index of the first record that the older snapshot needs; 0 while unknown."""
         self.wanted: int = 0
         """Position of the checkpoint at which a peer needs a snapshot."""
         self._requested: dict[str, tuple[int, int]] = {}
-        """For each peer that has had a snapshot taken: how often, and from when on it may do so again."""
+        """For each peer: how many snapshots it has triggered, and the earliest time at which it may trigger another."""
 
     # -- votes ----------------------------------------------------------------------------------------------------
 
     def vote(self, checkpoint: Checkpoint) -> None:
-        """Sign the roots after an executed checkpoint position."""
+        """Sign and broadcast a vote for a checkpoint that this replica has executed."""
         position, stable, vote = checkpoint.position, self._checkpoints.stable, CheckpointVote(checkpoint)
         if position < stable.position:
             return
@@ -78,7 +78,7 @@ class Checkpointing:
             arm_progress(self._context)
 
     def on_vote(self, sender: ReplicaIndex, message: CheckpointVote) -> None:
-        """Count a vote; report a divergence if no state can get a quorum at its checkpoint any more."""
+        """Count a vote, and report a divergence if its checkpoint can no longer reach a quorum."""
         certificate, accusation = self._checkpoints.on_vote(sender, message)
         if accusation is not None:
             self._host.report_misbehaviour(accusation)
@@ -105,7 +105,7 @@ class Checkpointing:
         own = self._checkpoints.own_checkpoint(position)
         if own is not None and own != certificate.checkpoint:
             if self._gate.certified is not None:
-                return  # the log or the certificate may be false, and the handoff shows which
+                return  # the log or the certificate may be invalid, and the handoff shows which
             # Log the certificate, so that the replica compares its state again after a restart, before it votes.
             self._context.append(RecordKind.STABLE, certificate, barrier=False)
             self._halt_at(own, certificate.checkpoint)
@@ -116,9 +116,9 @@ class Checkpointing:
         self._save_state(certificate)
 
     def _note_ahead(self, certificate: CheckpointCertificate) -> None:
-        """Store a certificate that is ahead, and log the oldest such one if a snapshot was due before it.
+        """Store a certificate that is ahead of execution. Log the oldest such certificate if a snapshot is overdue.
 
-        Peers only send their newest one. A lagging replica that restarts often would otherwise never reach any.
+        Peers send only their newest certificate, which a lagging replica that restarts often might never reach.
         """
         self._checkpoints.note_ahead(certificate)
         oldest = self._checkpoints.ahead[0]
@@ -127,7 +127,7 @@ class Checkpointing:
             self._context.append(RecordKind.AHEAD, oldest, barrier=False)
 
     def on_executed(self) -> None:
-        """Make a certified checkpoint stable that was ahead until now."""
+        """Stabilize any certified checkpoint that execution has now reached."""
         for certificate in self._checkpoints.ahead:
             if certificate.position <= self._commits.executed:
                 self.on_certificate(certificate)
@@ -160,7 +160,7 @@ class Checkpointing:
             self._commits.snapshot_every_checkpoint()  # only older states were in memory: take another one soon
 
     def on_fetch_state(self, sender: ReplicaIndex, message: FetchState) -> None:
-        """Offer a snapshot to a peer without a state; take another one if the peer cannot use the last one.
+        """Offer a snapshot to a peer that has no state, and take a new snapshot if the peer cannot use the latest.
 
         An idle group would never take one by itself. A typed state still has its version at the stable checkpoint; any
         other state must reach the next checkpoint. The peer repeats its request, and gets the offer then.
@@ -179,7 +179,7 @@ class Checkpointing:
     def _grants_snapshot(self, peer: ReplicaIndex) -> bool:
         context, name = self._context, self._context.settings.membership.name(peer)
         count, allowed_at = self._requested.get(name, (0, context.now))
-        # Ever longer pauses: a Byzantine peer could otherwise replace each snapshot that a correct one is fetching.
+        # Back off exponentially: a Byzantine peer could otherwise replace each snapshot that a correct one is fetching.
         if context.now >= allowed_at:
             self._requested[name] = count + 1, context.now + (context.settings.tuning.sync_grace_ms << count)
         return context.now >= allowed_at
@@ -190,7 +190,7 @@ class Checkpointing:
             self._dissemination.order_empty()
 
     def end_step(self) -> None:
-        """Have the snapshot saved that this step has made due."""
+        """Emit `SaveSnapshot` if a snapshot became due during this step."""
         if self._snapshot_due is not None:
             # After the engine's records: a replica that restarts from this snapshot needs what the engine knew then.
             self._context.emit(
@@ -199,19 +199,20 @@ class Checkpointing:
             self._snapshot_due = None
 
     def on_snapshot_saved(self, event: SnapshotSaved) -> None:
-        """Serve a durable snapshot to peers, and trim the log behind it."""
+        """Start serving a saved snapshot to peers, and trim the log that precedes it."""
         self.note_snapshot(event.certificate, event.head)
         self.trim(event.certificate.position)
 
     def note_snapshot(self, certificate: CheckpointCertificate, head: MerkleRoot) -> None:
-        """Serve a snapshot to peers from now on: it is durable."""
+        """Start serving a durable snapshot to peers."""
         self._serving.add_snapshot(certificate, head)
         self._commits.note_snapshot(head.size)
 
     def restart_from(self, certificate: CheckpointCertificate, head: MerkleRoot, needed_from: int) -> None:
-        """Take over the snapshot of an earlier run, which needs the log from an index on.
+        """Register the snapshot found at startup, which needs the log from index `needed_from` onwards.
 
-        It is the older one at the next snapshot. Otherwise runs with only one snapshot each would never trim the log.
+        This becomes the older snapshot when the next is saved. Otherwise a replica that saves only one snapshot per run
+        would never trim its log.
         """
         self.note_snapshot(certificate, head)
         self._needed_from = needed_from

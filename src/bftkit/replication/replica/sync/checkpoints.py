@@ -20,27 +20,29 @@ from bftkit.replication.replica.reports import (
 from bftkit.replication.replica.settings import ReplicaSettings
 
 _MAX_CHECKPOINTS_AHEAD = 8
-"""Checkpoints above the stable one whose votes are counted; bounds what peers can make a replica store."""
+"""Number of checkpoints above the stable one for which votes are counted. This bounds the memory that peers can use."""
 
 
 class Checkpoints:
-    """Checkpoint votes of one epoch by position, and the newest certificates."""
+    """Collects the checkpoint votes of one epoch and keeps the newest certificates."""
 
     def __init__(self, settings: ReplicaSettings, stable: CheckpointCertificate) -> None:
         self.enter_epoch(settings, stable)
 
     def enter_epoch(self, settings: ReplicaSettings, stable: CheckpointCertificate) -> None:
-        """Start without votes in an epoch of which this is the newest stable checkpoint, or the start."""
+        """Discard all votes and start from `stable`, the epoch's newest stable checkpoint or its start."""
         self._members = len(settings.membership)
         self._quorum = settings.membership.quorum.quorum
         self._interval = settings.limits.checkpoint_interval
         self.stable: CheckpointCertificate = stable
         """Newest certificate for a position that this replica has executed."""
         self.ahead: tuple[CheckpointCertificate, ...] = ()
-        """The oldest and the newest certificate for positions that it has not executed yet, in this order."""
+        """The oldest and the newest certificate, in that order, for positions that have not been executed yet."""
         self.divergence: str = ""
-        """Why the replica takes no commands: so many members have different states that no state can get a quorum.
-        Empty again once a later checkpoint is stable."""
+        """Describes a state divergence that prevents a checkpoint quorum; empty if there is none.
+
+        The replica refuses commands until a later checkpoint becomes stable.
+        """
         self._tallies: dict[int, VoteTally] = {}
         self._checkpoints: dict[int, dict[bytes, Checkpoint]] = {}
         self._own: dict[int, CheckpointVote] = {}
@@ -56,7 +58,7 @@ class Checkpoints:
 
     @property
     def own_count(self) -> int:
-        """Return the number of own votes stored."""
+        """Return the number of this replica's checkpoint votes that are stored."""
         return len(self._own)
 
     @property
@@ -95,9 +97,9 @@ class Checkpoints:
         return CheckpointCertificate(self._checkpoints[position][statement.content], certificate), None
 
     def may_become_stable(self, position: int) -> bool:
-        """Return whether a state has a quorum at a position, or could still get it.
+        """Return whether the checkpoint at `position` has a quorum or could still reach one.
 
-        At least q members are correct. If their states are equal, this is True, also if Byzantine members sign others.
+        At least q members are correct. If their states are equal, this is True no matter what Byzantine members sign.
         """
         tally = self._tallies.get(position)
         return tally is None or tally.can_reach(self._quorum)
@@ -110,7 +112,7 @@ class Checkpoints:
         )
 
     def mark_stable(self, certificate: CheckpointCertificate) -> None:
-        """Make a checkpoint stable that this replica has executed, and discard what it makes obsolete."""
+        """Mark an executed checkpoint as stable, and discard obsolete votes and certificates."""
         self.stable = certificate
         for position in [known for known in self._tallies if known <= certificate.position]:
             del self._tallies[position]
@@ -131,7 +133,7 @@ class Checkpoints:
         self.ahead = tuple(known[position] for position in sorted({min(known), max(known)}))
 
     def waiting_on(self) -> tuple[int, tuple[ReplicaIndex, ...]] | None:
-        """Return the lowest own position without a quorum, and the members whose votes are missing there."""
+        """Return the position of the oldest unstable local checkpoint and the members whose votes it lacks, or None."""
         for position in sorted(self._own):
             if position > self.stable.position:
                 tally = self._tallies.get(position)
@@ -148,16 +150,16 @@ class Checkpoints:
 
 
 def report_divergence(context: ReplicaContext, checkpoints: Checkpoints, height: int) -> None:
-    """Report that no state can get a quorum at a height; the replica takes no commands from now on."""
+    """Report that no state can reach a quorum at `height`, and stop accepting commands."""
     if not checkpoints.divergence:
         checkpoints.diverge(height)
         context.emit(StatesDifferReport(checkpoints.divergence, height))
 
 
 class PendingSnapshots:
-    """Positions at which the application was told to keep its state, in ascending order.
+    """The positions at which the application retains its state for a snapshot, in ascending order.
 
-    It keeps the state in memory until the checkpoint there is stable; only then it is worth saving.
+    A retained state stays in memory, and is saved only once its checkpoint is stable.
     """
 
     def __init__(self) -> None:
@@ -168,9 +170,10 @@ class PendingSnapshots:
         self._positions.append(position)
 
     def executed(self, position: int) -> None:
-        """Record the last executed position: up to there the application keeps its `STATES_KEPT` newest states.
+        """Drop the positions whose states were evicted; the application retains only the newest `STATES_KEPT`.
 
-        While an older one waits to be saved, it keeps one less. A newer snapshot then stands in for the missing one.
+        While an older state is waiting to be saved, the application retains one state fewer. A newer snapshot then
+        replaces the missing one.
         """
         while len(self._positions) > STATES_KEPT and self._positions[STATES_KEPT] <= position:
             self._positions.popleft()
@@ -187,7 +190,7 @@ class PendingSnapshots:
         return newest
 
     def clear(self) -> None:
-        """Remove all positions: their states are of a log that this replica does not continue."""
+        """Remove all positions, because their states belong to an abandoned log."""
         self._positions.clear()
 
     def __iter__(self) -> Iterator[int]:

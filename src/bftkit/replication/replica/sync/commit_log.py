@@ -20,45 +20,48 @@ from bftkit.replication.replica.inputs import Executed
 from bftkit.replication.replica.outputs import Execute
 
 POSITION_BYTES = 16_384
-"""Cost of executing a position again, beside its bodies: bytes of a snapshot that are read in that time."""
+"""Fixed cost of replaying one position, expressed as the number of snapshot bytes that load in the same time."""
 
 NO_STATE = "it waits for a certified state"
-"""Why a replica answers nothing while it `lacks_state`."""
+"""The reason given for refusing requests while `CommitLog.lacks_state` is true."""
 
 _is_reads = attrgetter("reads")
 
 
 def logged_bytes(positions: int, batch_bytes: int) -> int:
-    """Return an estimate of what positions take in the log: their batches, and 2 KiB each for votes and the proof."""
+    """Estimate the log size of `positions` commits: their batches, plus 2 KiB each for votes and the proof."""
     return batch_bytes + 2048 * positions
 
 
 class SnapshotSchedule(NamedTuple):
-    """When a checkpoint takes a snapshot. Everything counts from the last snapshot."""
+    """Thresholds for taking a snapshot at a checkpoint, all measured since the last snapshot."""
 
     positions: int
     batch_bytes: int
-    """Either of these two makes it due, unless the state is larger than the log since."""
+    """Batch bytes after which a snapshot is due, even before `positions` is reached. See also `waits_for_log`."""
     latest_bytes: float = float("inf")
-    """Bytes in the log that the period should not exceed, however large the state."""
+    """Maximum log growth between snapshots, in bytes, regardless of the state size."""
     share: float = 1.0
-    """Part of each threshold that applies to this replica."""
+    """Factor that scales every threshold for this replica, to stagger snapshots in the group."""
     waits_for_log: bool = True
-    """Whether a large state is a reason to wait: a snapshot copies it, or a peer is fetching the last one."""
+    """Whether to postpone a snapshot until the log is comparable in size to the state.
+
+    This is worthwhile if a snapshot copies the state, or if a peer is fetching the previous snapshot.
+    """
     is_aligned: bool = False
     """Whether to choose positions that other replicas choose too, because a transfer needs f + 1 equal offers."""
 
 
 class _Unexecuted(NamedTuple):
-    """An entry that the application has not received, without void references, with height and log root before it."""
+    """A commit that awaits execution, stripped of void references, with the height and log root that precede it."""
 
     entry: CommitEntry
     height: int
     log_root: bytes
     ends_epoch: bool = False
-    """Whether it is the last one of an epoch; no checkpoint is certified there."""
+    """Whether this commit is the last in its epoch. No checkpoint is certified at that position."""
     reads: tuple[BatchRef, ...] = ()
-    """Its batches of reads, which `entry` does not have."""
+    """The commit's read batches, which are omitted from `entry`."""
 
 
 class CommitLog:
@@ -72,7 +75,7 @@ class CommitLog:
     def __init__(self, base: Checkpoint, checkpoint_interval: int) -> None:
         self.interval = checkpoint_interval
         self.base: int = base.position
-        """Entries up to here are discarded: the snapshot contains their effect."""
+        """The last trimmed position. A snapshot covers all entries up to this position."""
         self.position: int = base.position
         self.height: int = base.height
         self.log_root: bytes = base.log_root
@@ -88,9 +91,9 @@ class CommitLog:
         self._record_index: dict[int, int] = {}
         self._waiting: deque[_Unexecuted] = deque()
         self._partial: dict[int, tuple[BatchRef, ...]] = {}
-        """The batches that take effect, by position, where those are not all that the entry names."""
+        """The effective batches of each position that also contains void or truncated batches."""
         self.used: UsedNumbers = UsedNumbers(base.tracks)
-        """The numbers that the entries of this epoch have used."""
+        """The batch numbers that have been decided in this epoch."""
         self._roots: dict[int, tuple[int, bytes, bytes]] = {base.position: (base.height, base.log_root, base.tracks)}
         """Height, log root and used numbers at checkpoint positions, by position."""
         self.bytes_since_snapshot: int = 0
@@ -99,7 +102,7 @@ class CommitLog:
         self._snapshot_height = base.height
         """Height of the last snapshot that was scheduled."""
         self._wanted_height = 0
-        """The first checkpoint from this height on takes a snapshot, for a backup."""
+        """Minimum height of a snapshot requested for a backup."""
         self.state_bytes: int = 0
         """Size of the last durable snapshot: the next one waits until a comparable amount was committed."""
         self.is_snapshot_fetched: bool = False
@@ -114,7 +117,7 @@ class CommitLog:
         self.state_bytes = size
 
     def note_fetched(self) -> None:
-        """Record that a chunk of a snapshot was fetched. Its receiver will need the log behind that snapshot."""
+        """Record that a chunk of a snapshot was fetched. The receiver will need the log after that snapshot."""
         self.is_snapshot_fetched = True
 
     def lose_state(self, stable: int) -> None:
@@ -128,15 +131,15 @@ class CommitLog:
         return max(self.base, self._oldest_state)
 
     def note_executed(self, position: int) -> None:
-        """Record that the application has confirmed the positions up to this one."""
+        """Record that the application has executed everything up to `position`."""
         self.executed = position
 
     def keep_state_at_end(self, needed: bool) -> None:
-        """Decide whether the application must keep the state at the end of the epoch; see `keeps_final_state`."""
+        """Set whether the application must keep the state at the end of the epoch; see `keeps_final_state`."""
         self.keep_final_state = needed
 
     def add(self, entry: CommitEntry, record_index: int) -> tuple[BatchRef, ...]:
-        """Append the next position, whose index in the durable log is `record_index`; return what is not void in it."""
+        """Append the next commit, which is logged at `record_index`, and return its non-void batches."""
         position = entry.position
         if position != self.position + 1:
             raise ValueError(f"position {position} does not follow {self.position}")
@@ -159,13 +162,13 @@ class CommitLog:
         return refs
 
     def enter_epoch(self) -> None:
-        """Let the numbers of all origins begin again. The log ends at the certified start of the epoch."""
+        """Reset the batch numbers for a new epoch. The log must end at the epoch's certified start."""
         if not self.lacks_state:
             self.certified_height = self.height
         self.used = UsedNumbers()
 
     def batches(self, *, with_reads: bool = False) -> Iterator[tuple[int, BatchRef]]:
-        """Yield each batch that has a height, with its position, in order; on request also the batches of reads."""
+        """Yield the position and reference of each effective batch in order; read batches only if `with_reads`."""
         for entry in self._entries:
             for ref in self._partial.get(entry.position, entry.refs):
                 if with_reads or not ref.reads:
@@ -178,17 +181,17 @@ class CommitLog:
 
     @property
     def lacks_state(self) -> bool:
-        """Return whether a snapshot must be installed before the entries here can be executed."""
+        """Return whether a snapshot must be installed before any entry can be executed."""
         return self.executed < self.base
 
     @property
     def complete_through(self) -> int:
-        """Return the position up to which nothing is missing: the last commit, or the last state if that is missing."""
+        """Return the position to catch up from: the last commit, or the last executed position if state is missing."""
         return self.executed if self.lacks_state else self.position
 
     @property
     def next_refs(self) -> tuple[BatchRef, ...] | None:
-        """Return the batches of the next position to execute; None without one, or if a snapshot is missing."""
+        """Return the next position's batches, or None if there is nothing to execute or the state is missing."""
         return self._waiting[0].entry.refs if self._waiting and not self.lacks_state else None
 
     @property
@@ -198,11 +201,11 @@ class CommitLog:
 
     @property
     def next_height(self) -> int:
-        """Return the height of its first batch."""
+        """Return the height of the next batch to execute."""
         return self._waiting[0].height + 1 if self._waiting else self.height + 1
 
     def truncate_at_epoch_end(self, position: int, height: int) -> tuple[BatchRef, ...]:
-        """End an epoch with a height, which lies in `position`; return the batches behind it, which have no effect.
+        """Truncate the log after `height`, which lies in `position`, and return the removed batches.
 
         The last entry keeps its proof, which also covers the batches that are cut off.
         """
@@ -230,7 +233,7 @@ class CommitLog:
         return tuple(behind)
 
     def unexecuted(self) -> Iterator[tuple[int, BatchRef]]:
-        """Yield height and batch of everything committed that the application has not received."""
+        """Yield the height and reference of each committed batch that the application has not received yet."""
         for entry, height, *_ in self._waiting:
             yield from enumerate(entry.refs, height + 1)
 
@@ -245,9 +248,9 @@ class CommitLog:
     ) -> Execute:
         """Return the output that passes the next position to the application, and count it as executing.
 
-        It asks for a snapshot at a checkpoint or the end of an epoch if enough positions or bytes were committed since
-        the last one: a replica that lags by whole epochs gets certificates for their ends only. It also asks at an end
-        whose state new members need, and where the caller knows that a snapshot `is_overdue`.
+        The output requests a snapshot at a checkpoint or at the end of an epoch if the schedule calls for one. Epoch
+        ends count because a replica that lags by whole epochs receives no other certificates. A snapshot is also
+        requested if new members need the epoch's final state, or if `is_overdue` is set.
         """
         entry, height, _, at_cut, reads = self._waiting.popleft()
         first_height = height + 1
@@ -265,7 +268,7 @@ class CommitLog:
         )
 
     def want_snapshot(self, height: int) -> None:
-        """Take a snapshot at the next checkpoint of this height or a later one, unless one is scheduled already."""
+        """Request a snapshot at the next checkpoint at or above `height`, unless one is already scheduled."""
         self._wanted_height = height
 
     @property
@@ -276,7 +279,7 @@ class CommitLog:
         return max(0, (self.executing // self.interval + 1) * self.interval - self.position)
 
     def _is_due(self, position: int, schedule: SnapshotSchedule) -> bool:
-        """Return whether the checkpoint at a position takes a snapshot."""
+        """Return whether a snapshot is due at the checkpoint at `position`."""
         positions, decided, share = position - self._last_snapshot, self.bytes_since_snapshot, schedule.share
         # Look two checkpoints ahead: the next chance comes only with the next one, and the window grows with the load.
         expected = logged_bytes(positions, decided) * (1 + 2 * self.interval / max(1, positions))
@@ -307,7 +310,7 @@ class CommitLog:
         self._snapshot_at_every_checkpoint = False
 
     def roots_at(self, position: int) -> tuple[int, bytes, bytes] | None:
-        """Return height, log root and used numbers at a checkpoint position, or None if they are discarded."""
+        """Return height, log root and used numbers at a checkpoint position, or None if they have been trimmed."""
         return self._roots.get(position)
 
     def checkpoint_after(self, event: Executed) -> Checkpoint | None:
@@ -325,7 +328,7 @@ class CommitLog:
             self.certified_height = checkpoint.height
 
     def distrust_after(self, height: int) -> None:
-        """Count no block above a height as certified."""
+        """Treat all blocks above `height` as uncertified."""
         self.certified_height = min(self.certified_height, height)
 
     def passes_through(self, checkpoint: Checkpoint) -> bool:
@@ -334,7 +337,7 @@ class CommitLog:
         return (*roots[:2], commit_hash) == (checkpoint.height, checkpoint.log_root, checkpoint.commit_hash)
 
     def path(self, height: int, checkpoint: Checkpoint) -> InclusionPath | None:
-        """Return the proof that a batch is in the log below a checkpoint, or None if a part of it is discarded."""
+        """Return an inclusion proof from the batch at `height` to `checkpoint`; None if entries are missing."""
         begin = max((known for known, (at, *_) in self._roots.items() if at < height), default=None)
         # The proof needs every batch between the nearest stored root and the checkpoint.
         if begin is None or begin < self.base or height > checkpoint.height or checkpoint.position > self.position:
@@ -347,7 +350,7 @@ class CommitLog:
         return InclusionPath(height, digests[before], root, tuple(digests[before + 1 :]))
 
     def after(self, position: int, limit: int) -> tuple[CommitEntry, ...] | None:
-        """Return up to `limit` entries after a position, or None if they are discarded."""
+        """Return up to `limit` entries after a position, or None if they have been trimmed."""
         if position < self.base:
             return None
         start = position - self.base
@@ -388,7 +391,7 @@ class CommitLog:
     def skip_to_checkpoint(self, checkpoint: Checkpoint) -> tuple[BatchRef, ...]:
         """Restart the log at a checkpoint whose snapshot is still to be installed.
 
-        Return the batches that were committed behind it, as `truncate_at_epoch_end` does.
+        Return the batches that were committed after the checkpoint, as `truncate_at_epoch_end` does.
         """
         behind = tuple(
             ref
@@ -396,7 +399,7 @@ class CommitLog:
             for number, ref in enumerate(entry.refs, height + 1)
             if number > checkpoint.height
         ) + tuple(ref for waiting in self._waiting for ref in waiting.reads)
-        # What was executed of a log that does not lead to the checkpoint does not count.
+        # Positions executed from a log that does not lead to the checkpoint are invalid.
         self.executing = min(self.executing, checkpoint.position - 1)
         self.executed = min(self.executed, checkpoint.position - 1)
         self.base = self.position = checkpoint.position

@@ -1,8 +1,8 @@
-"""The limit on the size of the log, and what a replica does to keep it (decision 0061).
+"""Compute and enforce the log's size limit (decision 0061).
 
-The log reaches back one window behind the older of two snapshots, and snapshots exist at checkpoints only. So two
-things keep it small: snapshots come early enough, and members put so few bytes into each position that all positions
-which the log must hold fit.
+The log starts one window before the older of two snapshots, and snapshots are taken only at checkpoints. Two mechanisms
+therefore bound its size: snapshots are scheduled early enough, and members limit the bytes per position so that all
+retained positions fit.
 """
 
 from dataclasses import dataclass
@@ -18,40 +18,43 @@ from bftkit.replication.replica.reports import (
 from bftkit.replication.replica.sync.commit_log import CommitLog, SnapshotSchedule, logged_bytes
 
 DEFAULT_LOG_BYTES = 512 << 20
-"""Limit of the log beside a small state, if the operator has set none."""
+"""Default log size limit for applications with a small state."""
 
 ROOMY_LOG_BYTES = 2 << 30
-"""The same on a disk with space to spare: with the lower one, long commands at full load cost more CPU."""
+"""Default log size limit if the disk has ample space. A larger log saves CPU time with large commands at full load."""
 
 SEGMENTS = 32
-"""Segments in a log at its limit. Only whole segments are deleted, so one of them is waste."""
+"""Number of segments in a full log. Only whole segments are deleted, so up to one segment is wasted."""
 
 STATES_ON_DISK = 3
-"""Two snapshots are kept, and a third one is being written."""
+"""Number of snapshots to reserve disk space for: two that are kept and one that is being written."""
 
 _RESERVE = 2
-"""Space for the log, in multiples of its limit: after a restart, a replica keeps all batches for two more windows."""
+"""Disk space reserved for the log, as a multiple of its limit.
+
+After a restart, a replica keeps all batches for two additional windows.
+"""
 
 _EARLIEST_SNAPSHOT_BYTES = 16 << 20
-"""Bytes of batches before which no snapshot is worth its syncs, however small the state."""
+"""Minimum batch volume between snapshots, in bytes. More frequent snapshots are not worth the disk syncs."""
 
 
 def wanted_log_bytes(max_log_bytes: int | None, state_bytes: int) -> int:
-    """Return the limit of the log that a disk should have space for, given the setting, if there is one."""
+    """Return the desired log size limit in bytes: `max_log_bytes` if set, or a default based on the state size."""
     return max_log_bytes or max(DEFAULT_LOG_BYTES, 4 * state_bytes)
 
 
 def needed_bytes(log_bytes: int, state_bytes: int) -> int:
-    """Return the space that log and snapshots need, for a limit of the log and the size of one snapshot."""
+    """Return the disk space needed for the log and snapshots, given the log limit and the snapshot size."""
     return STATES_ON_DISK * state_bytes + _RESERVE * log_bytes
 
 
 class _Plan(NamedTuple):
-    """What follows from the settings, the disk and the last snapshot. These rarely change; each position needs it."""
+    """Cached limits, derived from the settings, the disk measurement and the last snapshot."""
 
     basis: tuple[object, ...]
     burst: int
-    """Bytes by which positions may exceed their allowance together."""
+    """Total number of bytes by which positions may exceed their allowance."""
     allowance: int
     members: int
     schedule: SnapshotSchedule
@@ -59,24 +62,24 @@ class _Plan(NamedTuple):
 
 @dataclass(eq=False)
 class LogBudget:
-    """Computes the limit of one replica's log, when snapshots are due, and how much its next batches may hold."""
+    """Computes a replica's log size limit, its snapshot schedule, and its budget for in-flight batches."""
 
     _context: ReplicaContext
     _commits: CommitLog
 
     def __post_init__(self) -> None:
         self.disk: DiskMeasured | None = None
-        """The newest measurement; None if the runtime makes none."""
+        """The latest disk measurement, or None if the runtime has not reported one."""
         self._is_reported = False
         self._spent = 0
         """Bytes by which the last positions have exceeded their allowance: a token bucket, refilled by positions."""
         self._saved = 0
-        """Bytes of this member's part of the allowances that it has not used, up to one batch."""
+        """This member's unused allowance in bytes, which accumulates up to the size of one batch."""
         self._kept: _Plan | None = None
 
     @property
     def limit(self) -> int:
-        """Return the most bytes that the log should have now."""
+        """Return the current log size limit, in bytes."""
         wanted, affordable = self._wanted(), self._affordable()
         if affordable is None:
             return wanted
@@ -96,7 +99,7 @@ class LogBudget:
         return (space - needed_bytes(0, self._commits.state_bytes)) // _RESERVE
 
     def _share(self) -> float:
-        """Return a factor up to 1 that differs among members, so that they reach equal thresholds one by one."""
+        """Return a per-member factor of at most 1, so that members reach their thresholds at different times."""
         settings = self._context.settings
         return 1 - settings.tuning.snapshot_spread * settings.own / len(settings.membership.replicas)
 
@@ -125,7 +128,7 @@ class LogBudget:
         return self._kept
 
     def schedule(self) -> SnapshotSchedule:
-        """Return when the next snapshot is due."""
+        """Return the thresholds for the next snapshot."""
         return self._plan().schedule
 
     def _schedule(self, limit: int) -> SnapshotSchedule:
@@ -134,14 +137,14 @@ class LogBudget:
         # one needs time in proportion to the state, and then all of the log since.
         waits = not self._context.settings.is_typed or self._commits.is_snapshot_fetched
         size = min(tuning.snapshot_bytes, max(_EARLIEST_SNAPSHOT_BYTES, 8 * self._commits.state_bytes * waits))
-        # The log holds two periods between snapshots: they get half of it.
+        # The log spans two snapshot periods, which together may use half of the limit.
         latest = 0 if self._is_exceeded(limit) else limit // 4
         is_aligned = self._context.settings.needs_equal_offers
         share = 1.0 if is_aligned else self._share()
         return SnapshotSchedule(tuning.snapshot_positions, size, latest, share, waits, is_aligned)
 
     def _allowance(self, limit: int) -> int:
-        """Return the mean size of a position with which the log keeps its limit, with a snapshot at each checkpoint."""
+        """Return the average bytes per position that keep the log within `limit`, given a snapshot per checkpoint."""
         settings = self._context.settings
         # One window, two periods between snapshots, and half a period in which the next snapshot becomes durable.
         positions = settings.window + 5 * settings.limits.checkpoint_interval // 2
@@ -157,13 +160,13 @@ class LogBudget:
             size += ref.size
             own += ref.size if ref.origin == settings.own else 0
         spent = self._spent + logged_bytes(1, size) - plan.allowance
-        # Beyond the burst lies what members have sent from their own savings. Further debt is not counted.
+        # Members may exceed the burst with their saved allowance. Debt beyond that is not counted.
         self._spent = min(max(0, spent), plan.burst + plan.members * batch)
         part = max(1, plan.allowance // plan.members)
         self._saved = min(max(0, self._saved - own) + part, max(part, batch))
 
     def room_in_flight(self) -> int:
-        """Return how many bytes the undecided batches of this member may have together.
+        """Return the maximum total size of this member's undecided batches, in bytes.
 
         A position orders undecided batches only, so this limits its size. A Byzantine member can spend the whole burst
         of the group, but not what this member has saved; and that grows until any request fits.

@@ -1,4 +1,4 @@
-"""Exchange positions with peers: connected replicas send each other their status until all are equal."""
+"""Track the progress of peers. Connected replicas exchange status messages until they have converged."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -21,7 +21,7 @@ from bftkit.replication.replica.sync.timers import SYNC_TIMER, arm, arm_progress
 
 @dataclass(eq=False)
 class Peers:
-    """What is known about the other replicas: connections, epochs and positions."""
+    """Tracks the connection state, epoch and position of every other replica."""
 
     _context: ReplicaContext
     _host: EngineHost
@@ -32,27 +32,27 @@ class Peers:
     def __post_init__(self) -> None:
         members = len(self._context.settings.membership.replicas)
         self.status: list[PeerStatus | None] = [None] * members
-        """Last status of each peer; unproven, so it only selects whom to ask."""
+        """Each peer's last status. It is unverified, and used only to choose which peer to fetch from."""
         self.connected: list[bool] = [False] * members
         self.epochs: list[int] = [0] * members
         """Epoch of each peer's last message."""
         self._keys = {each.public_key for each in self._context.settings.membership.replicas}
-        """The keys that those messages were authenticated with."""
+        """The public keys that authenticated the messages recorded in `epochs`."""
         self.sightings: dict[str, list[tuple[int, int]]] = {}
         """For each replica by name, the last epochs in which it was seen, each with the time of the first sighting."""
         self._last_broadcast: PeerStatus | None = None
-        """Status that all peers were sent last."""
+        """The most recently broadcast status."""
         self.is_away: bool = False
-        """Whether this replica tells its peers not to wait for it as a leader."""
+        """Whether this replica has announced that it is unavailable as a leader."""
         self.informed: set[str] = set()
-        """Names of the peers that have confirmed that."""
+        """Names of the peers that have acknowledged that this replica is away."""
         self.away: dict[str, int] = {}
-        """The peers that have said so of themselves, each with the position at which it counts as back."""
+        """The peers that have announced they are away, each with the position it must reach to count as back."""
         self._told: tuple[int, tuple[ReplicaIndex, ...], tuple[ReplicaIndex, ...]] | None = None
         """The epoch and the members of the last `MembersAway`."""
 
     def renumber(self, places: Sequence[ReplicaIndex | None], members: int) -> None:
-        """Move the peers' entries to their indices in the next epoch; `places` holds them by old index, or None."""
+        """Reindex the per-peer state for a new epoch. `places` maps each old index to the new index or None."""
         status, connected, epochs = self.status, self.connected, self.epochs
         self.status, self.connected, self.epochs = [None] * members, [False] * members, [0] * members
         for old, new in enumerate(places):
@@ -80,7 +80,7 @@ class Peers:
         self._keys = {each.public_key for each in settings.membership.replicas}
 
     def note_sighting(self, name: str, epoch: int) -> None:
-        """Record that a replica has durably entered an epoch, for the report of the tolerated faults."""
+        """Record that a replica has durably entered an epoch, for the fault tolerance report."""
         now, seen = self._context.now, self.sightings.setdefault(name, [])
         if not seen or epoch > seen[-1][0]:
             # Of the sightings that are older than a lease, only the last one matters.
@@ -93,7 +93,7 @@ class Peers:
         return PeerStatus(commits.position, commits.height, stable.position, wants_reply=wants_reply)
 
     def send_status(self, peer: ReplicaIndex, *, wants_reply: bool = False) -> None:
-        """Send this replica's status to one peer, with the newest mark that is known of it (rollback detection)."""
+        """Send this replica's status to a peer, echoing the peer's newest progress mark for rollback detection."""
         name = self._context.settings.membership.name(peer)
         status = replace(
             self.own_status(wants_reply=wants_reply), is_away=self.is_away, receiver_is_away=name in self.away
@@ -116,11 +116,11 @@ class Peers:
         self.tell_engine()
 
     def set_away(self, event: SetAway) -> None:
-        """Tell all peers whether to wait for this replica as a leader; they confirm that they will not."""
+        """Broadcast whether this replica is unavailable as a leader. If it is, peers are asked to acknowledge."""
         if event.is_away != self.is_away:
             self.is_away, self.informed = event.is_away, set()
             self.tell_engine()
-        # Without marks, which must not leave before the log that they cover is durable.
+        # Omit the progress marks, which must not be sent before the records that they cover are durable.
         status = replace(self.own_status(wants_reply=event.is_away), is_away=event.is_away)
         self._context.emit(Broadcast(status, early=event.early))
 
@@ -128,7 +128,8 @@ class Peers:
         name, position = self._context.settings.membership.name(sender), self._commits.position
         if message.receiver_is_away:
             self.informed.add(name)
-        # Under load, a member is never level. It is back once it has what this one had at its previous status.
+        # Under load, a member never fully catches up. It counts as back once it reaches the position that this replica
+        # had when the member's previous status arrived.
         if message.is_away or message.position < self.away.get(name, 0):
             self.away[name] = position
         elif self.away.pop(name, None) is None:
@@ -148,9 +149,9 @@ class Peers:
                 self._host.queue(MembersAway(self._context.now, away, unreachable))
 
     def on_timer(self) -> None:
-        """Send status and checkpoint votes again, until all connected peers are equal, every checkpoint is stable."""
+        """Resend the status and checkpoint votes until peers have converged and all checkpoints are stable."""
         own = self.own_status()
-        # After the end of its epoch, the replica signs no checkpoint of it any more.
+        # A replica signs no checkpoints after its epoch has ended.
         unstable = () if self._host.guard.epoch_closed else self._checkpoints.unstable_votes()
         settings, awaits = self._context.settings, self._incarnations.lacks_mark_from
         differing = [
@@ -178,7 +179,8 @@ class Peers:
         self.status[sender] = claim
         self._note_away(sender, message)
         own, stable, settings = self.own_status(), self._checkpoints.stable, self._context.settings
-        # Reply only to news: two replicas that are each ahead in something would otherwise reply to replies for ever.
+        # Reply only to a changed status: two replicas that are each ahead in something would otherwise reply to replies
+        # forever.
         answers = message.wants_reply or is_news
         if message.wants_reply or (is_news and (claim.position < own.position or claim.stable < own.stable)):
             self.send_status(sender)
@@ -199,7 +201,7 @@ class Peers:
         arm(self._context, SYNC_TIMER, 0)
 
     def expect(self, peer: ReplicaIndex, position: int) -> None:
-        """Assume that a peer has commits up to a position, if its last status does not reach so far."""
+        """Assume that a peer has the commits up to `position`, even if its last status was lower."""
         claim = self.status[peer]
         if claim is None or claim.position < position:
             self.status[peer] = PeerStatus(position, 0, 0)

@@ -15,7 +15,7 @@ from bftkit.core.inputs import ReadIndexRequest
 from bftkit.core.outputs import ReadIndexReady
 
 MAX_READERS = 2_048
-"""Readers that may wait; a single client gets at most half of the places."""
+"""Maximum number of waiting readers. A single client may use at most half of this capacity."""
 
 READ_RETRY_MS = 200
 """Time after which an unanswered request to the engine is repeated."""
@@ -24,13 +24,13 @@ READ_TIMEOUT_MS = 4_000
 """Time after which a waiting reader is rejected."""
 
 TOKEN_BITS = 52
-"""Length of a queue's first token, which the caller draws at random."""
+"""Bit length of a queue's first token, which the caller chooses at random."""
 
 R = TypeVar("R")
 
 
 class _Waiting(msgspec.Struct, Generic[R], eq=False):
-    """A reader, its client, and the time until which it waits."""
+    """A waiting reader, with its deadline and its client."""
 
     reader: R
     until: int
@@ -47,7 +47,9 @@ class _Query(msgspec.Struct, Generic[R], eq=False):
 
 
 class ReadQueue(Generic[R]):
-    """Readers of one incarnation of a replica. Methods return the request to pass to the engine, if one is due.
+    """Queues linearizable reads for one replica incarnation.
+
+    Methods return the request to pass to the engine, if one is due.
 
     `first_token` must be drawn at random. A late answer to a request from before a restart could otherwise match a new
     token, and a reader would see a position from before its call.
@@ -56,13 +58,13 @@ class ReadQueue(Generic[R]):
     def __init__(self, first_token: int) -> None:
         self._next = first_token
         self._gathering: list[_Waiting[R]] = []
-        """Readers for the next request."""
+        """Readers that are waiting for the next read index request."""
         self._asked: _Query[R] | None = None
         """The request that the engine has not answered yet."""
         self._ready: list[tuple[int, int, list[_Waiting[R]]]] = []
         """Heap of read indices, each with the readers that wait until it is executed."""
         self._answers = 0
-        """Number of answers: makes the heap's entries comparable."""
+        """Counter that breaks ties between heap entries."""
         self._waiting_by_client: Counter[bytes] = Counter()
         """Number of waiting readers of each client."""
 
@@ -70,17 +72,17 @@ class ReadQueue(Generic[R]):
         return self._waiting_by_client.total()
 
     def has_room_for(self, client: bytes) -> bool:
-        """Return whether a client may add a reader: it must have fewer places than are free.
+        """Return whether a client may add a reader. Its reader count must be below the remaining capacity.
 
-        So other clients always find room (dynamic thresholds: Choudhury and Hahne, IEEE/ACM Transactions on Networking
-        1998).
+        This always leaves room for other clients (dynamic thresholds: Choudhury and Hahne, IEEE/ACM Transactions on
+        Networking 1998).
         """
         return self._waiting_by_client[client] < MAX_READERS - len(self)
 
     def add(
         self, reader: R, now: int, client: bytes = b"", timeout_ms: int = READ_TIMEOUT_MS
     ) -> ReadIndexRequest | None:
-        """Add a reader of a client; readers of the node itself have the empty client."""
+        """Queue a reader, and return a read index request if one is due. `client` is empty for local reads."""
         self._waiting_by_client[client] += 1
         self._gathering.append(_Waiting(reader, now + timeout_ms, client))
         return self._start_query(now)
@@ -114,7 +116,7 @@ class ReadQueue(Generic[R]):
         return ReadIndexRequest(now, token)
 
     def ready(self, answer: ReadIndexReady, now: int) -> ReadIndexRequest | None:
-        """Accept the engine's answer; one to an unknown or finished request is ignored."""
+        """Handle a read index from the engine. Responses to unknown or completed requests are ignored."""
         query = self._asked
         # The answer to any attempt will do: all readers of the query had arrived before its first attempt was sent.
         if query is None or answer.token not in query.tokens:
@@ -132,7 +134,7 @@ class ReadQueue(Generic[R]):
         return self._release(readers)
 
     def _release(self, waiting: list[_Waiting[R]]) -> list[R]:
-        """Free the places of removed readers, and return them."""
+        """Release the capacity held by removed readers, and return the readers."""
         if waiting:
             self._waiting_by_client -= Counter(one.client for one in waiting)
         return [one.reader for one in waiting]
@@ -159,7 +161,7 @@ class ReadQueue(Generic[R]):
 
 
 def _drop_expired(waiting: list[_Waiting[R]], now: int, late: list[_Waiting[R]]) -> bool:
-    """Move the readers whose time is up to `late`; return whether any are left."""
+    """Move expired readers from `waiting` to `late`; return whether any readers remain."""
     late += [one for one in waiting if one.until <= now]
     waiting[:] = [one for one in waiting if one.until > now]
     return bool(waiting)

@@ -27,15 +27,15 @@ from bftkit.replication.replica.sync.snapshot_serving import ChunkRequests
 from bftkit.replication.replica.sync.timers import CHUNKS_TIMER, arm
 
 MAX_COMMITS_BYTES = 1 << 20
-"""Greatest encoded size of the commits in a reply; the requester asks again for the rest."""
+"""Maximum encoded size of the commits in a reply; the requester asks again for the rest."""
 
 _SENT_AT_END = 16
-"""Number of last commits of an epoch that are sent without a request."""
+"""Number of final commits that are sent to peers unsolicited when an epoch ends."""
 
 
 @dataclass(eq=False)
 class SyncServer:
-    """The durable snapshots of this replica, and the replies to peers that fetch one or the commits behind it."""
+    """Serves commits and durable snapshots to lagging peers."""
 
     _context: ReplicaContext
     _commits: CommitLog
@@ -45,14 +45,14 @@ class SyncServer:
         self.snapshot: tuple[CheckpointCertificate, MerkleRoot] | None = None
         """The newest durable snapshot, for replicas that lag."""
         self.older_snapshot: tuple[CheckpointCertificate, MerkleRoot] | None = None
-        """The previous one, for replicas that are still fetching it."""
+        """The previous snapshot, for replicas that are still fetching it."""
         self.recent: tuple[bytes, ...] = ()
-        """See `RecentSnapshots`."""
+        """Digests of this replica's recent snapshots; see `RecentSnapshots`."""
         self._requests = ChunkRequests()
         """Chunks that peers have requested."""
 
     def enter_epoch(self) -> None:
-        """Forget the requests of the last epoch: in this one, the indices mean other replicas."""
+        """Discard the queued chunk requests, because replica indices may change between epochs."""
         self._requests = ChunkRequests()
 
     # -- Commits --------------------------------------------------------------------------------------------------
@@ -61,7 +61,7 @@ class SyncServer:
         """Reply with commits of the requester's epoch, whose proofs it can verify, or offer a snapshot."""
         epoch, links = self._peers.epochs[sender], self._context.transitions
         if epoch > self._context.settings.epoch:
-            return  # this epoch may be over: commits behind its end, which this replica cannot see yet, do not count
+            return  # this epoch may be over: commits after its end, which this replica cannot see yet, do not count
         entries = self._commits.after(message.after, self._context.settings.tuning.sync_entries)
         # A requester that is still before the start of its own epoch has skipped there without the state. Commits would
         # not help it, because it has nothing to execute them on.
@@ -71,7 +71,7 @@ class SyncServer:
         if message.through:
             limit = self._context.settings.tuning.sync_entries
             entries = page_through(self._commits, message.after, message.through, limit)
-        # Commits behind the end of the requester's epoch belong to an epoch whose members it does not know yet.
+        # Commits after the end of the requester's epoch belong to an epoch whose members it does not know yet.
         if epoch < len(links):
             end = links[epoch].start.position
             entries = tuple(entry for entry in entries if entry.position <= end)
@@ -82,7 +82,7 @@ class SyncServer:
         return Commits(fit_one_message(entries), self._commits.position, epoch, parent)
 
     def send_last_commits(self) -> None:
-        """Send the last commits of the ended epoch to replicas that may miss them: its engine sends nothing any more.
+        """Send an ended epoch's final commits to replicas that may have missed them, since the engine has stopped.
 
         With a crash-fault engine, followers learn of a commit only from the leader's next message. With a
         Byzantine-fault engine, members commit by themselves once they have the votes, so only learners need this.
@@ -99,7 +99,7 @@ class SyncServer:
     # -- Snapshots ------------------------------------------------------------------------------------------------
 
     def add_snapshot(self, certificate: CheckpointCertificate, head: MerkleRoot) -> None:
-        """Serve a snapshot to peers from now on: it is durable."""
+        """Start serving a durable snapshot to peers."""
         self.older_snapshot, self.snapshot = self.snapshot, (certificate, head)
         self.recent = (*self.recent, snapshot_digest(certificate, head))[-MAX_RECENT_SNAPSHOTS:]
 
@@ -113,7 +113,7 @@ class SyncServer:
     def offer_state(self, peer: ReplicaIndex, gone: MerkleRoot | None = None) -> None:
         """Offer a peer the newest durable snapshot, with the epoch transitions that the peer needs to verify it.
 
-        `gone` is the snapshot that the peer requested and that is not here.
+        `gone` identifies a snapshot that the peer requested but that this replica does not have.
         """
         # Peers accept offers of members only, because f + 1 of them must include an honest one.
         if self.snapshot is None or not self._context.settings.has_vote:
@@ -148,7 +148,7 @@ class SyncServer:
 
 
 def page_through(commits: CommitLog, after: int, through: int, limit: int) -> tuple[CommitEntry, ...]:
-    """Return the last positions after `after` that end with `through` and fit into one reply; none without them."""
+    """Return the longest suffix of the commits in `(after, through]` that fits in a reply; empty if unavailable."""
     if not commits.base <= after < through <= commits.position:
         return ()
     count = min(limit, through - after)
@@ -156,7 +156,7 @@ def page_through(commits: CommitLog, after: int, through: int, limit: int) -> tu
 
 
 def fit_one_message(entries: tuple[CommitEntry, ...]) -> tuple[CommitEntry, ...]:
-    """Return the first entries, so few that one reply may hold them, and at least one."""
+    """Return a prefix of `entries` that fits in one reply. The first entry is always included."""
     # The first entry is always sent, however large, or the requester would never get past it.
     while len(entries) > 1 and len(canonical(entries)) > MAX_COMMITS_BYTES:
         entries = entries[: len(entries) // 2]

@@ -3,9 +3,9 @@
 Each chunk carries a Merkle path, so it does not matter who sends it. A member that does not have the snapshot, or is
 too slow, gets no further requests while others are left.
 
-The record of who was late outlasts the download: members replace their snapshots, and a Byzantine member could withhold
-a chunk of each new one. Requests go to the half of the members that was late least recently, as long as one of these
-can serve them. So a member that withholds a chunk falls behind all correct ones, and none is excluded for good.
+The timeout history outlives a download, because members replace their snapshots and a Byzantine member could withhold a
+chunk of each new one. Requests go to the half of the members that timed out least recently, as long as one of them can
+serve. A member that withholds a chunk is thus ranked below all correct members, but no member is excluded permanently.
 """
 
 from collections import Counter
@@ -20,17 +20,19 @@ from bftkit.protocol.state.stream import verify_chunk
 from bftkit.replication.replica.messages import FetchSnapshot, SnapshotChunk
 
 MAX_REQUESTS_PER_PEER = 2
-"""Outstanding chunk requests to one member."""
+"""Maximum number of outstanding chunk requests per member."""
 
 CHUNKS_AHEAD = 16
-"""Chunks after the last stored one that may be requested or held in memory."""
+"""Size of the download window: how many chunks after the last stored chunk may be requested or buffered."""
 
 MAX_RETRY_TICKS = 64
-"""Longest wait for a chunk before it is requested from another member."""
+"""Maximum number of ticks to wait for a chunk before requesting it from another member."""
 
 
 class Download:
-    """Chunks received and requested. The caller sends the requests, stores the chunks, and calls `tick` regularly.
+    """The state of one snapshot download.
+
+    The caller sends the requests, stores the chunks, and calls `tick` regularly.
 
     All durations are counted in ticks.
     """
@@ -66,7 +68,7 @@ class Download:
         self.source: ReplicaIndex = source
         """The member whose offer started the download."""
         self.stored: int = kept
-        """Number of chunks on the disk, from the first on."""
+        """Number of consecutive chunks stored on disk."""
         self._early: dict[int, SnapshotChunk] = {}
         """Chunks received before their predecessors, by number."""
         self._requested: dict[int, tuple[ReplicaIndex, int]] = {}
@@ -75,11 +77,11 @@ class Download:
         """For each outstanding chunk, the tick of its first request."""
         self._ticks = 0
         self.retry_ticks: int = 1
-        """Ticks to wait for a chunk before another member is asked; adapts to the time that the last one took."""
+        """Chunk timeout in ticks, after which another member is asked. It adapts to the last chunk's latency."""
         self.sources: set[ReplicaIndex] = {source}
         """Members known to have the snapshot: they offered it, or have sent a chunk."""
         self.late: Counter[ReplicaIndex] = Counter() if late is None else late
-        """The order in which members last kept a chunk waiting for too long, 0 for never; downloads share it."""
+        """Sequence number of each member's latest chunk timeout, or 0 if it had none. Shared between downloads."""
         self.excluded: set[ReplicaIndex] = set()
         """Members that get no requests: they lack the snapshot, are disconnected, or were too slow."""
         self._too_slow: set[ReplicaIndex] = set()
@@ -87,7 +89,7 @@ class Download:
         self.received_at_last_tick: int = -1
         """Chunks received before the last tick."""
         self.idle_ticks: int = 0
-        """Ticks in a row without a new chunk."""
+        """Number of consecutive ticks without a new chunk."""
 
     @property
     def received(self) -> int:
@@ -126,7 +128,7 @@ class Download:
             self.excluded.discard(member)
 
     def readmit_all(self) -> None:
-        """Request chunks from all members again: all were excluded, so the limit was too strict."""
+        """Clear all exclusions. Called when every member has been excluded, which means the timeout was too short."""
         self.excluded.clear()
         self._too_slow.clear()
 
@@ -152,7 +154,7 @@ class Download:
             yield chunk
 
     def remove_source(self, member: ReplicaIndex) -> bool:
-        """Request a member's outstanding chunks from others; return whether any member still has the snapshot."""
+        """Remove a source and release its outstanding requests; return whether any known source remains."""
         self._exclude(member)
         self.sources.discard(member)
         if member == self.source:
@@ -164,7 +166,7 @@ class Download:
         self._requested = {number: asked for number, asked in self._requested.items() if asked[0] != member}
 
     def tick(self) -> None:
-        """Measure the progress since the last tick, and exclude members that have kept a chunk waiting for too long."""
+        """Update the idle count, and exclude members whose chunk requests have timed out."""
         if self.received > self.received_at_last_tick:
             self.received_at_last_tick, self.idle_ticks = self.received, 0
         else:

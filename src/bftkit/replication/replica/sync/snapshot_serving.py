@@ -1,4 +1,4 @@
-"""Serve snapshot chunks to peers at a limited rate, which leaves bandwidth and processor time to votes.
+"""Serve snapshot chunks to peers at a limited rate, which leaves bandwidth and CPU time for votes.
 
 Requests are served in turn. Only the last few requests of each peer are kept, so a peer that requests more, or the same
 chunk again and again, gains nothing.
@@ -12,7 +12,7 @@ from bftkit.replication.replica.messages import FetchSnapshot
 from bftkit.replication.replica.sync.snapshot_download import MAX_REQUESTS_PER_PEER
 
 BURST_MS = 50
-"""After a pause, as many chunks may be sent at once as the rate allows in this time."""
+"""Burst size of the chunk rate limit, in milliseconds' worth of traffic."""
 
 
 class ChunkRequests:
@@ -23,7 +23,7 @@ class ChunkRequests:
     def __init__(self) -> None:
         self._waiting: deque[tuple[ReplicaIndex, FetchSnapshot]] = deque()
         self._recent_bytes = 0
-        """Bytes sent, less what the rate has allowed since."""
+        """Fill level of the leaky bucket, in bytes."""
         self._updated_at = 0
 
     def __len__(self) -> int:
@@ -34,7 +34,7 @@ class ChunkRequests:
         if (sender, message) in self._waiting:
             return
         earlier = [waiting for waiting in self._waiting if waiting[0] == sender]
-        # A correct peer has no more requests open, so it no longer waits for its oldest one.
+        # A correct peer never exceeds this limit, so it must have given up on its oldest request.
         if len(earlier) >= MAX_REQUESTS_PER_PEER:
             self._waiting.remove(earlier[0])
         self._waiting.append((sender, message))

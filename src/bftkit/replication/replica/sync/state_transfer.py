@@ -8,8 +8,8 @@ length and hash are proven, and verifies each chunk on arrival, from any sender.
 
 A replica whose own snapshot is damaged may need one from before its epoch. Its log must pass through that checkpoint.
 
-A source can do no more than be slow. A member whose download failed moves to the end of the queue, and is not excluded.
-So at most f Byzantine members have one turn each before a correct member has its turn.
+The worst that a source can do is be slow. A member whose download failed moves to the end of the queue, and is not
+excluded. So at most f Byzantine members have one turn each before a correct member has its turn.
 """
 
 from collections import Counter
@@ -45,10 +45,10 @@ NEW_SNAPSHOT_TICKS = 16
 """Ticks without a proven offer after which the members are asked to take another snapshot."""
 
 MAX_IDLE_TICKS = 4
-"""Ticks in a row without a new chunk before another source gets a turn; they are `2 * sync_grace_ms` apart."""
+"""Consecutive ticks without a new chunk before another source is tried. A tick lasts `2 * sync_grace_ms`."""
 
 WRONG_CHUNK = "a chunk that does not belong to the requested snapshot"
-"""Reason in the report of a rejected chunk."""
+"""The reason that is reported when a chunk fails verification."""
 
 
 class PartialDownload(NamedTuple):
@@ -57,16 +57,16 @@ class PartialDownload(NamedTuple):
     height: int
     root: bytes
     chunks: int
-    """Number of chunks, from the first on."""
+    """Number of consecutive chunks stored on disk."""
 
 
 MAX_DOUBLINGS = 9
-"""Doublings of the pause after chunks could not be stored: it grows to about a minute."""
+"""Maximum backoff exponent after chunks could not be stored. The delay grows to about a minute."""
 
 
 @dataclass(eq=False)
 class StateTransfer:
-    """Snapshot offers of the peers, and the current download."""
+    """Collects snapshot offers from peers and manages the current download."""
 
     _context: ReplicaContext
     _peers: Peers
@@ -91,18 +91,18 @@ class StateTransfer:
         self.installing: Download | None = None
         """The complete snapshot that the application is installing."""
         self.last_failure: list[int] = [0] * members
-        """For each member, the number of its last failed download; 0 if it has succeeded since."""
+        """Sequence number of each member's last failed download; 0 if it has none or has succeeded since."""
         self.late: Counter[ReplicaIndex] = Counter()
-        """The order in which members last kept a chunk waiting for too long, 0 for never; downloads write it."""
+        """Sequence number of each member's latest chunk timeout, or 0 if it had none. Updated by downloads."""
         self.failures: int = 0
         """Number of failed downloads."""
         self.untrusted_until: list[int] = [0] * members
         """Position up to which a member's offers are ignored: its snapshot did not match the certificate."""
         self._unproven_ticks = 0
         self.lost_chunks: int = 0
-        """Attempts in a row whose chunks could not be kept on the disk."""
+        """Number of consecutive download attempts whose chunks could not be stored."""
         self.retry_at: int = 0
-        """No download starts before this time: if the disk is full, the next attempt would fail like the last."""
+        """Earliest time for the next download. The backoff avoids retrying in a loop while the disk is full."""
 
     def enter_epoch(self) -> None:
         """Forget offers and failures. The same snapshot may be needed in this epoch, so its chunks stay."""
@@ -113,7 +113,7 @@ class StateTransfer:
 
     @property
     def progress(self) -> PartialDownload | None:
-        """Return what is on the disk of an incomplete snapshot."""
+        """Return the stored part of the current or abandoned download, or None."""
         download = self.download
         if download is None:
             return self.partial
@@ -152,7 +152,7 @@ class StateTransfer:
         if message.epoch < self._context.settings.epoch and not self._commits.passes_through(checkpoint):
             return  # it may be of a log that was discarded at the end of a crash-tolerant epoch
         self.offers[sender] = message
-        # The offer is stored all the same, in case the installation fails.
+        # Keep the offer anyway, in case the installation fails.
         if self.installing is not None:
             return
         download = self.download
@@ -168,7 +168,7 @@ class StateTransfer:
         arm_sync(self._context)
 
     def _on_snapshot_gone(self, download: Download, member: ReplicaIndex) -> None:
-        """Continue a download without a member that lacks the snapshot; without a useful source, fetch a newer one."""
+        """Handle a member that no longer has the snapshot. If no usable source remains, fetch a newer snapshot."""
         has_source = download.remove_source(member)
         newer = [other for other in self._candidates() if self._may_replace(download, other)]
         if has_source:
@@ -179,8 +179,8 @@ class StateTransfer:
             else:
                 self._request_chunks(download)
         elif newer:
-            # Not a failure: members replace their snapshots. But a member that changes its offer again and again must
-            # not get more time by it, so the idle ticks of the old download count on.
+            # This is not a failure, because members replace their snapshots. But a member must not gain time by
+            # repeatedly changing its offer, so the idle ticks carry over.
             self._start_download(newer[0], download.idle_ticks if newer[0] == member else None)
 
     def is_useful(self, position: int) -> bool:
@@ -194,7 +194,7 @@ class StateTransfer:
         return self._commits.lacks_state or any(not self._bodies.holds(ref) for ref in self._commits.next_refs or ())
 
     def _is_confirmed(self, member: ReplicaIndex) -> bool:
-        """Return whether f + 1 members offer the same snapshot as this member, or have had it."""
+        """Return whether f + 1 members offer, or recently had, the snapshot that `member` offers."""
         offer = self.offers[member]
         if offer is None:
             return False
@@ -208,9 +208,9 @@ class StateTransfer:
         )
 
     def _includes_honest(self, peers: Collection[ReplicaIndex]) -> bool:
-        """Return whether one of these peers is a correct member of the newest known epoch, which may be a later one.
+        """Return whether `peers` must include a correct member of the newest known epoch.
 
-        Peers may hide still later epochs. So less than a quorum of either epoch counts only under a lease.
+        Peers may conceal even later epochs, so fewer peers than a quorum of either epoch count only under a lease.
         """
         settings, newest = self._context.settings, self._gate.newest
         members = retained_members(settings.genesis.config, newest)
@@ -296,7 +296,7 @@ class StateTransfer:
         return any(self.offers)
 
     def _request_offers(self) -> None:
-        """Ask all members at once, so that their offers, or the snapshots that they take, have the same position."""
+        """Request offers from all members simultaneously, so that their snapshots are at the same position."""
         self._unproven_ticks += 1
         needs_new = self._unproven_ticks % NEW_SNAPSHOT_TICKS == 0
         if needs_new or any(self.offers):
@@ -305,7 +305,7 @@ class StateTransfer:
             self._context.emit(*(Send(member, request) for member in self._context.settings.other_members))
 
     def _should_continue(self, download: Download) -> bool:
-        """Return whether to keep a download: it makes progress, or no other source may take its turn yet."""
+        """Return whether to keep a download, because it is progressing or no other source is eligible yet."""
         download.tick()
         if download.excluded.issuperset(self._possible_sources(download)):
             download.readmit_all()
@@ -318,7 +318,8 @@ class StateTransfer:
             return False
         if not others or not download.idle_ticks:
             return True
-        # Idle: members that failed less recently than this source get their turn at once, the others after a while.
+        # The download is idle. Switch immediately to a member that failed less recently; otherwise wait for the
+        # timeout.
         failed = self.last_failure
         return (
             min(failed[member] for member in others) > failed[download.source] and download.idle_ticks < MAX_IDLE_TICKS
@@ -331,8 +332,8 @@ class StateTransfer:
     def _may_replace(self, download: Download, member: ReplicaIndex) -> bool:
         """Return whether a member's offer may replace a download; an older snapshot may only if the download is stuck.
 
-        Perhaps only a Byzantine member has the newer one. But a slow line looks the same: the
-        limit grows with each failure, or two downloads would replace each other for ever.
+        Perhaps only a Byzantine member has the newer one. But a slow connection looks the same, so the timeout grows
+        with each failure. Otherwise two downloads would replace each other forever.
         """
         offer = self.offers[member]
         if offer is None or _snapshot_id(offer) == _snapshot_id(download):
@@ -343,7 +344,7 @@ class StateTransfer:
         return ahead >= 0 or download.idle_ticks >= MAX_IDLE_TICKS * min(1 + self.failures, 64)
 
     def abandon_download(self) -> None:
-        """Stop the download; all other members with an offer get a turn before its source."""
+        """Stop the download and move its source to the end of the queue."""
         if self.download is not None:
             self._record_failure(self.download.source)
         self.partial, self.download = self.progress, None
@@ -411,7 +412,7 @@ class StateTransfer:
     # -- Install a snapshot -------------------------------------------------------------------------
 
     def on_snapshot_installed(self, event: SnapshotInstalled) -> ReplicaIndex | None:
-        """Return the source of an installed snapshot, if it is known; look for another snapshot if it did not match."""
+        """Finish an installation and return the snapshot's source, if known. On failure, look for another snapshot."""
         download = self.finish_install(event.head)
         if event.problem:
             self._on_install_failed(event, download)
@@ -423,7 +424,7 @@ class StateTransfer:
         return download.source
 
     def _on_install_failed(self, event: SnapshotInstalled, download: Download | None) -> None:
-        """Look for another snapshot; ignore offers up to this position from the members that offered this one."""
+        """Look for another snapshot, and ignore the failed snapshot's sources for offers up to its position."""
         position = event.certificate.position
         if download is not None and position > self._commits.executed:
             for member, offer in enumerate(self.offers):

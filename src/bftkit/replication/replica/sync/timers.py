@@ -1,19 +1,19 @@
-"""Timers of the sync package."""
+"""Timers for status exchange, catch-up and snapshot serving."""
 
 from bftkit.replication.replica.context import ReplicaContext
 
 PROGRESS_TIMER = "replica/progress"
-"""Sends this replica's status to peers until all that are connected are equal."""
+"""Timer that sends this replica's status until all connected peers have converged."""
 
 SYNC_TIMER = "replica/sync"
-"""Requests commits from a peer that is ahead, and checks on the snapshot download."""
+"""Timer that requests commits from a peer that is ahead, and monitors the snapshot download."""
 
 CHUNKS_TIMER = "replica/chunks"
-"""Sends more of the snapshot chunks that peers have requested."""
+"""Timer that resumes sending snapshot chunks when the rate limit allows."""
 
 
 def arm(context: ReplicaContext, timer: str, delay_ms: int) -> None:
-    """Set a timer, unless it is set already, with a quarter of the delay as jitter."""
+    """Set a timer with 25% jitter, unless it is already pending."""
     context.arm(timer, delay_ms, delay_ms // 4)
 
 

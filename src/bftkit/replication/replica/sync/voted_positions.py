@@ -18,7 +18,7 @@ from bftkit.replication.replica.sync.commit_log import CommitLog
 
 @dataclass(eq=False)
 class VotedPositions:
-    """Answers `ReadIndexRequest` in place of a Byzantine engine, and the requests of other members that do so."""
+    """Computes read indices on behalf of a BFT engine, and answers other members' requests for voted positions."""
 
     _context: ReplicaContext
     _host: EngineHost
@@ -30,9 +30,9 @@ class VotedPositions:
     def enter_epoch(self) -> None:
         """Forget all requests: the member repeats them in the new epoch."""
         self.open: range = range(0)
-        """The tokens that have no answer yet. Those of one run rise."""
+        """The tokens of unanswered read index requests. Tokens increase within a run."""
         self._positions: dict[ReplicaIndex, VotedPosition] = {}
-        """The newest one of each member."""
+        """The latest voted position received from each member."""
 
     def own(self) -> int | None:
         """Return the position that this member must have executed before it answers a read; None if it cannot know."""
@@ -53,7 +53,7 @@ class VotedPositions:
             self.on_position(self._context.settings.own, VotedPosition(request.token, position))
 
     def on_fetch(self, sender: ReplicaIndex, message: FetchVotedPosition) -> None:
-        """Send a member this one's position."""
+        """Reply with this member's voted position, if it is known."""
         if (position := self.own()) is not None:
             self._context.emit(Send(sender, VotedPosition(message.token, position)))
 

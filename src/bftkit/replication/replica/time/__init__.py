@@ -1,1 +1,4 @@
-"""Agreed time: the clock readings that batches carry, and empty batches for the timers of the application."""
+"""Agreed time: the clock readings that timestamp batches, and the empty batches that trigger application timers.
+
+Start with `readings.py`.
+"""

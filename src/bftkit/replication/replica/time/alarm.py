@@ -1,7 +1,8 @@
-"""Order an empty batch when a timer of the application is due, so that it runs in an idle group too.
+"""Propose an empty batch when an application timer is due, so that the timer fires even in an idle group.
 
-The first member does so; the others follow one `clock_ms` apart while the timer is still due. The own clock only says
-when to request readings. The batch is made once f + 1 of them have reached the time, so it is never made in vain.
+The first member proposes the batch; the others follow at intervals of `clock_ms` while the timer is still due. The
+local clock only determines when to request readings. The batch is created once f + 1 readings have reached the due
+time, so it is never too early.
 """
 
 from dataclasses import dataclass
@@ -17,14 +18,14 @@ from bftkit.replication.replica.sync.peers import Peers
 from bftkit.replication.replica.time.readings import ClockReadings
 
 ALARM_TIMER = "replica/alarm"
-"""Runs while a timer of the application is set."""
+"""Timer that polls the wall clock while an application timer is pending."""
 
 CLOCK_POLL_MS = 500
-"""How often the wall clock is read while a time is awaited: the clock may be set meanwhile."""
+"""Interval for polling the wall clock while waiting for a due time, since the clock may be adjusted meanwhile."""
 
 
 class _Ringing(NamedTuple):
-    """A time that has come, and since when on the monotonic clock."""
+    """A due time that has been reached, and the monotonic time at which this was noticed."""
 
     time_ms: int
     since: int
@@ -32,7 +33,7 @@ class _Ringing(NamedTuple):
 
 @dataclass(eq=False)
 class Alarm:
-    """The next time for which the group needs a batch."""
+    """Proposes an empty batch when the agreed time must advance."""
 
     _context: ReplicaContext
     _commits: CommitLog
@@ -45,9 +46,9 @@ class Alarm:
         self._wanted_ms = 0
         self._ringing: _Ringing | None = None
         self._ordered: BatchRef | None = None
-        """The own empty batch, until it is decided."""
+        """This member's empty batch, while it is undecided."""
         self._position = 0
-        """A position that may run the timer, so that no batch is made before it is executed."""
+        """A decided position that may fire the timer. No batch is created until this position is executed."""
 
     @property
     def awaited_ms(self) -> int | None:
@@ -64,18 +65,18 @@ class Alarm:
         return self._readings.agreed_ms >= time_ms and (self._due_ms is None or self._due_ms > time_ms)
 
     def recovered(self, time_ms: int, due_ms: int | None) -> None:
-        """Take the time and the earliest timer of the state from which the replica starts."""
+        """Set the agreed time and the earliest timer from the recovered state."""
         self._readings.on_executed(time_ms)
         self._due_ms = due_ms
 
     def enter_epoch(self) -> None:
-        """Begin to watch, at the start of a run or of an epoch. An undecided batch has ended with its epoch."""
+        """Reset the alarm at startup or in a new epoch. Undecided batches do not outlive their epoch."""
         self._ringing, self._ordered, self._position = None, None, 0
         if self.awaited_ms is not None:
             self._look_again(0)
 
     def on_state(self, time_ms: int, due_ms: int | None) -> None:
-        """Take the time and the earliest timer of a state that was executed or installed."""
+        """Update the agreed time and the earliest timer after an execution or a snapshot installation."""
         has_changed = due_ms != self._due_ms
         self._readings.on_executed(time_ms)
         self._due_ms = due_ms
@@ -83,17 +84,17 @@ class Alarm:
             self.look()
 
     def on_time_wanted(self, event: TimeWanted) -> None:
-        """Have the agreed time reach a time, as if a timer were set for it."""
+        """Advance the agreed time to the requested time, as if an application timer were set for it."""
         self._wanted_ms = event.time_ms
         self.look()
 
     def on_reading(self) -> None:
-        """Order the batch if it has waited for this reading."""
+        """Recheck a due alarm after a new clock reading has arrived."""
         if self._ringing is not None:
             self.look()
 
     def look(self) -> None:
-        """Order an empty batch if one is needed now, and set the timer for the next look."""
+        """Propose an empty batch if one is needed now, and schedule the next check."""
         awaited_ms, readings, now = self.awaited_ms, self._readings, self._context.now
         if awaited_ms is None:
             self._ringing = None
@@ -104,7 +105,7 @@ class Alarm:
             self._look_again(min(left_ms, CLOCK_POLL_MS))
             return
         ringing = self._ringing
-        # Only progress begins the wait anew. A Byzantine origin can change the timers without advancing the time.
+        # Only progress restarts the wait. A Byzantine origin can change the timers without advancing the time.
         if ringing is None or (ringing.time_ms != awaited_ms and ringing.time_ms <= readings.agreed_ms):
             ringing = self._ringing = _Ringing(awaited_ms, now)
             self._position = self._commits.position

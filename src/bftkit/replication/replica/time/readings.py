@@ -1,8 +1,8 @@
 """Exchange signed readings of the members' wall clocks, on demand (decision 0073).
 
-The time of a batch is the least of f + 1 readings in its header, so f wrong clocks cannot move it ahead. An origin
-waits for recent readings of a quorum and takes the f + 1 highest, so f Byzantine members cannot hold it back either.
-Readings are not logged, and members that make no batches send none.
+The time of a batch is the minimum of the f + 1 readings in its header, so f wrong clocks cannot move it ahead. An
+origin waits for recent readings of a quorum and takes the f + 1 highest, so f Byzantine members cannot hold it back
+either. Readings are not logged, and members that make no batches send none.
 """
 
 from collections.abc import Callable
@@ -20,64 +20,67 @@ from bftkit.replication.replica.messages import ClockReading
 from bftkit.replication.replica.settings import ReplicaSettings
 
 READINGS_TIMER = "replica/readings"
-"""Lets a batch that waits for readings request them again."""
+"""Timer that repeats the request for clock readings while a batch is waiting for them."""
 
 FRESH_PERIODS = 2
-"""Periods of `Limits.clock_ms` for which readings serve. They are requested again after the first one."""
+"""Number of `Limits.clock_ms` periods for which readings stay fresh. New readings are requested after one period."""
 
 LONGEST_PAUSE_PERIODS = 4
-"""Most periods between two requests of a member whose clock has reached a time that the other clocks have not."""
+"""Maximum number of periods between requests while this member waits for other clocks to catch up with its own."""
 
 SignBytes = Callable[[ReplicaSettings, bytes], bytes]
-"""Returns the signature of some bytes, by the key that an epoch lists for this member."""
+"""A function that signs bytes with this member's key for the given epoch."""
 
 ReadClock = Callable[[], int]
-"""Returns what the wall clock of this member shows, in Unix milliseconds."""
+"""A function that returns this member's wall-clock time in Unix milliseconds."""
 
 _NEVER = 2**62
 
 
 class ClockReadings:
-    """The last reading of each member. Times that end in `_ms` are Unix time, those in `_at` the monotonic clock."""
+    """Stores each member's latest clock reading.
+
+    Names that end in `_ms` hold Unix time; names that end in `_at` hold monotonic time.
+    """
 
     def __init__(self, context: ReplicaContext) -> None:
         self._context = context
         self.agreed_ms: int = 0
-        """The time of the executed state."""
+        """The agreed time of the executed state, in Unix milliseconds."""
         self.enter_epoch()
 
     def start(self, sign: SignBytes, read_clock: ReadClock) -> None:
-        """Take the key and the wall clock of this member."""
+        """Set this member's signing function and wall clock."""
         self._sign = sign
         self.read_clock: ReadClock = read_clock
 
     def on_executed(self, time_ms: int) -> None:
-        """Take the time of a state that was executed or installed."""
+        """Update the agreed time after an execution or a snapshot installation."""
         self.agreed_ms = time_ms
 
     def enter_epoch(self) -> None:
         """Forget all readings: they are signed for one epoch."""
         settings = self._context.settings
         self.period: int = settings.limits.clock_ms or Limits().clock_ms
-        """Milliseconds between two requests. A scheduled change needs them also where applications have no time."""
+        """Request interval in milliseconds. Scheduled reconfigurations need readings even if agreed time is off."""
         self._last: dict[ReplicaIndex, SignedReading] = {}
         self._arrived_at = [-_NEVER] * len(settings.membership)
         self._is_direct = [False] * len(settings.membership)
-        """Whether a reading came from its signer. Others are not passed on: they could go round for ever."""
+        """Whether each reading came directly from its signer. Only direct readings are relayed, to prevent loops."""
         self._heard_at = -_NEVER
-        """The moment since which readings of a quorum have arrived."""
+        """The latest time since which readings from a quorum have arrived."""
         self._asked_at, self._asked_ms = -_NEVER, 0
         self.refresh_at: int = -_NEVER if settings.limits.clock_ms else _NEVER
-        """Before this moment a batch needs no call of `refresh`."""
+        """Time from which `refresh` must be called before a batch is created."""
         self.highest: tuple[SignedReading, ...] = ()
-        """The f + 1 highest readings, as a header holds them; none until there are so many."""
+        """The f + 1 highest readings, sorted by signer as in a batch header; empty until there are enough."""
         self.time_ms: int = 0
-        """The least of them."""
+        """The minimum of the readings in `highest`: the timestamp that a new batch would have."""
 
     # -- what batches wait for ----------------------------------------------------------------------
 
     def refresh(self, since: int) -> bool:
-        """Return whether the readings are recent enough for a batch that has waited since a moment.
+        """Return whether the readings are fresh enough for a batch that started waiting at `since`.
 
         Request new ones before they are too old, so that no batch waits under steady load.
         """
@@ -90,7 +93,7 @@ class ClockReadings:
         return False
 
     def reach(self, time_ms: int) -> bool:
-        """Return whether the readings have reached a time; request new ones if only the own clock has.
+        """Return whether the readings have reached `time_ms`; request new readings if only the local clock has.
 
         The caller tries again after `pause`, and when a reading arrives.
         """
@@ -100,10 +103,10 @@ class ClockReadings:
         return self.time_ms >= time_ms
 
     def pause(self, time_ms: int) -> int:
-        """Return the milliseconds between two requests for readings that should reach a time."""
+        """Return the delay, in milliseconds, between requests while waiting for the readings to reach `time_ms`."""
         if self._heard_at < self._asked_at:
             return self.period
-        # A quorum has answered, so it is the own clock that is ahead.
+        # A quorum has replied, so the local clock must be ahead.
         return min(max(time_ms - self.time_ms, 1 + self.period // 8), LONGEST_PAUSE_PERIODS * self.period)
 
     @property
@@ -120,7 +123,7 @@ class ClockReadings:
     # -- messages -----------------------------------------------------------------------------------
 
     def _ask(self, *, is_for_peer: bool = False) -> None:
-        # Requests for a peer cause no further ones, or members without a quorum would keep each other busy.
+        # A request on behalf of a peer must not trigger more requests, or members without a quorum would loop.
         lacks_quorum = self._heard_at < self._asked_at and not is_for_peer
         message = replace(self._own_reading(asks=True), lacks_quorum=lacks_quorum)
         self._asked_at, self._asked_ms = self._context.now, message.time_ms
@@ -147,9 +150,9 @@ class ClockReadings:
             self._context.emit(Send(sender, replace(self._own_reading(asks=False), others=others), early=True))
 
     def _pass_on(self, peer: ReplicaIndex) -> tuple[SignedReading, ...]:
-        """Return recent readings for a peer that hears no quorum, and request new ones for its next attempt.
+        """Return recent readings for a peer that cannot reach a quorum, and refresh them for its next attempt.
 
-        With Raft, a follower that reaches only the leader can take commands.
+        This lets a Raft follower accept commands even if it can reach only the leader.
         """
         now, own = self._context.now, self._context.settings.own
         if now >= self._asked_at + self.period:
@@ -168,7 +171,7 @@ class ClockReadings:
     def _store(self, reading: SignedReading, *, is_direct: bool = True) -> None:
         settings = self._context.settings
         quorum = settings.membership.quorum
-        # The last one and not the highest: a clock that was ahead may have been corrected.
+        # Keep the latest reading, not the highest: a clock that was ahead may have been corrected.
         self._last[reading.signer], self._arrived_at[reading.signer] = reading, self._context.now
         self._is_direct[reading.signer] = is_direct
         self._heard_at = sorted(self._arrived_at)[-quorum.quorum]
