@@ -31,15 +31,13 @@ from bftkit.replication.replica.messages import (
 from bftkit.testing.byzantine.behaviours import (
     BEHAVIOURS,
     EVERYTHING,
-    REPETITIONS_UNTIL_SENT,
-    Behaviour,
     draw_behaviour,
-    kind_of,
     make_behaviour,
 )
 from bftkit.testing.byzantine.fabricated import FULL_BATCH_BYTES
 from bftkit.testing.byzantine.forged_certificates import FORGED_AT_ONCE
 from bftkit.testing.byzantine.mutation import mutations
+from bftkit.testing.byzantine.tampering import REPETITIONS_UNTIL_SENT, Behaviour, kind_of
 from bftkit.testing.byzantine.unsolicited import FLOOD_OF_BODIES, FLOOD_OF_CHECKPOINTS
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim import frontend

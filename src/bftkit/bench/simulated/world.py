@@ -25,8 +25,7 @@ from bftkit.testing.checks.engine_invariants import load_invariants
 from bftkit.testing.checks.reconfiguration import ChangeWatch
 from bftkit.testing.checks.safety import Checkers
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.sim.client import SimulatedClient
-from bftkit.testing.sim.client_links import ClientLinks, Line
+from bftkit.testing.sim.client_links import ClientLinks, Line, LinkedClient
 from bftkit.testing.sim.network import Network as SimulatedNetwork
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.workload import Workload
@@ -158,7 +157,7 @@ class _WiredClientLinks(ClientLinks):
         delay_us, line = self.wires.delay_us(None, member, len(data)), self.lines[2 * client + is_copy]
         self._context.events.after(delay_us, self._nodes[member].submit, line, data)
 
-    def answer(self, member: ReplicaIndex, client: SimulatedClient, reply: AnyReply) -> None:
+    def answer(self, member: ReplicaIndex, client: LinkedClient, reply: AnyReply) -> None:
         delay_us = self.wires.delay_us(member, None, len(canonical(reply)))
         self._context.events.after(delay_us, client.receive, member, reply)
 

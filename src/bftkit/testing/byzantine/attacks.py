@@ -6,7 +6,7 @@ time, until the faults end. The attacker's own work takes no time. Any number of
 
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -17,13 +17,11 @@ from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, ReplicaIndex, canonic
 from bftkit.core.merkle import MerkleRoot
 from bftkit.replication.replica import messages
 from bftkit.replication.replica.inputs import Submission, Submitted
-from bftkit.testing.byzantine.behaviours import ByzantineMember, Said, kind_of
 from bftkit.testing.byzantine.fabricated import fabricated_messages
 from bftkit.testing.byzantine.message_kinds import proposed_batches
 from bftkit.testing.byzantine.mutation import with_value
-
-if TYPE_CHECKING:
-    from bftkit.testing.sim.node import SimulatedNode
+from bftkit.testing.byzantine.tampering import ByzantineMember, Said, kind_of
+from bftkit.testing.sim.node import SimulatedNode
 
 TICK_US = 10_000
 """Pause between two rounds of a flood."""
@@ -38,7 +36,7 @@ def idle_commands(number: int, count: int) -> bytes:
     return canonical(SignedCommands(_NO_SESSION, number, count, 0, commands, bytes(SIGNATURE_BYTES)))
 
 
-def keep_backlog(node: "SimulatedNode", data: bytes, count: int, requests: int) -> None:
+def keep_backlog(node: SimulatedNode, data: bytes, count: int, requests: int) -> None:
     """Fill a member's mempool to `requests` entries with copies of a request that has `count` commands."""
     missing, name = requests - node.replica.mempool.waiting_requests, (node.incarnation, node.context.events.taken)
     if missing > 0:
@@ -49,7 +47,7 @@ def keep_backlog(node: "SimulatedNode", data: bytes, count: int, requests: int) 
 class Attacker:
     """One Byzantine member that runs some of `ATTACKS`."""
 
-    def __init__(self, node: "SimulatedNode", names: Iterable[str], random: Random, flood: int) -> None:
+    def __init__(self, node: SimulatedNode, names: Iterable[str], random: Random, flood: int) -> None:
         """Create an attacker. `flood` is the number of messages per tick for each peer that is still reading."""
         self.node = node
         self.random = random

@@ -10,7 +10,7 @@ from bftkit.core.batch import BatchBody, SignedReading, decode_header, make_batc
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import statement_bytes
 from bftkit.replication.replica.messages import ClockReading
-from bftkit.testing.byzantine.behaviours import Said
+from bftkit.testing.byzantine.tampering import Said
 
 FALSE_TIMES = "false times"
 """Name of the `FalseTimes` behaviour."""

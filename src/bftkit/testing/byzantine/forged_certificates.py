@@ -6,7 +6,7 @@ statement is forged here, never a signature.
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -18,15 +18,13 @@ from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement
 from bftkit.replication.replica.messages import Commits
 from bftkit.testing.byzantine.mutation import leaves, with_value
-
-if TYPE_CHECKING:
-    from bftkit.testing.byzantine.behaviours import ByzantineMember, Said
+from bftkit.testing.byzantine.tampering import ByzantineMember, Said
 
 FORGED_AT_ONCE = 24
 """Maximum number of forged commits or certificates derived from one message."""
 
 
-def relabel(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
+def relabel(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
     """Send the message, a copy with one forged certificate, and the commits that forged certificates would prove.
 
     The forgeries are sent only once per message and receiver.
@@ -42,7 +40,7 @@ def relabel(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said"
     return [(to, one) for one in said]
 
 
-def flood_certificates(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
+def flood_certificates(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
     """Send the message, plus copies in which only the last signature is invalid, to maximise verification work."""
     certificates = [(path, value) for path, value in leaves(message) if isinstance(value, QuorumCertificate)]
     if not certificates or member.count(to, message) > 1:

@@ -1,6 +1,6 @@
 """Choose the Byzantine members of a simulated group, and give each a behaviour."""
 
-from collections import Counter as Tally
+from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -11,11 +11,13 @@ from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.byzantine.attacks import ATTACKS, Attacker, draw_attacks
-from bftkit.testing.byzantine.behaviours import BEHAVIOURS, Behaviour, Said, draw_behaviour, make_behaviour
+from bftkit.testing.byzantine.behaviours import BEHAVIOURS, draw_behaviour, make_behaviour
 from bftkit.testing.byzantine.false_times import FALSE_TIMES, FalseTimes
+from bftkit.testing.byzantine.tampering import Behaviour, Said
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.faults.random_choices import Choices
 from bftkit.testing.sim.members import SimulatedMembers
+from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
 
 ByzantineMembers = Mapping[ReplicaIndex, str | tuple[str, ...] | Behaviour]
@@ -80,7 +82,10 @@ def _expect_possible(given: ByzantineMembers, spec: EngineSpec, members: int, to
 
 
 def make_byzantine(
-    context: RunContext, members: SimulatedMembers, index: ReplicaIndex, how: str | tuple[str, ...] | Behaviour
+    context: RunContext,
+    members: SimulatedMembers[SimulatedNode],
+    index: ReplicaIndex,
+    how: str | tuple[str, ...] | Behaviour,
 ) -> None:
     """Give a member a behaviour. Twins have none: each instance follows the protocol."""
     name = how if isinstance(how, str) else OF_ITS_OWN
@@ -105,7 +110,7 @@ def make_byzantine(
     members.distrust(index, name, _counting_first_change(how, name, context.hits))
 
 
-def _counting_first_message(hits: Tally[str]) -> Callable[[list[Any]], list[Any]]:
+def _counting_first_message(hits: Counter[str]) -> Callable[[list[Any]], list[Any]]:
     """Count the twin behaviour when the second instance first sends a message."""
     is_counted = False
 
@@ -119,7 +124,7 @@ def _counting_first_message(hits: Tally[str]) -> Callable[[list[Any]], list[Any]
     return count
 
 
-def _counting_first_change(behave: Behaviour, name: str, hits: Tally[str]) -> Behaviour:
+def _counting_first_change(behave: Behaviour, name: str, hits: Counter[str]) -> Behaviour:
     """Count a behaviour when it first changes a message."""
     is_counted = False
 

@@ -4,28 +4,21 @@ Each function takes the Byzantine member, the receiver and the message, and retu
 `bftkit.testing.byzantine.behaviours`.
 """
 
-from collections.abc import Iterator
-from hashlib import sha256
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
 from bftkit.core.ids import ReplicaIndex
-from bftkit.core.merkle import MerkleRoot, data_root, parent_node
 from bftkit.replication.replica.messages import Commits, SnapshotAvailable, SnapshotChunk
 from bftkit.replication.replica.sync.snapshot_download import CHUNKS_AHEAD
-
-if TYPE_CHECKING:
-    from bftkit.testing.byzantine.behaviours import ByzantineMember, Said
-
-ENORMOUS = 1 << 31
-"""Claimed size of an enormous snapshot, in bytes."""
+from bftkit.testing.byzantine.fabricated import UniformState
+from bftkit.testing.byzantine.tampering import ByzantineMember, Said
 
 FED = 4
 """Number of chunks of the oversized snapshot that accompany each message."""
 
 
-def cut_answers(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
+def cut_answers(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
     """Reply with fewer commits than requested, in another order, or with corrupted chunks."""
     match message:
         case Commits() if message.entries:
@@ -47,19 +40,19 @@ def cut_answers(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "S
     return [(to, message)]
 
 
-def drip_states(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
+def drip_states(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
     """Drop half of the snapshot chunks at random, and truncate the others to one byte."""
     if not isinstance(message, SnapshotChunk):
         return [(to, message)]
     return [] if member.random.random() < 0.5 else [(to, replace(message, data=message.data[:1]))]
 
 
-def withhold_states(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
+def withhold_states(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
     """Offer snapshots, and send none of their chunks."""
     return [] if isinstance(message, SnapshotChunk) else [(to, message)]
 
 
-def feed_enormous_states(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
+def feed_enormous_states(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
     """Offer snapshots too large to hold, and send their chunks along with every message."""
     said = [(to, message)]
     if isinstance(message, SnapshotAvailable):
@@ -73,27 +66,3 @@ def feed_enormous_states(member: "ByzantineMember", to: ReplicaIndex, message: A
     if to in member.endless_snapshots:
         said += [(to, chunk) for chunk in member.endless_snapshots[to].next_chunks(FED)]
     return said
-
-
-class UniformState:
-    """A snapshot whose chunks are all equal, so that each has a valid Merkle proof and none needs to be stored."""
-
-    def __init__(self, position: int, chunk_bytes: int) -> None:
-        self.position = position
-        self.number: int = 0
-        """The number of the next chunk."""
-        self._data = bytes(chunk_bytes)
-        node, path = sha256(self._data).digest(), []
-        # All chunks are equal, so at each level of the tree a node equals its sibling.
-        for _ in range((ENORMOUS // chunk_bytes).bit_length() - 1):
-            path.append(node)
-            node = parent_node(node, node)
-        self._path = tuple(path)
-        size = chunk_bytes << len(path)
-        self.head: MerkleRoot = MerkleRoot(size, chunk_bytes, data_root(node, size, chunk_bytes))
-
-    def next_chunks(self, count: int) -> Iterator[SnapshotChunk]:
-        """Yield the next chunks."""
-        for _ in range(count):
-            yield SnapshotChunk(self.position, self.head, self.number, self._data, self._path)
-            self.number += 1

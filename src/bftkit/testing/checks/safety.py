@@ -3,7 +3,7 @@
 One object watches all members. The first broken rule raises `Violation`, which ends the run.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from bftkit.app.execution.requests import (
@@ -29,10 +29,17 @@ from bftkit.protocol.reconfig.change import REQUEST_KIND
 from bftkit.replication.replica.outputs import Execute
 from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.reports import (
+    AccusedReport,
     CaughtUpReport,
+    DivergedReport,
     EpochReport,
+    ForgotReport,
+    HaltedReport,
+    RejectedReport,
     Report,
     StableReport,
+    StatesDifferReport,
+    UnsignedReport,
 )
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.engine_invariants import EngineInvariants
@@ -40,7 +47,6 @@ from bftkit.testing.checks.epochs import EpochWatch
 from bftkit.testing.checks.memory_bounds import Bounds
 from bftkit.testing.checks.reconfiguration import ChangeWatch
 from bftkit.testing.checks.reference_machine import ReferenceMachine
-from bftkit.testing.checks.reports import bad_report
 from bftkit.testing.checks.watched_member import WatchedMember
 
 WAKE_AGAIN = 7
@@ -458,7 +464,7 @@ class Checkers:
             self._prove_checkpoint(member, report.certificate)
         if isinstance(report, EpochReport) and self._verify is not None:
             self._raise_if(member, self._watch.hands_over(report.transition, self._verify))
-        self._raise_if(member, bad_report(report, self.suspects))
+        self._raise_if(member, _bad_report(report, self.suspects))
 
     # -- durability --------------------------------------------------------------------------------
 
@@ -551,6 +557,21 @@ class Checkers:
             problem = self._bounds.problem(node)
             if problem is not None:
                 raise Violation(f"n{member} keeps {problem}")
+
+
+def _bad_report(report: Report, suspects: Mapping[ReplicaIndex, str]) -> str | None:
+    """Return why an honest member must not send this report, or None.
+
+    An honest member must never report itself or another honest member as faulty.
+    """
+    match report:
+        case UnsignedReport() | HaltedReport() | DivergedReport() | StatesDifferReport() | ForgotReport():
+            return f"reports {report.label!r}: {report.detail}"
+        case AccusedReport(evidence=evidence) if evidence.signer not in suspects:
+            return f"accuses n{evidence.signer}, who is honest: {report.detail}"
+        case RejectedReport(sender=sender) if sender not in suspects and not (sender is None and suspects):
+            return f"rejects a message from n{sender}: {report.detail}"
+    return None
 
 
 def _has_cut(replica: Replica) -> bool:

@@ -1,6 +1,6 @@
 """Planned crashes of one simulated member: between two outputs, at a failpoint, or during recovery."""
 
-from collections import Counter as Tally
+from collections import Counter
 
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import SimulatedCrash
@@ -16,7 +16,7 @@ class CrashPlan:
     Each is counted in `hits` when it happens: the member may never reach the planned point.
     """
 
-    def __init__(self, hits: Tally[str]) -> None:
+    def __init__(self, hits: Counter[str]) -> None:
         self._hits = hits
         self.in_recovery: list[int] = []
         """Number of disk operations before the crash, for each upcoming start in reverse order."""

@@ -18,13 +18,7 @@ from bftkit.host.storage.interface import Buffer
 from bftkit.protocol.state.database import Database
 from bftkit.testing.faults.database import DatabaseOnDisk, SimulatedDatabase
 from bftkit.testing.faults.disk_faults import DiskFaults, FlippedBit, Misdirection, Mishap, Pending, Place, misdirect
-from bftkit.testing.faults.disk_files import (
-    CrashMode,
-    DirectoryTree,
-    FileOnDisk,
-    SimulatedCrash,
-    SimulatedLock,
-)
+from bftkit.testing.faults.disk_files import CrashMode, DirectoryTree, FileOnDisk, SimulatedCrash, SimulatedLock
 
 Hook = Callable[[str, str], None]
 """Called with the name of an operation and the path; may raise."""

@@ -49,7 +49,12 @@ class DiskRollbacks:
     """Rolls disks back to earlier copies, or wipes them."""
 
     def __init__(
-        self, context: RunContext, members: SimulatedMembers, network: Network, victims: Sequence[int], tolerated: int
+        self,
+        context: RunContext,
+        members: SimulatedMembers[SimulatedNode],
+        network: Network,
+        victims: Sequence[int],
+        tolerated: int,
     ) -> None:
         self._context = context
         self._network = network

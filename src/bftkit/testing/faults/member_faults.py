@@ -40,7 +40,7 @@ DAMAGE_READ_US = 30_000
 class MemberFaults:
     """Injects faults into members and their disks."""
 
-    def __init__(self, context: RunContext, members: SimulatedMembers, atlas: FaultAtlas) -> None:
+    def __init__(self, context: RunContext, members: SimulatedMembers[SimulatedNode], atlas: FaultAtlas) -> None:
         self._context = context
         self._members = members
         self._atlas = atlas

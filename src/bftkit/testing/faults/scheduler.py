@@ -10,7 +10,7 @@ therefore a delay: how long a source lets all others go first. A message may out
 long after the event that it guards against, but no delay exceeds a bound. Faults and new connections are never delayed.
 """
 
-from collections import Counter as Tally
+from collections import Counter
 from collections.abc import Callable
 from heapq import heapify, heappush
 from typing import Any
@@ -39,7 +39,7 @@ class AdversarialHeap(EventHeap):
 
     __slots__ = ("_changes_at", "_hits", "_latest_due_us", "_longest_us", "_over", "_stream", "_waits", "changes")
 
-    def __init__(self, stream: Stream, duration_us: int, hits: Tally[str]) -> None:
+    def __init__(self, stream: Stream, duration_us: int, hits: Counter[str]) -> None:
         """Draw the longest delay of this run, and the moments within `duration_us` at which priorities change."""
         super().__init__()
         self._stream = stream

@@ -12,11 +12,9 @@ from bftkit.replication.member.effects import Applied
 from bftkit.replication.replica.inputs import Executed, SnapshotInstalled, SnapshotSaved
 from bftkit.replication.replica.outputs import Execute, SaveSnapshot
 from bftkit.testing.sim.member_context import SimulatedMemberContext
+from bftkit.testing.sim.network import FINE
 from bftkit.testing.sim.processor import TURN_US
 from bftkit.testing.sim.run_context import RunContext
-
-FINE = 1_024
-"""Number of distinct values that a random delay can take."""
 
 ANSWERED_AT_ONCE = 4
 """Number of commands executed before their replies are sent.

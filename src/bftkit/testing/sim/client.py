@@ -25,6 +25,7 @@ from bftkit.app.execution.requests import (
     envelope_statement,
 )
 from bftkit.app.execution.sessions import TAG_BYTES
+from bftkit.client.admin_messages import AdminResponse
 from bftkit.client.replies import SessionReply, decode_reply
 from bftkit.client.retry_policy import AvoidedReplicas, SessionPolicy
 from bftkit.client.session import (
@@ -323,6 +324,10 @@ class SimulatedClient:
         return canonical(SignedCommands(session.id, first, count, acknowledged, msgspec.Raw(encoded), signature))
 
     # -- answers ----------------------------------------------------------------------------------
+
+    def receive_read(self, member: ReplicaIndex, answer: AdminResponse) -> None:
+        """Handle a member's response to an unordered read."""
+        self.reader.answered(member, answer)
 
     def receive(self, member: ReplicaIndex, reply: AnyReply) -> None:
         """Handle a member's reply, unless the connection to it is lost."""

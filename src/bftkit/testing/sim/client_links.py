@@ -1,7 +1,7 @@
 """Links between simulated clients and members, which delay and may drop requests and replies."""
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
 
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.requests import AnyReply
@@ -9,18 +9,42 @@ from bftkit.client.admin_messages import AdminResponse
 from bftkit.core.ids import ReplicaIndex
 from bftkit.replication.member.reads import Read
 from bftkit.replication.replica.settings import ReplicaSettings
+from bftkit.testing.checks.watched_member import WatchedMember
 from bftkit.testing.sim.network import FINE
 from bftkit.testing.sim.run_context import RunContext
 
-if TYPE_CHECKING:
-    from bftkit.testing.sim.client import SimulatedClient
-    from bftkit.testing.sim.node import SimulatedNode
+
+class LinkedClient(Protocol):
+    """The client end of a link."""
+
+    public_key: bytes
+    holder: bytes
+    tag: bytes
+
+    @property
+    def one_suffices(self) -> bool:
+        """Whether the client accepts a single reply."""
+
+    def channel(self, member: ReplicaIndex, up: bool) -> None:
+        """Record that the connection to a member has opened or closed."""
+
+    def on_availability(self) -> None:
+        """Handle a change in `ClientLinks.unavailable`."""
+
+    def enter_epoch(self, settings: ReplicaSettings) -> None:
+        """Adopt the quorum of a later epoch."""
+
+    def receive(self, member: ReplicaIndex, reply: AnyReply) -> None:
+        """Handle a member's reply to a request."""
+
+    def receive_read(self, member: ReplicaIndex, answer: AdminResponse) -> None:
+        """Handle a member's response to an unordered read."""
 
 
 class Line:
     """A client's connection. The same object represents the connection at every member."""
 
-    def __init__(self, client: "SimulatedClient", *, is_for_copies: bool) -> None:
+    def __init__(self, client: LinkedClient, *, is_for_copies: bool) -> None:
         self.client = client
         self.public_key: bytes = client.public_key
         self.holder: bytes = client.holder
@@ -28,21 +52,36 @@ class Line:
         """Whether this connection carries duplicate requests that bypass the session. Replies to them are dropped."""
 
 
+class LinkedNode(WatchedMember, Protocol):
+    """The member end of a link."""
+
+    alive: bool
+
+    def listen(self, line: Line) -> None:
+        """Subscribe a connection to its client's replies."""
+
+    def submit(self, line: Line, data: bytes) -> None:
+        """Handle an encoded client request."""
+
+    def read(self, read: Read) -> None:
+        """Handle an unordered read."""
+
+
 class ClientLinks:
     """Carries requests from clients to members, and replies back."""
 
-    def __init__(self, context: RunContext, nodes: "list[SimulatedNode]", instances: list[tuple[int, ...]]) -> None:
+    def __init__(self, context: RunContext, nodes: Sequence[LinkedNode], instances: list[tuple[int, ...]]) -> None:
         self._context = context
         self._nodes = nodes
         self._instances = instances
         self._epoch = 0
-        self.clients: list[SimulatedClient] = []
+        self.clients: list[LinkedClient] = []
         self.lines: list[Line] = []
         """Two connections per client; the second carries duplicate requests."""
         self.unavailable: set[ReplicaIndex] = set()
         """Members that reported themselves unavailable, or went down and have not reported since."""
 
-    def add(self, client: "SimulatedClient") -> None:
+    def add(self, client: LinkedClient) -> None:
         """Connect a client to all members."""
         self.clients.append(client)
         self.lines += (Line(client, is_for_copies=False), Line(client, is_for_copies=True))
@@ -51,7 +90,7 @@ class ClientLinks:
     def _listen(self) -> None:
         for node in self._nodes:
             for line in self.lines if node.alive else ():
-                node.frontend.listen(line)
+                node.listen(line)
 
     def is_up(self, member: ReplicaIndex) -> bool:
         """Return whether clients can connect to a member."""
@@ -92,7 +131,7 @@ class ClientLinks:
         for instance in self._instances[member]:
             self._carry("requests", member, self._nodes[instance].submit, self.lines[2 * client + is_copy], data)
 
-    def answer(self, member: ReplicaIndex, client: "SimulatedClient", reply: AnyReply) -> None:
+    def answer(self, member: ReplicaIndex, client: LinkedClient, reply: AnyReply) -> None:
         """Send a member's reply to a client. The link may drop it."""
         for watcher in self._context.watchers.replies:
             watcher(member, client.public_key, reply)
@@ -111,11 +150,11 @@ class ClientLinks:
 
     def oldest_state(self) -> Executor:
         """Return the executor with the lowest height among the running members."""
-        return min((node.frontend.executor for node in self._nodes if node.alive), key=lambda each: each.height)
+        return min((node.executor for node in self._nodes if node.alive), key=lambda each: each.height)
 
-    def answer_read(self, member: ReplicaIndex, client: "SimulatedClient", answer: AdminResponse) -> None:
+    def answer_read(self, member: ReplicaIndex, client: LinkedClient, answer: AdminResponse) -> None:
         """Send a member's response to a query back to the client. The link may drop it."""
-        self._carry("answers", member, client.reader.answered, member, answer)
+        self._carry("answers", member, client.receive_read, member, answer)
 
     def _carry(self, kind: str, member: ReplicaIndex, function: Callable[..., None], *arguments: Any) -> None:
         stream, profile = self._context.choices.links, self._context.profile

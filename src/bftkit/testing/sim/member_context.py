@@ -2,32 +2,35 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bftkit.core.ids import ReplicaIndex
+from bftkit.host.storage.wal.log import Log
 from bftkit.node.failpoints.storage import StorageFailpoints
+from bftkit.replication.replica.settings import ReplicaSettings
+from bftkit.testing.byzantine.tampering import Behaviour
 from bftkit.testing.faults.crash_points import CrashPlan
 from bftkit.testing.faults.disk import SimulatedDisk
+from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.faults.plan import LONGEST_STALL_US, Fault
 from bftkit.testing.sim.clock import VirtualClock
 from bftkit.testing.sim.processor import SimulatedProcessor
 from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.wall_clock import WallClock
 
-if TYPE_CHECKING:
-    from bftkit.testing.byzantine.behaviours import Behaviour
-
 Rewrite = Callable[[list[Any]], list[Any]]
 """Changes the outputs of a replica."""
 
 
 class SimulatedMemberContext(ABC):
-    """One instance of a member, across restarts. `SimulatedNode` adds the replica and its log."""
+    """One instance of a member, across restarts. `SimulatedNode` adds the replica."""
 
     clock: VirtualClock
     """The monotonic clock of this incarnation."""
 
     processor: SimulatedProcessor
+    first: ReplicaSettings
+    log: Log
 
     def __init__(self, context: RunContext, member: ReplicaIndex, instance: int) -> None:
         self.context = context
@@ -60,7 +63,7 @@ class SimulatedMemberContext(ABC):
         """Index below which the log was last trimmed."""
         self.paused_until_us: int = 0
 
-    def turn_faulty(self, behaviour: "Behaviour | None" = None, rewrite: Rewrite | None = None) -> None:
+    def turn_faulty(self, behaviour: Behaviour | None = None, rewrite: Rewrite | None = None) -> None:
         """Exempt this instance from all checks. `behaviour` changes its messages, `rewrite` its replica's outputs."""
         self.honest, self.behaviour, self.rewrite = False, behaviour, rewrite
         self.wall_clock = WallClock(self.context.events, None)
@@ -104,6 +107,14 @@ class SimulatedMemberContext(ABC):
         return min(self.disk.take_latency_us(), LONGEST_STALL_US)
 
     # -- events -----------------------------------------------------------------------------------
+
+    @abstractmethod
+    def start(self) -> None:
+        """Start the member and recover its state from disk."""
+
+    @abstractmethod
+    def crash(self, mode: CrashMode) -> bool:
+        """Crash the member, and return whether unsynced writes were at risk."""
 
     @abstractmethod
     def turn(self, *events: Any) -> None:

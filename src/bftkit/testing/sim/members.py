@@ -1,28 +1,24 @@
 """The lifecycle of simulated members: starting, crashing, stopping permanently, leaving and rejoining."""
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any, Generic, TypeVar
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.errors import StorageError
-from bftkit.replication.replica.reports import (
-    ForgotReport,
-    LeftReport,
-    Report,
-)
+from bftkit.replication.replica.reports import ForgotReport, LeftReport, Report
 from bftkit.replication.replica.settings import ReplicaSettings
+from bftkit.testing.byzantine.tampering import Behaviour
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.damage_map import Spare, is_irreplaceable
 from bftkit.testing.faults.disk_files import CrashMode
+from bftkit.testing.faults.plan import Fault
 from bftkit.testing.sim.client_links import ClientLinks
 from bftkit.testing.sim.codec import SharedVerdicts
+from bftkit.testing.sim.member_context import SimulatedMemberContext
 from bftkit.testing.sim.network import Network
 from bftkit.testing.sim.run_context import RunContext
 
-if TYPE_CHECKING:
-    from bftkit.testing.byzantine.behaviours import Behaviour
-    from bftkit.testing.faults.plan import Fault
-    from bftkit.testing.sim.node import SimulatedNode
+NodeT = TypeVar("NodeT", bound=SimulatedMemberContext)
 
 RESTART_US = 50_000
 """Downtime of a member after an unplanned crash."""
@@ -36,7 +32,7 @@ _MODE_HITS = {
 }
 
 
-class SimulatedMembers:
+class SimulatedMembers(Generic[NodeT]):
     """Starts and stops the instances of all members, and connects them to the network and to the clients."""
 
     def __init__(
@@ -44,7 +40,7 @@ class SimulatedMembers:
         context: RunContext,
         network: Network,
         links: ClientLinks,
-        nodes: "list[SimulatedNode]",
+        nodes: list[NodeT],
         instances: list[tuple[int, ...]],
         send: Callable[[int, int, Any], None],
     ) -> None:
@@ -57,7 +53,7 @@ class SimulatedMembers:
         self.instances = instances
         self.verdicts: SharedVerdicts = SharedVerdicts()
 
-    def distrust(self, member: ReplicaIndex, why: str, behaviour: "Behaviour | None" = None) -> None:
+    def distrust(self, member: ReplicaIndex, why: str, behaviour: Behaviour | None = None) -> None:
         """Exempt a member from all checks from now on, whether or not the engine tolerates another faulty member.
 
         `behaviour` changes its messages.
@@ -67,7 +63,7 @@ class SimulatedMembers:
         self._context.checkers.suspects[member] = why
         self.verdicts.hashes_bodies = True
 
-    def post(self, sender: "SimulatedNode", receivers: Iterable[ReplicaIndex], message: Any, carried: Any) -> None:
+    def post(self, sender: NodeT, receivers: Iterable[ReplicaIndex], message: Any, carried: Any) -> None:
         """Send a message to every instance of the receivers. `carried` is the form that the network transports."""
         for receiver in receivers:
             for watcher in self._context.watchers.messages:
@@ -75,7 +71,7 @@ class SimulatedMembers:
             for instance in self.instances[receiver]:
                 self._send(sender.instance, instance, carried)
 
-    def frame_corrupted(self, node: "SimulatedNode", sender: ReplicaIndex) -> None:
+    def frame_corrupted(self, node: NodeT, sender: ReplicaIndex) -> None:
         """Break the connection over which a corrupted frame arrived."""
         self._context.counters["spoilt frames"] += 1
         for instance in self.instances[sender]:
@@ -83,13 +79,13 @@ class SimulatedMembers:
 
     # -- starts and stops -------------------------------------------------------------------------
 
-    def started(self, node: "SimulatedNode") -> None:
+    def started(self, node: NodeT) -> None:
         """Record that a member has started, and connect it to its peers and clients."""
         self._context.trace("s", node.instance, node.incarnation, node.log.next_index)
         self._network.start(node.instance)
         self._links.connection_changed(node.index)
 
-    def crashed(self, node: "SimulatedNode", fault: "Fault | None" = None) -> None:
+    def crashed(self, node: NodeT, fault: Fault | None = None) -> None:
         """Crash a member now, and schedule its restart."""
         context, fault = self._context, fault or node.crash_plan.fault
         mode = fault.mode if fault is not None else CrashMode.NOTHING
@@ -101,41 +97,41 @@ class SimulatedMembers:
         down_us = fault.lasts_us if fault is not None else RESTART_US
         context.events.after(down_us, self._restart, node, node.incarnation)
 
-    def handed_over(self, node: "SimulatedNode", down_us: int) -> None:
+    def handed_over(self, node: NodeT, down_us: int) -> None:
         """Shut down a member that has completed a graceful handover, and schedule its restart."""
         self._context.trace("c", node.instance, node.incarnation, "stop")
         self._context.hits["planned_stops"] += 1
         self.switch_off(node)
         self._context.events.after(down_us, self._restart, node, node.incarnation)
 
-    def _restart(self, node: "SimulatedNode", incarnation: int) -> None:
+    def _restart(self, node: NodeT, incarnation: int) -> None:
         if node.incarnation == incarnation:
             self.switch_on(node)
 
-    def stopped(self, node: "SimulatedNode", reason: str) -> None:
+    def stopped(self, node: NodeT, reason: str) -> None:
         """Stop a member permanently, because its disk was damaged. `reason` is the error that it reported."""
         node.stop_for_good(reason)
         self._context.trace("e", node.instance, node.incarnation, "stopped")
         self._context.counters["stopped for good"] += 1
         self.switch_off(node)
 
-    def switch_off(self, node: "SimulatedNode") -> None:
+    def switch_off(self, node: NodeT) -> None:
         """Stop a member without scheduling a restart."""
         node.crash(CrashMode.KILL)
         self._disconnect(node)
 
-    def switch_on(self, node: "SimulatedNode") -> None:
+    def switch_on(self, node: NodeT) -> None:
         """Start a member that is down, unless it has stopped permanently or left the group."""
         if not node.alive and not node.stopped and not node.left:
             node.start()
 
-    def _disconnect(self, node: "SimulatedNode") -> None:
+    def _disconnect(self, node: NodeT) -> None:
         self._network.crash(node.instance)
         self._links.connection_changed(node.index)
 
     # -- disks ------------------------------------------------------------------------------------
 
-    def lost_records(self, node: "SimulatedNode", what: str) -> None:
+    def lost_records(self, node: NodeT, what: str) -> None:
         """Handle a member that restarted without some of its durable records.
 
         Raises:
@@ -148,7 +144,7 @@ class SimulatedMembers:
         if self._context.drawn.spare is Spare.NOTHING:
             raise StorageError(f"{what}: replace this member with a new one")
 
-    def mark_damaged(self, node: "SimulatedNode", path: str) -> None:
+    def mark_damaged(self, node: NodeT, path: str) -> None:
         """Record that a member may have lost the content of a file, and relax the checks on it accordingly."""
         checkers, loses_log = self._context.checkers, is_irreplaceable(path)
         node.doubt_disk(loses_log=loses_log)
@@ -159,7 +155,7 @@ class SimulatedMembers:
 
     # -- reports and epochs -----------------------------------------------------------------------
 
-    def reported(self, node: "SimulatedNode", report: Report) -> None:
+    def reported(self, node: NodeT, report: Report) -> None:
         """Record an event that a member's replica reports."""
         context = self._context
         context.counters[report.label] += 1
@@ -171,12 +167,12 @@ class SimulatedMembers:
         if node.honest and not node.disk_damaged:
             context.checkers.reported(node.index, report)
 
-    def remove(self, node: "SimulatedNode") -> None:
+    def remove(self, node: NodeT) -> None:
         """Switch off a member that the group has removed."""
         node.set_left(left=True)
         self.switch_off(node)
 
-    def entered(self, node: "SimulatedNode", settings: ReplicaSettings) -> None:
+    def entered(self, node: NodeT, settings: ReplicaSettings) -> None:
         """Record that a member has entered another epoch; start members that have been added again."""
         self._context.trace("h", node.instance, settings.epoch, settings.spec.name)
         if not node.honest:

@@ -8,14 +8,16 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import msgspec
 
 from bftkit.app.execution.blocks import BlockKeeper
 from bftkit.app.execution.executor import Executor
 from bftkit.core.batch import BatchBody
-from bftkit.core.statement import SignedMessage
+from bftkit.core.inputs import TimerFired
+from bftkit.core.outputs import Broadcast, Send
+from bftkit.core.statement import SignedMessage, Statement
 from bftkit.errors import StateDamaged, StorageError, StorageFull, WireError
 from bftkit.host.storage.wal.log import Log
 from bftkit.node.apply_loop import ApplyLoop
@@ -52,28 +54,26 @@ from bftkit.replication.replica.rollback.incarnation import RUN_BYTES
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.replication.replica.sync.read_index import TOKEN_BITS
 from bftkit.replication.signer.messages import SignRequest
+from bftkit.testing.byzantine.tampering import Behaviour
 from bftkit.testing.checks.agreed_time import early_batch
+from bftkit.testing.checks.durability import DurabilityAudit
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.checks.tagged_machine import TaggedMachine
 from bftkit.testing.engine_specs import FindEngine
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
 from bftkit.testing.faults.signer import SimulatedSigner
-from bftkit.testing.sim.apply_loop import ANSWERED_AT_ONCE, FINE, MemberObserver, SimulatedApplyLoop
+from bftkit.testing.sim.apply_loop import ANSWERED_AT_ONCE, MemberObserver, SimulatedApplyLoop
 from bftkit.testing.sim.client_links import ClientLinks, Line
 from bftkit.testing.sim.clock import TRUE_RATE, VirtualClock
 from bftkit.testing.sim.codec import Packed, SimulatedCodec
 from bftkit.testing.sim.frontend import SimulatedFrontend
 from bftkit.testing.sim.member_context import SimulatedMemberContext
 from bftkit.testing.sim.members import SimulatedMembers
-from bftkit.testing.sim.network import CorruptedFrame
+from bftkit.testing.sim.network import FINE, CorruptedFrame
 from bftkit.testing.sim.processor import SimulatedProcessor
-from bftkit.testing.sim.replica_audit import ReplicaAudit
 from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.signing import Signatures
 from bftkit.testing.sim.workload import Workload
-
-if TYPE_CHECKING:
-    from bftkit.testing.byzantine.behaviours import Behaviour
 
 LOADING_US = 500
 """How long it takes to load an engine."""
@@ -88,6 +88,51 @@ WORKER_JOB_US = (200, 200, 200, 2_000, 2_000 * JOB_TIMEOUT_MS)
 """Possible durations of a worker's verification job."""
 
 
+class ReplicaAudit:
+    """Checks the outputs of a replica and lets a faulty member rewrite them. Implements `StepObserver`."""
+
+    def __init__(self, node: SimulatedMemberContext, log: Log, epoch: int) -> None:
+        self._node = node
+        self._log = log
+        self._epoch = epoch
+        self._durability = DurabilityAudit(node.index, log.durable_index)
+        self.signed: deque[tuple[Statement, int]] = deque()
+        """Signed statements not yet reported to the checkers, with their epochs."""
+
+    def stepped(self, event: Any, produced: list[Any]) -> list[Any]:
+        """Record and return the outputs of a step, rewritten if the member is faulty."""
+        node = self._node
+        if type(event) is TimerFired:
+            node.context.trace("t", node.instance, 0, event.timer)
+        if produced:
+            produced = produced if node.rewrite is None else node.rewrite(produced)
+            self._durability.offered(produced, self._log.durable_index)
+        return produced
+
+    def performing(self, released: list[Any]) -> None:
+        """Check outputs that the durability gate has released."""
+        node, durability = self._node, self._durability
+        for output in released:
+            if durability.owed:
+                durability.performing(output, self._log.durable_index)
+            if type(output) is EnterEpoch:
+                self._epoch = output.settings.epoch
+            elif type(output) is Send or type(output) is Broadcast:
+                message = output.message
+                # A correct member must never equivocate, unless it has lost its log.
+                is_new = isinstance(message, SignedMessage) and not getattr(message, "signature", None)
+                if is_new and node.honest and not node.log_unreliable:
+                    self.signed.append((message.statement(), self._epoch))
+
+    def check_signed(self, epoch: int) -> None:
+        """Report the statements signed in epochs up to `epoch` to the checkers.
+
+        Later statements wait, because the checkers must see a member enter an epoch before it signs in that epoch.
+        """
+        while self.signed and self.signed[0][1] <= epoch:
+            self._node.context.checkers.signs(self._node.index, *self.signed.popleft())
+
+
 class SimulatedNode(SimulatedMemberContext):
     """A member's machine. The disk survives a crash; everything else is rebuilt by each `start`."""
 
@@ -100,7 +145,7 @@ class SimulatedNode(SimulatedMemberContext):
     def __init__(
         self,
         context: RunContext,
-        members: SimulatedMembers,
+        members: SimulatedMembers["SimulatedNode"],
         links: ClientLinks,
         signatures: Signatures,
         workload: Workload,
@@ -357,6 +402,10 @@ class SimulatedNode(SimulatedMemberContext):
         self.member.link(peer, is_up=up)
         self.turn()
 
+    def listen(self, line: Line) -> None:
+        """Subscribe a connection to its client's replies."""
+        self.frontend.listen(line)
+
     def submit(self, line: Line, data: bytes) -> None:
         """Handle an encoded client request."""
         self.run_when_resumed(self._submit, line, data)
@@ -468,7 +517,7 @@ class SimulatedNode(SimulatedMemberContext):
             body = BatchBody(effect.body.ref, *stored)
             self._transmit(effects.TransmitFrame((effect.peer,), self._codec.encode(body), body))
 
-    def _send_altered(self, behaviour: "Behaviour", receivers: Iterable[int], message: Any) -> None:
+    def _send_altered(self, behaviour: Behaviour, receivers: Iterable[int], message: Any) -> None:
         """Pass a message through a Byzantine behaviour, and send the resulting messages, if any."""
         # Behaviours change unsigned messages; the result is signed again with the member's own key.
         if isinstance(message, SignedMessage):

@@ -15,9 +15,7 @@ from bftkit.app.execution.requests import (
     decode_result,
 )
 from bftkit.app.execution.sessions import TAG_BYTES
-from bftkit.client.admin_messages import (
-    AdminResponse,
-)
+from bftkit.client.admin_messages import AdminResponse
 from bftkit.client.equal_answers import EqualAnswers
 from bftkit.client.ordered_reads import OrderedRead, OrderedReads
 from bftkit.client.session import Transmit

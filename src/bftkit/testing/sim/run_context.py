@@ -1,6 +1,6 @@
 """State shared by all parts of a run: virtual time, random choices, the fault profile, checkers and the trace."""
 
-from collections import Counter as Tally
+from collections import Counter
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any
@@ -27,9 +27,9 @@ class RunContext:
         """The current profile: `drawn` at first, and `CALM` after the faults end."""
         self.healed: bool = False
         """Whether the faults are over."""
-        self.hits: Tally[str] = Tally()
+        self.hits: Counter[str] = Counter()
         """Number of faults that actually occurred, by kind. Planned faults without an effect are not counted."""
-        self.counters: Tally[str] = Tally()
+        self.counters: Counter[str] = Counter()
         """Counts of member reports and other events, by name."""
         self.events: EventHeap = EventHeap()
         if profile.adversarial:

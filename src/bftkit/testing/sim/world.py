@@ -12,7 +12,7 @@ member.
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from bftkit.app.execution.first_state import begin
 from bftkit.app.execution.state_machine import supported_version
@@ -167,9 +167,9 @@ class World:
         altering = [index for index, how in byzantine.items() if how != TWINS]
         self.network: Network = self.network_type(context, len(owners), self._deliver, self._channel_changed, altering)
         self.links: ClientLinks = self.links_type(context, self.nodes, self.instances)
-        self.clients: list[SimulatedClient] = self.links.clients
+        self.clients: list[SimulatedClient] = cast(list[SimulatedClient], self.links.clients)
         shared = (context, self.network, self.links, self.nodes, self.instances)
-        self.members: SimulatedMembers = SimulatedMembers(*shared, self.send)
+        self.members: SimulatedMembers[SimulatedNode] = SimulatedMembers(*shared, self.send)
         parts = (context, self.members, self.links, self.signatures, workload, engine_finder(engine))
         self.nodes += [self.node_type(*parts, member_settings[owner], place) for place, owner in enumerate(owners)]
         for index, how in byzantine.items():
