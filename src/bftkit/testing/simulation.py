@@ -175,7 +175,7 @@ def finish(world: World) -> Outcome:
             **_governing_counters(world),
             "sent": world.network.sent,
             "lost": world.network.lost,
-            "schedules with faults in a change": int(world.injector.were_troubled),
+            "schedules with faults in a change": int(world.injector.hit_reconfiguration),
         },
         faults_hit=dict(sorted(world.hits.items())),
         swaps=world.checkers.swaps,

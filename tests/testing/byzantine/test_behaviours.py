@@ -35,7 +35,7 @@ from bftkit.testing.byzantine.behaviours import (
     make_behaviour,
 )
 from bftkit.testing.byzantine.fabricated import FULL_BATCH_BYTES
-from bftkit.testing.byzantine.forged_certificates import FORGED_AT_ONCE
+from bftkit.testing.byzantine.forged_certificates import MAX_FORGED
 from bftkit.testing.byzantine.mutation import mutations
 from bftkit.testing.byzantine.tampering import REPETITIONS_UNTIL_SENT, Behaviour, kind_of
 from bftkit.testing.byzantine.unsolicited import FLOOD_OF_BODIES, FLOOD_OF_CHECKPOINTS
@@ -291,7 +291,7 @@ def test_a_flood_of_certificates_ends_each_with_an_invalid_signature():
     (_, first), *copies = speak(1, change)
     assert first is change
     found = {copy.prepared[0].certificate.signatures for _, copy in copies}
-    assert len(found) == len(copies) == FORGED_AT_ONCE
+    assert len(found) == len(copies) == MAX_FORGED
     assert {signatures[:-1] for signatures in found} == {certificate.signatures[:-1]}
     assert speak(1, change) == [(1, change)]
 

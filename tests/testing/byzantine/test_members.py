@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from bftkit.errors import ConfigurationError
-from bftkit.testing.byzantine.members import OF_ITS_OWN
+from bftkit.testing.byzantine.members import CUSTOM
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import finish, run_schedule
@@ -70,7 +70,7 @@ def test_a_byzantine_member_beside_disk_damage_is_tolerated():
 
 def test_a_custom_behaviour_counts_when_it_changes_a_message():
     changing = World(1, Profile(clients=1, envelopes=4), byzantine={3: says_nothing})
-    assert changing.checkers.suspects == {3: OF_ITS_OWN}
-    assert finish(changing).faults_hit[f"byzantine: {OF_ITS_OWN}"] == 1
+    assert changing.checkers.suspects == {3: CUSTOM}
+    assert finish(changing).faults_hit[f"byzantine: {CUSTOM}"] == 1
     unchanged = World(1, Profile(clients=1, envelopes=4), byzantine={3: says_all})
     assert set(finish(unchanged).faults_hit) <= {"invented answers"}

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from bftkit.core.log import CommitEntry, CommitProof
-from bftkit.testing.checks.engine import LOOK_AGAIN, EngineWatch
+from bftkit.testing.checks.engine import ENGINE_CHECK_STEPS, EngineWatch
 
 
 class Plain:
@@ -74,7 +74,7 @@ def test_an_engine_is_checked_when_a_landmark_changes_and_periodically():
     for kind, moved in ((Plain, {"view": 1}), (Landmarks, {"mark": 1})):
         invariants = kind()
         watch = EngineWatch(invariants)
-        for _ in range(LOOK_AGAIN):
+        for _ in range(ENGINE_CHECK_STEPS):
             assert watch.stepped(node_at()) is None
         assert invariants.looks == 1
         assert watch.stepped(node_at()) is None

@@ -16,7 +16,7 @@ from bftkit.replication.replica.messages import PeerStatus
 from bftkit.replication.replica.sync.state_transfer import Download
 from bftkit.replication.replica.sync.timers import PROGRESS_TIMER, SYNC_TIMER
 from bftkit.testing.checks.liveness import PendingWorkCheck
-from bftkit.testing.checks.safety import WAKE_AGAIN, Violation
+from bftkit.testing.checks.safety import LIVENESS_CHECK_STEPS, Violation
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import finish, make_world
 
@@ -116,7 +116,7 @@ def test_each_kind_of_pending_work_needs_its_own_trigger(node, tamper, what, pla
     start(*excuses)(node)
     assert (pending_work.problem(node) or "").startswith(what), "a timer of another kind does not count"
     with pytest.raises(Violation, match=f"n0 has {what} pending"):
-        for _ in range(WAKE_AGAIN):
+        for _ in range(LIVENESS_CHECK_STEPS):
             node.context.checkers.stepped(node)
     if plan is not None:
         plan(node)

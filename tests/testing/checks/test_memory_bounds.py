@@ -18,9 +18,9 @@ from bftkit.replication.replica.inputs import Submission
 from bftkit.replication.replica.sync.state_transfer import Download
 from bftkit.testing.checks.liveness import PendingWorkCheck
 from bftkit.testing.checks.memory_bounds import Bounds
-from bftkit.testing.checks.safety import MEASURE_AGAIN, Violation
+from bftkit.testing.checks.safety import MEMORY_CHECK_STEPS, Violation
 from bftkit.testing.faults.profile import Profile, draw_profile
-from bftkit.testing.sim.client import MOST_COMMANDS, longest
+from bftkit.testing.sim.client import MAX_COMMANDS, longest
 from bftkit.testing.sim.workload import LIMITS
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import finish, make_world, run_schedule
@@ -218,7 +218,7 @@ def test_a_size_beyond_its_bound_is_found(monkeypatch, tamper, what):
     assert what in (bounds.problem(node) or "")
     monkeypatch.setattr(PendingWorkCheck, "problem", lambda self, node: None)
     with pytest.raises(Violation, match="n0 keeps"):
-        for _ in range(MEASURE_AGAIN):
+        for _ in range(MEMORY_CHECK_STEPS):
             node.context.checkers.stepped(node)
 
 
@@ -260,7 +260,7 @@ def test_bounds_are_small_in_a_share_of_the_schedules():
         small = sum(getattr(profile, name) > 0 for profile in drawn)
         assert 20 < small < 100, name
     assert not any(getattr(draw_profile("calm", Random(seed)), name) for seed in range(50) for name in names)
-    assert all(profile.session_window in (0, *range(MOST_COMMANDS, 20)) for profile in drawn)
+    assert all(profile.session_window in (0, *range(MAX_COMMANDS, 20)) for profile in drawn)
 
 
 def test_small_bounds_are_those_of_the_group():
@@ -284,7 +284,7 @@ def test_a_request_is_never_longer_than_what_may_wait():
     world.links.request = request
     assert finish(world).ok
     assert 0 < max(lengths) <= longest(world.settings.limits)
-    assert len(canonical([bytes(128)] * MOST_COMMANDS)) <= longest(LIMITS) - 200
+    assert len(canonical([bytes(128)] * MAX_COMMANDS)) <= longest(LIMITS) - 200
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.testing.checks import reconfig_model as change_model
 from bftkit.testing.checks.reconfig_model import Command, Group, ModelStep, read_log, refusal
-from bftkit.testing.checks.reconfig_trace import EVERY, TracingCheckers
+from bftkit.testing.checks.reconfig_trace import MODEL_CHECK_INTERVAL, TracingCheckers
 from bftkit.testing.checks.safety import Checkers, Violation
 from bftkit.testing.simulation import run, run_schedule, seeded_world
 from tests.mutants.library.schedules import CHANGING
@@ -183,7 +183,7 @@ def test_the_model_finds_by_itself_what_checkers_find(broken, reason, monkeypatc
     monkeypatch.setattr(Checkers, "_raise_if", lambda *arguments: None)
     mutant = load_mutants()[broken]
     with applied(mutant), pytest.raises(Violation, match=f"reference model.*{reason}"):
-        for seed in range(0, 4_000, EVERY):
+        for seed in range(0, 4_000, MODEL_CHECK_INTERVAL):
             try:
                 run(seeded_world(seed, profile=mutant.hunts[0].profile))
             except Violation as violation:

@@ -59,12 +59,12 @@ def test_a_fault_counts_from_the_beginning_of_a_change_in_the_log_to_the_next_ep
     hits["crashes"] += 1
     injector.observe_log(0, 9, is_changing=True)  # from a lagging member
     hits["crashes"] += 1
-    assert not injector.were_troubled
+    assert not injector.hit_reconfiguration
     injector.observe_log(1, 12, is_changing=True)
     hits["crashes"] += 1
-    assert injector.were_troubled
+    assert injector.hit_reconfiguration
     injector.observe_log(2, 12, is_changing=False)
-    assert injector.were_troubled
+    assert injector.hit_reconfiguration
 
 
 def test_faults_of_the_profile_changes_strike_during_one():

@@ -13,7 +13,7 @@ from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engine_specs import SHORT_TIMEOUTS_MS
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.faults.random_choices import Choices
-from bftkit.testing.faults.scheduler import LONGEST_WAIT_US, MOST_CHANGES, AdversarialHeap
+from bftkit.testing.faults.scheduler import LONGEST_WAIT_US, MAX_CHANGES, AdversarialHeap
 from bftkit.testing.sim.network import Network
 from bftkit.testing.simulation import finish, make_world, run_schedule, seeded_world
 from bftkit.testing.solo import solo_spec
@@ -114,7 +114,7 @@ def test_priorities_change_a_handful_of_times_in_a_run():
         world = make_world(seed, solo_spec(), 1, ADVERSARIAL)
         assert finish(world).ok
         changes.append(world.events.changes)
-    assert set(changes) <= set(range(MOST_CHANGES + 1))
+    assert set(changes) <= set(range(MAX_CHANGES + 1))
     assert 3 <= sum(changes) / len(changes) <= 5
 
 
@@ -122,7 +122,7 @@ def test_after_keep_time_waiting_events_run_next_in_order_of_time():
     for seed in range(10):
         watched = Watched(seed).fill()
         watched.run(SECOND // 2)
-        watched.heap.keep_time()
+        watched.heap.stop_reordering()
         waiting = 400 - len(watched.seen)
         watched.seen.clear()
         watched.put("link", 1, 300)

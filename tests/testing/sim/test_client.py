@@ -25,7 +25,7 @@ from bftkit.plugins import load_engine
 from bftkit.replication.member.requests import LAGGING_RETRY_MS
 from bftkit.testing import World
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.sim.client import MOST_COMMANDS, MOST_OPEN, POLICY
+from bftkit.testing.sim.client import MAX_COMMANDS, MAX_IN_FLIGHT, POLICY
 from bftkit.testing.simulation import finish, make_world, seeded_world
 from tests.mutants.library.schedules import CROWDED
 
@@ -186,12 +186,12 @@ def test_runs_follow_each_other_are_signed_and_few_are_open_at_once():
     watched = Watched().open()
     watched.run(200)
     envelopes = watched.envelopes()
-    assert len(envelopes) == MOST_OPEN
+    assert len(envelopes) == MAX_IN_FLIGHT
     following = 1
     commands: list[bytes] = []
     for envelope in envelopes:
         assert (envelope.first, envelope.acknowledged) == (following, 0)
-        assert 1 <= envelope.count <= MOST_COMMANDS
+        assert 1 <= envelope.count <= MAX_COMMANDS
         following += envelope.count
         mine = decode_commands(envelope.commands)
         assert len(mine) == envelope.count
@@ -201,7 +201,7 @@ def test_runs_follow_each_other_are_signed_and_few_are_open_at_once():
     assert len(set(commands)) == len(commands)
     watched.answer(envelopes[0], 0, 1)
     watched.run(50)
-    assert len(watched.envelopes()) == MOST_OPEN + 1
+    assert len(watched.envelopes()) == MAX_IN_FLIGHT + 1
 
 
 def test_a_reply_is_accepted_when_enough_members_send_it():
@@ -314,8 +314,8 @@ def test_some_requests_go_to_several_members_at_once():
     for watched in (eager, calm):
         watched.open()
         watched.run(POLICY.retry_after_ms // 2)
-    assert len(calm.sent) == len(calm.envelopes()) == MOST_OPEN
-    assert len(eager.sent) > MOST_OPEN
+    assert len(calm.sent) == len(calm.envelopes()) == MAX_IN_FLIGHT
+    assert len(eager.sent) > MAX_IN_FLIGHT
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -328,7 +328,7 @@ def test_a_two_faced_client_has_two_runs_that_overlap_for_the_same_sequences(see
         statement = request_statement(client_domain(watched.world.settings.genesis), request)
         assert watched.world.signatures.verify(watched.client.public_key, statement, request.signature)
         runs.setdefault(request.first, {})[request.signature] = request
-    assert len(runs) == MOST_OPEN == watched.world.hits["two_faced"]
+    assert len(runs) == MAX_IN_FLIGHT == watched.world.hits["two_faced"]
     for versions in runs.values():
         one, other = sorted(versions.values(), key=lambda envelope: envelope.count)
         assert not set(decode_commands(one.commands)) & set(decode_commands(other.commands))

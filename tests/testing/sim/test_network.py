@@ -110,7 +110,7 @@ def test_calming_down_ends_every_cut():
     watched.network.cut(1, 0)
     watched.run()
     watched.context.heal()
-    watched.network.calm_down()
+    watched.network.end_faults()
     watched.run()
     assert watched.send(5) == [0, 1, 2, 3, 4]
 
@@ -248,7 +248,7 @@ def test_calming_down_delivers_messages_in_transit_and_held_ones():
     watched.run(11 * SECOND)
     watched.network.send(0, 1, "pending")
     watched.context.heal()
-    watched.network.calm_down()
+    watched.network.end_faults()
     watched.run(sum(Profile().link_us))
     assert sorted(message for _, _, message in watched.heard) == ["clogged", "pending"]
 
@@ -262,7 +262,7 @@ def test_calming_down_keeps_the_order_of_messages_in_transit():
         watched.network.send(0, 1, number)
     watched.run(SECOND)
     watched.context.heal()
-    watched.network.calm_down()
+    watched.network.end_faults()
     for number in range(50, 100):
         watched.network.send(0, 1, number)
     watched.run(2 * sum(Profile().link_us))

@@ -28,7 +28,7 @@ from bftkit.replication.replica.sync import read_index as read_queue
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim import reader
-from bftkit.testing.sim.reader import MOST_OPEN, RETRY_MS, SimulatedReader
+from bftkit.testing.sim.reader import MAX_IN_FLIGHT, RETRY_MS, SimulatedReader
 from bftkit.testing.sim.signing import SimulatedKey
 from bftkit.testing.sim.workload import RequestSource, Workload
 from bftkit.testing.simulation import finish, make_world, run_schedule
@@ -95,11 +95,11 @@ def test_an_unanswered_read_goes_to_all_members_in_the_end():
 def test_few_reads_are_in_flight_and_all_differ():
     watched, other = Watched(), Watched()
     other.reader = other.make_reader(4)
-    for _ in range(MOST_OPEN + 3):
+    for _ in range(MAX_IN_FLIGHT + 3):
         watched.reader.read()
         other.reader.read()
     requests = [*watched.requests(), *other.requests()]
-    assert len(requests) == 2 * MOST_OPEN
+    assert len(requests) == 2 * MAX_IN_FLIGHT
     assert len({request.nonce for request in requests}) == len(requests)
     assert len({request.request for request in requests}) == len(requests)
 
@@ -268,7 +268,7 @@ def test_false_read_replies_of_a_byzantine_member_are_not_accepted():
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
 def test_ordered_reads_alone_let_the_log_be_trimmed_and_members_catch_up(monkeypatch, engine):
     """Their checkpoints and snapshots all have the same height."""
-    monkeypatch.setattr(reader, "WAYS", ("ordered",))
+    monkeypatch.setattr(reader, "READ_MODES", ("ordered",))
     profile = Profile(
         clients=0, duration_ms=4_000, crashes=6, down_ms=(200, 900), checkpoint_interval=2, snapshot_positions=4
     )

@@ -9,7 +9,7 @@ from bftkit.core.outputs import CancelTimer, SetTimer
 from bftkit.plugins import load_engine
 from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.sim.node import MOST_LATENESS
+from bftkit.testing.sim.node import MAX_LATENESS
 from bftkit.testing.simulation import finish, make_world
 from bftkit.testing.solo import solo_spec
 
@@ -117,7 +117,7 @@ def test_some_timers_are_late_but_never_early_nor_for_ever():
         watched.perform(SetTimer(f"t{number}", 10))
     delays = [at // MS for _, at in watched.run(10_000)]
     assert len(delays) == 200
-    assert set(delays) == {10 * times for times in range(1, MOST_LATENESS + 1)}
+    assert set(delays) == {10 * times for times in range(1, MAX_LATENESS + 1)}
     assert watched.world.hits["late_timers"] == sum(delay > 10 for delay in delays) < 200
 
 

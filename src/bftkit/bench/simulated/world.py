@@ -44,7 +44,7 @@ class PricedNode(SimulatedNode):
 
     def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
-        self.is_tireless = True  # exempt from the fixed prices of ordinary simulations
+        self.has_unlimited_cpu = True  # exempt from the fixed prices of ordinary simulations
         self.worked_us: float = 0.0
         self.syncs: int = 0
         self.slow_us: int = 0

@@ -20,7 +20,7 @@ from bftkit.replication.replica.inputs import Submission, Submitted
 from bftkit.testing.byzantine.fabricated import fabricated_messages
 from bftkit.testing.byzantine.message_kinds import proposed_batches
 from bftkit.testing.byzantine.mutation import with_value
-from bftkit.testing.byzantine.tampering import ByzantineMember, Said, kind_of
+from bftkit.testing.byzantine.tampering import ByzantineMember, Outgoing, kind_of
 from bftkit.testing.sim.node import SimulatedNode
 
 TICK_US = 10_000
@@ -63,7 +63,7 @@ class Attacker:
 
     def start(self) -> None:
         """Start the attacks. The member must already be marked faulty, with `behave` as its behaviour."""
-        self.node.is_tireless = True
+        self.node.has_unlimited_cpu = True
         self.node.delay_of = self._delay_of
         self.node.context.events.after(TICK_US, self._tick)
 
@@ -83,16 +83,16 @@ class Attacker:
             for message in filter(None, self.random.choice(floods)(self)):
                 node.send_signed(readers, message)
 
-    def behave(self, to: ReplicaIndex, message: Any) -> Said:
+    def behave(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Return the messages to send instead of `message`."""
         self.last[kind_of(message)] = message
         self.member.note(message)
-        said = [(to, message)]
+        outgoing = [(to, message)]
         for name in () if self.node.context.healed else self.names:
             kind, tactic = TACTICS.get(name, ("", None))
             if tactic is not None and kind_of(message) == kind:
-                said = [changed for one in said for changed in tactic(self, *one)]
-        return said
+                outgoing = [changed for one in outgoing for changed in tactic(self, *one)]
+        return outgoing
 
     def _delay_of(self, message: Any) -> int:
         is_held = "favouring itself" in self.names and type(message) is BatchBody and not self.node.context.healed
@@ -109,7 +109,7 @@ class Attacker:
         newest = self.node.replica.commits.newest
         return () if newest is None else newest.refs
 
-    def later(self, part: float, to: ReplicaIndex, message: Any) -> Said:
+    def later(self, part: float, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send a message after the fraction `part` of the engine's view timeout."""
         self.node.later(int(part * self.timeout_us), self.node.send_signed, (to,), message)
         return []
@@ -160,7 +160,7 @@ def _chunk_requests(attacker: Attacker) -> list[Any]:
     return [messages.FetchSnapshot(snapshot[0].position, snapshot[1], 0) if snapshot else messages.FetchState(1)]
 
 
-def _other_version(attacker: Attacker, to: ReplicaIndex, body: BatchBody) -> Said:
+def _other_version(attacker: Attacker, to: ReplicaIndex, body: BatchBody) -> Outgoing:
     ref, signer = body.ref, attacker.node.batch_signer()
     if ref.origin != attacker.node.index or ref.control:
         return [(to, body)]
@@ -169,13 +169,13 @@ def _other_version(attacker: Attacker, to: ReplicaIndex, body: BatchBody) -> Sai
     return [(to, make_batch(ref.epoch, ref.origin, requests, count, number=ref.number, signer=signer))]
 
 
-def _with_decided(attacker: Attacker, to: ReplicaIndex, proposal: Any) -> Said:
+def _with_decided(attacker: Attacker, to: ReplicaIndex, proposal: Any) -> Outgoing:
     field, refs = proposed_batches(proposal)
     again = attacker.member.variants.setdefault(proposal, tuple(ref for ref in attacker.decided() if ref not in refs))
     return [(to, with_value(proposal, field, (*refs, *again[:1])) if field else proposal)]
 
 
-def _unless_requested(attacker: Attacker, to: ReplicaIndex, body: BatchBody) -> Said:
+def _unless_requested(attacker: Attacker, to: ReplicaIndex, body: BatchBody) -> Outgoing:
     is_first = body.ref.origin == attacker.node.index and attacker.member.count(to, body.ref.digest) == 1
     return [] if is_first else [(to, body)]
 
@@ -216,14 +216,17 @@ FLOODS: dict[str, Callable[[Attacker], list[Any]]] = {
 }
 """Flooding attacks. Each function returns the messages to send; falsy entries are skipped."""
 
-TACTICS: dict[str, tuple[str, Callable[[Attacker, ReplicaIndex, Any], Said] | None]] = {
+TACTICS: dict[str, tuple[str, Callable[[Attacker, ReplicaIndex, Any], Outgoing] | None]] = {
     "batches to all but one": ("body", lambda one, to, body: [] if to == one.member.one else [(to, body)]),
     "other batches to each": ("body", _other_version),
     "batches only on request": ("body", _unless_requested),
     "withholding what it proposes": ("body", lambda one, to, body: []),
     "proposing just in time": ("proposal", lambda one, to, proposal: one.later(0.7, to, proposal)),
     "proposing a little late": ("proposal", lambda one, to, proposal: one.later(0.08, to, proposal)),
-    "proposing to a quorum only": ("proposal", lambda one, to, said: [] if to == one.member.one else [(to, said)]),
+    "proposing to a quorum only": (
+        "proposal",
+        lambda one, to, outgoing: [] if to == one.member.one else [(to, outgoing)],
+    ),
     "never proposing": ("proposal", lambda one, to, proposal: []),
     "proposing decided batches": ("proposal", _with_decided),
     "withholding votes": ("vote", lambda one, to, vote: []),

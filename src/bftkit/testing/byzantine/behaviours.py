@@ -14,30 +14,30 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.testing.byzantine import unsolicited
 from bftkit.testing.byzantine.forged_certificates import flood_certificates, relabel
 from bftkit.testing.byzantine.sync_replies import cut_answers, drip_states, feed_enormous_states, withhold_states
-from bftkit.testing.byzantine.tampering import BatchSigner, Behaviour, ByzantineMember, Said, kind_of
+from bftkit.testing.byzantine.tampering import BatchSigner, Behaviour, ByzantineMember, Outgoing, kind_of
 
 MESSAGES_PER_BEHAVIOUR = 20
 """Number of messages after which a wavering member switches to another behaviour."""
 
 
-def _waver(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
+def _waver(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
     """Switch between random behaviours."""
     if member.messages % MESSAGES_PER_BEHAVIOUR == 0:
         member.current_behaviour = member.random.choice(
-            [name for name, (_, way) in BEHAVIOURS.items() if way is not _waver]
+            [name for name, (_, tamper) in BEHAVIOURS.items() if tamper is not _waver]
         )
     member.messages += 1
-    kinds, way = BEHAVIOURS[member.current_behaviour]
-    return way(member, to, message) if kind_of(message) in kinds else [(to, message)]
+    kinds, tamper = BEHAVIOURS[member.current_behaviour]
+    return tamper(member, to, message) if kind_of(message) in kinds else [(to, message)]
 
 
-Way = Callable[[ByzantineMember, ReplicaIndex, Any], Said]
+Tamper = Callable[[ByzantineMember, ReplicaIndex, Any], Outgoing]
 
 EVERYTHING = ("proposal", "vote", "view change", "talk", "checkpoint", "question", "answer", "body")
 _SIGNED = ("proposal", "vote", "view change", "checkpoint")
 _ENGINE = ("proposal", "vote", "view change")
 
-BEHAVIOURS: Mapping[str, tuple[tuple[str, ...], Way]] = {
+BEHAVIOURS: Mapping[str, tuple[tuple[str, ...], Tamper]] = {
     "silent": (EVERYTHING, ByzantineMember.drop),
     "silent to half": (EVERYTHING, ByzantineMember.drop_for_half),
     "speaking to one": (EVERYTHING, ByzantineMember.drop_but_for_one),
@@ -139,11 +139,11 @@ def make_behaviour(
     Raises:
         KeyError: If the name is unknown.
     """
-    kinds, way = BEHAVIOURS[name]
+    kinds, tamper = BEHAVIOURS[name]
     member = ByzantineMember(spec, own, members, random, signer)
 
-    def behave(to: ReplicaIndex, message: Any) -> Said:
+    def behave(to: ReplicaIndex, message: Any) -> Outgoing:
         member.note(message)
-        return way(member, to, message) if kind_of(message) in kinds else [(to, message)]
+        return tamper(member, to, message) if kind_of(message) in kinds else [(to, message)]
 
     return behave

@@ -10,7 +10,7 @@ from bftkit.core.batch import BatchBody, SignedReading, decode_header, make_batc
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import statement_bytes
 from bftkit.replication.replica.messages import ClockReading
-from bftkit.testing.byzantine.tampering import Said
+from bftkit.testing.byzantine.tampering import Outgoing
 
 FALSE_TIMES = "false times"
 """Name of the `FalseTimes` behaviour."""
@@ -35,7 +35,7 @@ class FalseTimes:
         self._bodies: dict[bytes, BatchBody] = {}
         """The altered version of each of this member's batches, by digest."""
 
-    def __call__(self, to: ReplicaIndex, message: Any) -> Said:
+    def __call__(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Return the messages to send instead of `message`."""
         if isinstance(message, ClockReading):
             lie = self._signed(message.time_ms + self._random.choice((-LIE_MS, LIE_MS)))

@@ -18,37 +18,35 @@ from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement
 from bftkit.replication.replica.messages import Commits
 from bftkit.testing.byzantine.mutation import leaves, with_value
-from bftkit.testing.byzantine.tampering import ByzantineMember, Said
+from bftkit.testing.byzantine.tampering import ByzantineMember, Outgoing
 
-FORGED_AT_ONCE = 24
+MAX_FORGED = 24
 """Maximum number of forged commits or certificates derived from one message."""
 
 
-def relabel(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
+def relabel(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
     """Send the message, a copy with one forged certificate, and the commits that forged certificates would prove.
 
     The forgeries are sent only once per message and receiver.
     """
     if member.count(to, message) > 1:
         return [(to, message)]
-    said: list[Any] = [message]
+    outgoing: list[Any] = [message]
     certificates = [(path, value) for path, value in leaves(message) if isinstance(value, QuorumCertificate)]
     if certificates:
         path, certificate = member.random.choice(certificates)
-        said.append(with_value(message, path, member.random.choice(list(_labels(member.spec, certificate)))))
-    said += list(_decisions(member.spec, message))[:FORGED_AT_ONCE]
-    return [(to, one) for one in said]
+        outgoing.append(with_value(message, path, member.random.choice(list(_labels(member.spec, certificate)))))
+    outgoing += list(_decisions(member.spec, message))[:MAX_FORGED]
+    return [(to, one) for one in outgoing]
 
 
-def flood_certificates(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
+def flood_certificates(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
     """Send the message, plus copies in which only the last signature is invalid, to maximise verification work."""
     certificates = [(path, value) for path, value in leaves(message) if isinstance(value, QuorumCertificate)]
     if not certificates or member.count(to, message) > 1:
         return [(to, message)]
     path, certificate = certificates[-1]
-    signatures = (
-        (*certificate.signatures[:-1], member.random.randbytes(SIGNATURE_BYTES)) for _ in range(FORGED_AT_ONCE)
-    )
+    signatures = ((*certificate.signatures[:-1], member.random.randbytes(SIGNATURE_BYTES)) for _ in range(MAX_FORGED))
     copies = (with_value(message, (*path, "signatures"), changed) for changed in signatures)
     return [(to, message), *((to, copy) for copy in copies)]
 

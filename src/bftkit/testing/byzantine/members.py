@@ -13,7 +13,7 @@ from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.byzantine.attacks import ATTACKS, Attacker, draw_attacks
 from bftkit.testing.byzantine.behaviours import BEHAVIOURS, draw_behaviour, make_behaviour
 from bftkit.testing.byzantine.false_times import FALSE_TIMES, FalseTimes
-from bftkit.testing.byzantine.tampering import Behaviour, Said
+from bftkit.testing.byzantine.tampering import Behaviour, Outgoing
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.faults.random_choices import Choices
 from bftkit.testing.sim.members import SimulatedMembers
@@ -29,7 +29,7 @@ BYZANTINE_HIT = "byzantine: "
 TWINS = "twins"
 """Name of the behaviour in which a member is two correct instances with one key (Twins, Bano et al., OPODIS 2021)."""
 
-OF_ITS_OWN = "a behaviour of its own"
+CUSTOM = "a behaviour of its own"
 """Name under which custom behaviour functions are counted."""
 
 
@@ -88,7 +88,7 @@ def make_byzantine(
     how: str | tuple[str, ...] | Behaviour,
 ) -> None:
     """Give a member a behaviour. Twins have none: each instance follows the protocol."""
-    name = how if isinstance(how, str) else OF_ITS_OWN
+    name = how if isinstance(how, str) else CUSTOM
     if how == TWINS:
         members.distrust(index, TWINS)
         members.nodes[members.instances[index][1]].turn_faulty(rewrite=_counting_first_message(context.hits))
@@ -128,12 +128,12 @@ def _counting_first_change(behave: Behaviour, name: str, hits: Counter[str]) -> 
     """Count a behaviour when it first changes a message."""
     is_counted = False
 
-    def behave_and_count(to: ReplicaIndex, message: Any) -> Said:
+    def behave_and_count(to: ReplicaIndex, message: Any) -> Outgoing:
         nonlocal is_counted
-        said = behave(to, message)
-        if not is_counted and said != [(to, message)]:
+        outgoing = behave(to, message)
+        if not is_counted and outgoing != [(to, message)]:
             is_counted = True
             hits[BYZANTINE_HIT + name] += 1
-        return said
+        return outgoing
 
     return behave_and_count

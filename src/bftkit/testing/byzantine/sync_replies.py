@@ -12,13 +12,13 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.replication.replica.messages import Commits, SnapshotAvailable, SnapshotChunk
 from bftkit.replication.replica.sync.snapshot_download import CHUNKS_AHEAD
 from bftkit.testing.byzantine.fabricated import UniformState
-from bftkit.testing.byzantine.tampering import ByzantineMember, Said
+from bftkit.testing.byzantine.tampering import ByzantineMember, Outgoing
 
-FED = 4
+CHUNKS_PER_MESSAGE = 4
 """Number of chunks of the oversized snapshot that accompany each message."""
 
 
-def cut_answers(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
+def cut_answers(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
     """Reply with fewer commits than requested, in another order, or with corrupted chunks."""
     match message:
         case Commits() if message.entries:
@@ -40,21 +40,21 @@ def cut_answers(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said
     return [(to, message)]
 
 
-def drip_states(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
+def drip_states(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
     """Drop half of the snapshot chunks at random, and truncate the others to one byte."""
     if not isinstance(message, SnapshotChunk):
         return [(to, message)]
     return [] if member.random.random() < 0.5 else [(to, replace(message, data=message.data[:1]))]
 
 
-def withhold_states(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
+def withhold_states(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
     """Offer snapshots, and send none of their chunks."""
     return [] if isinstance(message, SnapshotChunk) else [(to, message)]
 
 
-def feed_enormous_states(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
+def feed_enormous_states(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
     """Offer snapshots too large to hold, and send their chunks along with every message."""
-    said = [(to, message)]
+    outgoing = [(to, message)]
     if isinstance(message, SnapshotAvailable):
         state = UniformState(message.certificate.position, message.head.chunk_bytes)
         known = member.endless_snapshots.get(to)
@@ -64,5 +64,5 @@ def feed_enormous_states(member: ByzantineMember, to: ReplicaIndex, message: Any
             member.endless_snapshots[to] = state
             return [(to, replace(message, head=state.head))]
     if to in member.endless_snapshots:
-        said += [(to, chunk) for chunk in member.endless_snapshots[to].next_chunks(FED)]
-    return said
+        outgoing += [(to, chunk) for chunk in member.endless_snapshots[to].next_chunks(CHUNKS_PER_MESSAGE)]
+    return outgoing

@@ -25,10 +25,10 @@ from bftkit.testing.byzantine.message_kinds import proposed_batches, sort_of
 from bftkit.testing.byzantine.mutation import LARGE, leaves, mutations, with_value, without_a_signer
 from bftkit.testing.engines.twins_scenarios import PROPOSALS, VIEW_CHANGES, VOTES
 
-Said = list[tuple[ReplicaIndex, Any]]
+Outgoing = list[tuple[ReplicaIndex, Any]]
 """Outgoing messages, as `(receiver, message)` pairs."""
 
-Behaviour = Callable[[ReplicaIndex, Any], Said]
+Behaviour = Callable[[ReplicaIndex, Any], Outgoing]
 """A function that takes a receiver and an unsigned message, and returns the messages to send instead."""
 
 BatchSigner = Callable[[], tuple[bytes, Callable[[bytes], bytes]] | None]
@@ -47,7 +47,7 @@ REPETITIONS_UNTIL_SENT = 3
 """Number of attempts after which `ByzantineMember.send_late` lets a message through."""
 
 
-MOST_DIGESTS = 4
+MAX_DIGESTS = 4
 """Number of recent batches whose bodies a member requests repeatedly."""
 
 _REPLICA_TYPES = frozenset(AnyReplicaMessage.__args__)
@@ -106,7 +106,7 @@ class ByzantineMember:
         """Maps the content digest of a proposal to the conflicting digest that half of the members receive."""
         self.times: dict[tuple[ReplicaIndex, Any], int] = {}
         """Number of send attempts, by receiver and message."""
-        self.recent_digests: deque[bytes] = deque(maxlen=MOST_DIGESTS)
+        self.recent_digests: deque[bytes] = deque(maxlen=MAX_DIGESTS)
         """Digests of proposed batches."""
         self.extra_bodies: dict[bytes, list[BatchBody]] = {}
         """Fabricated batches, by the digest of the original batch."""
@@ -130,41 +130,41 @@ class ByzantineMember:
 
     # -- withholding messages ----------------------------------------------------------------------
 
-    def drop(self, to: ReplicaIndex, message: Any) -> Said:
+    def drop(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send nothing."""
         return []
 
-    def drop_for_half(self, to: ReplicaIndex, message: Any) -> Said:
+    def drop_for_half(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send nothing to half of the members."""
         return [] if to in self.half else [(to, message)]
 
-    def drop_but_for_one(self, to: ReplicaIndex, message: Any) -> Said:
+    def drop_but_for_one(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send the message to one member only."""
         return [(to, message)] if to == self.one else []
 
-    def drop_often(self, to: ReplicaIndex, message: Any) -> Said:
+    def drop_often(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send the message with a probability of 0.3."""
         return [(to, message)] if self.random.random() < 0.3 else []
 
-    def delay(self, to: ReplicaIndex, message: Any) -> Said:
+    def delay(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Hold the message back until `HELD` newer messages are queued."""
         self.held.append((to, message))
         return [self.held.pop(0)] if len(self.held) > HELD else []
 
-    def drip(self, to: ReplicaIndex, message: Any) -> Said:
+    def drip(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Hold the message back, and sometimes send the oldest one held."""
         self.held.append((to, message))
         return [self.held.pop(0)] if len(self.held) > HELD or self.random.random() < 0.2 else []
 
-    def reverse(self, to: ReplicaIndex, message: Any) -> Said:
+    def reverse(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Hold some messages back, then send them in reverse order."""
         self.held.append((to, message))
         if len(self.held) < FLOOD:
             return []
-        said, self.held = self.held[::-1], []
-        return said
+        outgoing, self.held = self.held[::-1], []
+        return outgoing
 
-    def send_late(self, to: ReplicaIndex, message: Any) -> Said:
+    def send_late(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send a message only after several attempts, about as late as a leader can without being replaced."""
         return [(to, message)] if self.count(to, message) >= REPETITIONS_UNTIL_SENT else []
 
@@ -202,19 +202,19 @@ class ByzantineMember:
         choices = mutations(message, before)
         return self.random.choice(choices)() if choices else message
 
-    def equivocate(self, to: ReplicaIndex, message: Any) -> Said:
+    def equivocate(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send conflicting messages to the two halves of the group."""
         return [(to, self.variant(message) if to in self.half else message)]
 
-    def contradict(self, to: ReplicaIndex, message: Any) -> Said:
+    def contradict(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send both conflicting messages to one member."""
         return [(to, message), (to, self.variant(message))] if to == self.one else [(to, message)]
 
-    def deceive_one(self, to: ReplicaIndex, message: Any) -> Said:
+    def deceive_one(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send a conflicting message to one member."""
         return [(to, self.variant(message) if to == self.one else message)]
 
-    def fork(self, to: ReplicaIndex, message: Any) -> Said:
+    def fork(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send conflicting proposals to the two halves, and later votes that are consistent with each."""
         return [(to, self._replace_consistently(message) if to in self.half else message)]
 
@@ -230,28 +230,28 @@ class ByzantineMember:
                 message = with_value(message, path, self.replaced_contents[value])
         return message
 
-    def fork_and_withhold(self, to: ReplicaIndex, message: Any) -> Said:
+    def fork_and_withhold(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Fork, and send no batch bodies to the half with the conflicting proposals."""
         return self.drop_for_half(to, message) if isinstance(message, BatchBody) else self.fork(to, message)
 
-    def repeat_old(self, to: ReplicaIndex, message: Any) -> Said:
+    def repeat_old(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send the first message of this type instead."""
         return [(to, self.old[type(message)])]
 
-    def add_old(self, to: ReplicaIndex, message: Any) -> Said:
+    def add_old(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send older messages of this type as well."""
         return [(to, message), (to, self.before.get(type(message), message)), (to, self.old[type(message)])]
 
-    def corrupt(self, to: ReplicaIndex, message: Any) -> Said:
+    def corrupt(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Apply one random mutation."""
         choices = mutations(message, self.before.get(type(message)))
         return [(to, self.random.choice(choices)() if choices else message)]
 
-    def corrupt_some(self, to: ReplicaIndex, message: Any) -> Said:
+    def corrupt_some(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Sometimes apply one random mutation."""
         return self.corrupt(to, message) if self.random.random() < 0.15 else [(to, message)]
 
-    def sign_wrongly(self, to: ReplicaIndex, message: Any) -> Said:
+    def sign_wrongly(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Replace the signature by random bytes."""
         return [(to, msgspec.structs.replace(message, signature=self.random.randbytes(64)))]
 
@@ -262,19 +262,19 @@ class ByzantineMember:
                 message = with_value(message, path, change(value))
         return message
 
-    def overstate_progress(self, to: ReplicaIndex, message: Any) -> Said:
+    def overstate_progress(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Add 1,000 to the message's views and positions."""
         return [(to, self.shifted(message, lambda value: value + 1_000))]
 
-    def exaggerate(self, to: ReplicaIndex, message: Any) -> Said:
+    def exaggerate(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Add an implausibly large amount to the message's views and positions."""
         return [(to, self.shifted(message, lambda value: value + LARGE))]
 
-    def understate_progress(self, to: ReplicaIndex, message: Any) -> Said:
+    def understate_progress(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Cap the message's views and positions at 1."""
         return [(to, self.shifted(message, lambda value: min(value, 1)))]
 
-    def flood(self, to: ReplicaIndex, message: Any) -> Said:
+    def flood(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send the message, plus copies for several later views and positions."""
         future = [
             (to, self.shifted(message, lambda value, step=step: value + step))  # type: ignore[misc]
@@ -282,22 +282,22 @@ class ByzantineMember:
         ]
         return [(to, message), *future]
 
-    def insist(self, to: ReplicaIndex, message: Any) -> Said:
+    def insist(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send the message several times."""
         return [(to, message)] * FLOOD
 
-    def misdirect(self, to: ReplicaIndex, message: Any) -> Said:
+    def misdirect(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send the message to a random member instead."""
         return [(self.random.choice(self.others), message)]
 
     # -- altering specific message types -----------------------------------------------------------
 
-    def wrong_body(self, to: ReplicaIndex, message: Any) -> Said:
+    def wrong_body(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Send a batch body that does not match its digest."""
         blob = bytes(message.blob)
         return [(to, BatchBody(message.ref, message.header, blob[:-1] + bytes([blob[-1] ^ 1])))]
 
-    def censor(self, to: ReplicaIndex, message: Any) -> Said:
+    def censor(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Remove one member's batches from every proposal."""
         field, refs = proposed_batches(message)
         kept = tuple(ref for ref in refs if ref.origin != self.victim)
@@ -305,11 +305,11 @@ class ByzantineMember:
             return [(to, message)]
         return [(to, with_value(message, field, kept))] if kept else []
 
-    def wrong_roots(self, to: ReplicaIndex, message: Any) -> Said:
+    def wrong_roots(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Vote for a state root that no member has."""
         false = msgspec.structs.replace(message.checkpoint, state_root=bytes(32))
         return [(to, msgspec.structs.replace(message, checkpoint=false))]
 
-    def thin_out(self, to: ReplicaIndex, message: Any) -> Said:
+    def thin_out(self, to: ReplicaIndex, message: Any) -> Outgoing:
         """Remove one signer from every certificate."""
         return [(to, without_a_signer(message))]

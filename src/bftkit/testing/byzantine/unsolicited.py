@@ -21,7 +21,7 @@ from bftkit.testing.byzantine.fabricated import (
 )
 from bftkit.testing.byzantine.message_kinds import proposed_batches
 from bftkit.testing.byzantine.mutation import with_value
-from bftkit.testing.byzantine.tampering import ByzantineMember, Said
+from bftkit.testing.byzantine.tampering import ByzantineMember, Outgoing
 
 MakeBody = Callable[[BatchBody, Random], tuple[list[bytes], int]]
 """A function that derives the requests and claimed command count of a fabricated batch from a real batch."""
@@ -47,12 +47,12 @@ def _extra_bodies(member: ByzantineMember, body: BatchBody, make: MakeBody, coun
     return member.extra_bodies[body.ref.digest]
 
 
-def invent(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
+def invent(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
     """Send the batch, plus a batch of forged requests."""
     return [(to, message), *((to, body) for body in _extra_bodies(member, message, fabricated_batch, 1))]
 
 
-def propose_invented(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
+def propose_invented(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
     """Replace the last batch of a proposal with a batch of forged requests, then send the forged body.
 
     For about every other batch, only half of the members get this proposal, so that it may fail.
@@ -69,17 +69,17 @@ def propose_invented(member: ByzantineMember, to: ReplicaIndex, message: Any) ->
     return [(to, with_value(message, field, (*refs[:-1], body.ref))), (to, body)]
 
 
-def flood_bodies(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
+def flood_bodies(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
     """Send the batch, plus many duplicates, some of them numbered beyond the member's window."""
     return _flood(member, to, message, duplicate_batch)
 
 
-def flood_wrong_signatures(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
+def flood_wrong_signatures(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
     """Send the batch, plus many batches of requests with invalid signatures."""
     return _flood(member, to, message, wrongly_signed_batch)
 
 
-def _flood(member: ByzantineMember, to: ReplicaIndex, message: Any, make: MakeBody) -> Said:
+def _flood(member: ByzantineMember, to: ReplicaIndex, message: Any, make: MakeBody) -> Outgoing:
     digest = message.ref.digest
     if message.ref.origin != member.own or digest in member.flooded or member.count(to, digest) > 1:
         return [(to, message)]  # fabricated batches must not trigger more of them
@@ -91,7 +91,7 @@ def _flood(member: ByzantineMember, to: ReplicaIndex, message: Any, make: MakeBo
 # --- Votes ----------------------------------------------------------------------------------------------------------
 
 
-def flood_checkpoints(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
+def flood_checkpoints(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
     """Send the checkpoint vote, plus votes for many positions that the group has not reached."""
     before = member.before.get(type(message), message)
     position = message.checkpoint.position
@@ -106,14 +106,14 @@ def flood_checkpoints(member: ByzantineMember, to: ReplicaIndex, message: Any) -
 # --- Questions ------------------------------------------------------------------------------------------------------
 
 
-def nag(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
+def nag(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
     """Send the message and, on the first attempt, a leader suspicion and every request that the engine serves."""
     if member.count(to, message) > 1:
         return [(to, message)]  # repeated messages must not trigger more of them
     return [(to, message), *((to, talk) for talk in fabricated_messages(member.spec, message.statement(), to))]
 
 
-def feign_stops(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
+def feign_stops(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
     """Send the message, plus a status that randomly claims that this member is either away or far ahead."""
     if member.count(to, message) > 1:
         return [(to, message)]
@@ -121,7 +121,7 @@ def feign_stops(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said
     return [(to, message), (to, PeerStatus(far, far, far, is_away=not far, receiver_is_away=bool(far)))]
 
 
-def ask_for_all(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Said:
+def ask_for_all(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
     """Send the message and, on the first attempt, requests for commits, a snapshot, bodies and the peer's status."""
     if member.count(to, message) > 1:
         return [(to, message)]

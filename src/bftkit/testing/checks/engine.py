@@ -9,14 +9,14 @@ from bftkit.core.statement import Statement
 from bftkit.testing.checks.engine_invariants import EngineInvariants, JudgesProofs, NamesLandmarks, RemembersRecords
 from bftkit.testing.checks.watched_member import WatchedMember
 
-LOOK_AGAIN = 16
+ENGINE_CHECK_STEPS = 16
 """Maximum number of steps between two checks of an engine whose landmarks have not changed."""
 
-PROOFS_AT_ONCE = 64
+MAX_PROOFS = 64
 """Maximum number of commit proofs checked after one step. No step decides more positions."""
 
 
-class _Look:
+class _LastCheck:
     """State saved from the last check of a member's engine."""
 
     __slots__ = ("judged", "landmarks", "steps")
@@ -43,7 +43,7 @@ class EngineWatch:
         self._remembering = invariants if isinstance(invariants, RemembersRecords) else None
         self._landmarks = invariants.landmarks if isinstance(invariants, NamesLandmarks) else None
         self._proved = invariants.proved if isinstance(invariants, JudgesProofs) else None
-        self._looks: defaultdict[ReplicaIndex, _Look] = defaultdict(_Look)
+        self._last_checks: defaultdict[ReplicaIndex, _LastCheck] = defaultdict(_LastCheck)
 
     def signs(self, member: ReplicaIndex, statement: Statement) -> str | None:
         """Check a statement that an honest member is about to sign."""
@@ -56,12 +56,12 @@ class EngineWatch:
     def begins(self, node: WatchedMember) -> str | None:
         """Check the engine of a member that starts, or that has installed a snapshot."""
         # The positions found on the disk were checked when the earlier incarnation decided them.
-        self._looks[node.index].judged = max(node.replica.commits.position, self._start)
+        self._last_checks[node.index].judged = max(node.replica.commits.position, self._start)
         return self._look(node)
 
     def stepped(self, node: WatchedMember) -> str | None:
         """Check the proofs of newly decided positions, and the engine if its landmarks have changed."""
-        replica, look = node.replica, self._looks[node.index]
+        replica, look = node.replica, self._last_checks[node.index]
         engine, position = replica.engine, replica.commits.position
         if position > look.judged:
             judged, look.judged = max(look.judged, self._start), position
@@ -74,7 +74,7 @@ class EngineWatch:
             else (engine.view, position, replica.checkpoints.stable.position)
         )
         # A full check after each step would be slow, so most steps compare only the landmarks.
-        if now == look.landmarks and look.steps < LOOK_AGAIN:
+        if now == look.landmarks and look.steps < ENGINE_CHECK_STEPS:
             look.steps += 1
             return None
         look.landmarks, look.steps = now, 1
@@ -87,7 +87,7 @@ class EngineWatch:
         if self._proved is None:
             return None
         commits = node.replica.commits
-        for entry in commits.after(max(judged, commits.base), PROOFS_AT_ONCE) or ():
+        for entry in commits.after(max(judged, commits.base), MAX_PROOFS) or ():
             problem = self._proved(node.index, node.replica.engine, entry)
             if problem is not None:
                 return problem
@@ -100,5 +100,5 @@ class EngineWatch:
 
     def restarted(self, member: ReplicaIndex) -> None:
         """Record that a member has restarted and lost its volatile state."""
-        self._looks[member].landmarks = None
+        self._last_checks[member].landmarks = None
         self._invariants.restarted(member)

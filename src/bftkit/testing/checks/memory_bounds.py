@@ -16,25 +16,25 @@ from bftkit.replication.replica.outputs import STATES_KEPT
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.watched_member import WatchedMember
 
-VOTES_OF_A_POSITION = 3
+VOTES_PER_POSITION = 3
 """Maximum number of statements that a member signs for one position in one view."""
 
-VOTES_OF_A_VIEW = 3
+VOTES_PER_VIEW = 3
 """Maximum number of statements that a member signs for a view as a whole."""
 
-VIEWS_AT_ONCE = 4
+RETAINED_VIEWS = 4
 """Number of views for which a full window of votes may be retained."""
 
 VIEWS_ASKED_FOR = 12
 """Number of views for which a replica may keep requesting nonexistent batches proposed by a Byzantine member."""
 
-OUTPUTS_OF_A_POSITION = 40
+OUTPUTS_PER_POSITION = 40
 """Maximum number of outputs per member and position that may wait for a slow disk, including retransmissions."""
 
 LOST_SNAPSHOTS = 2
 """Maximum number of consecutive snapshots that may be dropped, delayed by a full disk, or skipped during catch-up."""
 
-RECORDS_OF_A_POSITION = 16
+RECORDS_PER_POSITION = 16
 """Log records per decided position and batch: the body, the decision, and the votes."""
 
 STORED_WINDOWS = 4
@@ -98,8 +98,8 @@ class Bounds:
 
     def _engine_side(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         replica = node.replica
-        votes = VIEWS_AT_ONCE * VOTES_OF_A_POSITION * self._span + VOTES_OF_A_VIEW * (replica.engine.view + 1)
-        yield "outputs held back", node.member.disk.gate.depth, OUTPUTS_OF_A_POSITION * self._members * self._span
+        votes = RETAINED_VIEWS * VOTES_PER_POSITION * self._span + VOTES_PER_VIEW * (replica.engine.view + 1)
+        yield "outputs held back", node.member.disk.gate.depth, OUTPUTS_PER_POSITION * self._members * self._span
         yield "signed slots", len(replica.guard), votes
         stable, commits = replica.checkpoints.stable.position, replica.commits
         yield "own checkpoint votes", replica.checkpoints.own_count, 1 + (commits.position - stable) // commits.interval
@@ -153,7 +153,7 @@ class Bounds:
         needless = sum(first <= node.trimmed_below for first in node.log.segments[1:])
         yield "segments that could be deleted", needless, 0
         positions = (2 + LOST_SNAPSHOTS) * self._between
-        records = RECORDS_OF_A_POSITION * self.widest * positions + VOTES_OF_A_VIEW * (node.replica.engine.view + 1)
+        records = RECORDS_PER_POSITION * self.widest * positions + VOTES_PER_VIEW * (node.replica.engine.view + 1)
         yield "log records", _span(node), records + self._records_at_start.get(node.index, 0)
         files = max(SNAPSHOT_FILES, self._snapshots_at_start.get(node.index, 0))
         yield "snapshots on the disk", _snapshot_files(node), files

@@ -14,7 +14,7 @@ from bftkit.testing.checks.reconfig_model import Command, Group, ModelStep, refu
 from bftkit.testing.checks.safety import Checkers
 from bftkit.testing.checks.watched_member import WatchedMember
 
-EVERY = 100
+MODEL_CHECK_INTERVAL = 100
 """Runs whose seed is a multiple of this number are also checked against the reference model."""
 
 

@@ -49,10 +49,10 @@ from bftkit.testing.checks.reconfiguration import ChangeWatch
 from bftkit.testing.checks.reference_machine import ReferenceMachine
 from bftkit.testing.checks.watched_member import WatchedMember
 
-WAKE_AGAIN = 7
+LIVENESS_CHECK_STEPS = 7
 """Number of steps between checks for stalled work. An idle member is always checked."""
 
-MEASURE_AGAIN = 61
+MEMORY_CHECK_STEPS = 61
 """Number of steps between memory checks. It is prime, so that the checks rotate through all members."""
 
 
@@ -385,7 +385,7 @@ class Checkers:
                 self._execute_once(command, batch.height)
             if len(set(unique)) != len(unique):
                 raise Violation(f"a command was executed twice at height {batch.height}")
-            self._execute_beside(member, batch, results)
+            self._execute_on_reference(member, batch, results)
         elif known != commands:
             raise Violation(f"n{member} executes {commands} at height {batch.height}, but another member had {known}")
         elif self._results[batch.height] != outcome:
@@ -406,7 +406,7 @@ class Checkers:
             if other != command:
                 raise Violation(f"{other!r} and {command!r} were both executed as sequence {place[1]} of {place[0]}")
 
-    def _execute_beside(self, member: ReplicaIndex, batch: CommittedBatch, results: list[Result]) -> None:
+    def _execute_on_reference(self, member: ReplicaIndex, batch: CommittedBatch, results: list[Result]) -> None:
         """Execute the batch on the reference machine too, and compare the results."""
         if self.reference is None:
             return
@@ -534,7 +534,7 @@ class Checkers:
         if before is None:
             self._begins(node)
         self._steps = steps = self._steps + 1
-        if steps % WAKE_AGAIN == 0 or not (
+        if steps % LIVENESS_CHECK_STEPS == 0 or not (
             len(node.member.context.timers) or node.application.busy or node.member.disk.is_syncing
         ):
             forgotten = self._watch.forgotten(node)
@@ -553,7 +553,7 @@ class Checkers:
             problem = self._watch.stepped(node)
             if problem is not None:
                 raise Violation(f"n{member}: {problem}")
-        if steps % MEASURE_AGAIN == 0 and self._bounds is not None:
+        if steps % MEMORY_CHECK_STEPS == 0 and self._bounds is not None:
             problem = self._bounds.problem(node)
             if problem is not None:
                 raise Violation(f"n{member} keeps {problem}")

@@ -17,7 +17,15 @@ from bftkit.errors import StorageError, StorageFull, StorageLocked
 from bftkit.host.storage.interface import Buffer
 from bftkit.protocol.state.database import Database
 from bftkit.testing.faults.database import DatabaseOnDisk, SimulatedDatabase
-from bftkit.testing.faults.disk_faults import DiskFaults, FlippedBit, Misdirection, Mishap, Pending, Place, misdirect
+from bftkit.testing.faults.disk_faults import (
+    DiskFaults,
+    FailureKind,
+    FlippedBit,
+    Misdirection,
+    Pending,
+    Place,
+    misdirect,
+)
 from bftkit.testing.faults.disk_files import CrashMode, DirectoryTree, FileOnDisk, SimulatedCrash, SimulatedLock
 
 Hook = Callable[[str, str], None]
@@ -235,13 +243,13 @@ class SimulatedDisk:
         A failing "sync" marks the pages clean, as Linux does: they remain readable, the next sync succeeds, and only a
         power loss shows that they never reached the disk.
         """
-        self._expect(operation, Mishap.ERROR, count, path, then=then)
+        self._expect(operation, FailureKind.ERROR, count, path, then=then)
 
     def short_write(
         self, count: int = 1, path: str | None = None, random: Random | None = None, *, then: Then | None = None
     ) -> None:
         """Make the next `count` writes fail after writing only part of their data."""
-        self._expect("write", Mishap.SHORT, count, path, random, then=then)
+        self._expect("write", FailureKind.SHORT, count, path, random, then=then)
 
     def misdirect_read(
         self,
@@ -257,7 +265,7 @@ class SimulatedDisk:
         `place` is the path and offset to read instead; by default it is chosen at random. If no location is large
         enough, the read succeeds and the fault applies to the next read.
         """
-        self._expect("read", Mishap.MISDIRECTED, count, path, random, place, then)
+        self._expect("read", FailureKind.MISDIRECTED, count, path, random, place, then)
 
     def misdirect_write(
         self,
@@ -273,7 +281,7 @@ class SimulatedDisk:
         The location is chosen as in `misdirect_read`, and the intended location reads as zeros. The damage is
         immediately visible and durable.
         """
-        self._expect("write", Mishap.MISDIRECTED, count, path, random, place, then)
+        self._expect("write", FailureKind.MISDIRECTED, count, path, random, place, then)
 
     @property
     def before(self) -> Hook | None:
@@ -380,7 +388,7 @@ class SimulatedDisk:
             raise
 
     def _fail_if_wanted(self, operation: str, path: str) -> None:
-        pending = self._faults.take(operation, path, Mishap.ERROR)
+        pending = self._faults.take(operation, path, FailureKind.ERROR)
         if pending is not None:
             self.failed = True
             pending.happens()
@@ -396,7 +404,7 @@ class SimulatedDisk:
                 self._refuse(f"cannot write {path!r}: no space left", path)
         if not self._faults or len(content) == start:
             return
-        short = self._faults.take("write", path, Mishap.SHORT)
+        short = self._faults.take("write", path, FailureKind.SHORT)
         if short is not None:
             del content[short.random.randrange(start, len(content)) :]
             self.failed = True
@@ -420,7 +428,7 @@ class SimulatedDisk:
     def _expect(
         self,
         operation: str,
-        mishap: Mishap,
+        failure: FailureKind,
         count: int,
         path: str | None,
         random: Random | None = None,
@@ -429,13 +437,13 @@ class SimulatedDisk:
     ) -> None:
         # Errors need no randomness, and drawing a seed for them would change all later draws.
         if random is None:
-            random = self._random if mishap is Mishap.ERROR else Random(self._random.getrandbits(64))
-        self._faults.add(Pending(operation, mishap, path, random, place, then), count)
+            random = self._random if failure is FailureKind.ERROR else Random(self._random.getrandbits(64))
+        self._faults.add(Pending(operation, failure, path, random, place, then), count)
         self.watched = True
 
     def _misdirect(self, operation: str, path: str, begin: int, length: int) -> Misdirection | None:
         """Return the target of a pending misdirection, or None if none is pending or no location fits."""
-        pending = self._faults.take(operation, path, Mishap.MISDIRECTED)
+        pending = self._faults.take(operation, path, FailureKind.MISDIRECTED)
         if pending is None:
             return None
         chosen = misdirect(self._tree.files, path, begin, length, pending)

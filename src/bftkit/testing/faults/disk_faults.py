@@ -13,7 +13,7 @@ Place = tuple[str, int]
 """A path and an offset."""
 
 
-class Mishap(Enum):
+class FailureKind(Enum):
     """The ways in which a disk operation can fail."""
 
     ERROR = "error"
@@ -28,7 +28,7 @@ class Pending(msgspec.Struct, frozen=True):
     """A fault that will affect the next matching operation."""
 
     operation: str
-    mishap: Mishap
+    failure: FailureKind
     part: str | None
     """Substring that the path must contain; None matches any path."""
     random: Random
@@ -76,10 +76,10 @@ class DiskFaults:
         """Apply a fault to the next `count` operations that match it."""
         self._pending += [pending] * count
 
-    def take(self, operation: str, path: str, mishap: Mishap) -> Pending | None:
+    def take(self, operation: str, path: str, failure: FailureKind) -> Pending | None:
         """Remove and return the first matching fault, or return None."""
         for position, pending in enumerate(self._pending):
-            if pending.operation == operation and pending.mishap is mishap and _fits(pending.part, path):
+            if pending.operation == operation and pending.failure is failure and _fits(pending.part, path):
                 del self._pending[position]
                 return pending
         return None
@@ -111,7 +111,7 @@ class DiskFaults:
 
         Misdirected operations are the disk's fault and persist.
         """
-        self._pending = [pending for pending in self._pending if pending.mishap is Mishap.MISDIRECTED]
+        self._pending = [pending for pending in self._pending if pending.failure is FailureKind.MISDIRECTED]
 
     def clear(self) -> None:
         """Cancel all pending faults and slowness."""

@@ -33,7 +33,7 @@ class FaultInjector:
         self._handlers[fault.kind](fault)
 
     @property
-    def were_troubled(self) -> bool:
+    def hit_reconfiguration(self) -> bool:
         """Whether a fault occurred while a reconfiguration was in progress."""
         before = self._faults_before
         return self._troubled or (before is not None and self._faults() > before)
@@ -55,7 +55,7 @@ class FaultInjector:
                 self._context.events.after(after_us, self._context.unless_healed, self.inject, fault)
             del self._waiting[:some]
         elif not is_changing:
-            self._troubled = self.were_troubled
+            self._troubled = self.hit_reconfiguration
             self._faults_before = None
 
     def inject_now_or_at_change(self, fault: Fault) -> None:

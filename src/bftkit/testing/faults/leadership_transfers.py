@@ -14,7 +14,7 @@ from bftkit.testing.sim.run_context import RunContext
 RETRY_US = 10_000
 """Interval between transfer requests to the same leader, whose target may be lagging. See `member.handover`."""
 
-MOST_REQUESTS = 40
+MAX_REQUESTS = 40
 """Maximum number of requests for one leadership transfer."""
 
 
@@ -43,7 +43,7 @@ def _begin(context: RunContext, nodes: Sequence[SimulatedNode], target: ReplicaI
     for node in nodes:
         if _leads(node):
             context.hits["hand_overs"] += 1
-            _request_transfer(context, node, target, MOST_REQUESTS)
+            _request_transfer(context, node, target, MAX_REQUESTS)
         elif node.alive and node.replica.settings.spec.suspects_leaders:
             node.later(0, _suspect, node, target)
 
@@ -61,11 +61,11 @@ def _leads(node: SimulatedNode) -> bool:
     return node.replica.engine.status().leader == node.replica.settings.own
 
 
-def _request_transfer(context: RunContext, node: SimulatedNode, target: ReplicaIndex, words: int) -> None:
+def _request_transfer(context: RunContext, node: SimulatedNode, target: ReplicaIndex, attempts: int) -> None:
     """Request a leadership transfer, and retry while the member is still the leader."""
-    if words and _leads(node):
+    if attempts and _leads(node):
         node.later(0, _step, node, target)
-        context.events.after(RETRY_US, context.unless_healed, _request_transfer, context, node, target, words - 1)
+        context.events.after(RETRY_US, context.unless_healed, _request_transfer, context, node, target, attempts - 1)
 
 
 def _step(node: SimulatedNode, target: ReplicaIndex) -> None:

@@ -12,10 +12,10 @@ from bftkit.testing.sim.members import SimulatedMembers
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
 
-FARTHEST_OUTPUT = 12
+MAX_OUTPUTS = 12
 """Exclusive upper bound on the number of outputs before a planned crash."""
 
-FARTHEST_OPERATION = 9
+MAX_OPERATIONS = 9
 """Exclusive upper bound on the number of disk operations before a planned crash."""
 
 LOOP_US = 300_000
@@ -82,12 +82,12 @@ class MemberFaults:
 
     def _crash_at_output(self, node: SimulatedNode, fault: Fault) -> None:
         if node.alive:
-            node.crash_plan.after_outputs(fault.number % FARTHEST_OUTPUT, fault)
+            node.crash_plan.after_outputs(fault.number % MAX_OUTPUTS, fault)
 
     def _crash_in_disk(self, node: SimulatedNode, fault: Fault) -> None:
         if node.alive:
             then = partial(node.crash_plan.happens, "crashes_in_disk", fault)
-            node.disk.crash_after(fault.number % FARTHEST_OPERATION, then)
+            node.disk.crash_after(fault.number % MAX_OPERATIONS, then)
 
     def _crash_in_recovery(self, node: SimulatedNode, fault: Fault) -> None:
         # Derive all details from `fault.number`, so that replaying the fault reproduces them.

@@ -55,7 +55,7 @@ def _weight(name: str) -> int:
 _DRAWN = tuple(name for name in FAILPOINTS for _ in range(_weight(name)))
 """Failpoints to draw from. Rare failpoints are repeated to increase their weight."""
 
-FARTHEST_HIT = 32
+MAX_HITS = 32
 """Maximum number of hits until a member crashes at a frequently reached failpoint."""
 
 LONGEST_STALL_US = 2_000_000
@@ -119,5 +119,5 @@ def failpoint_of(fault: Fault) -> tuple[str, int, bool]:
     """Return a fault's failpoint, the hit count that triggers the crash, and whether to arm it on all members."""
     name = _DRAWN[fault.number % len(_DRAWN)]
     is_seldom = _SELDOM.match(name) is not None
-    most = FARTHEST_HIT if _OFTEN.match(name) else 1 if is_seldom else 2
+    most = MAX_HITS if _OFTEN.match(name) else 1 if is_seldom else 2
     return name, 1 + fault.number // 256 % most, is_seldom

@@ -186,7 +186,7 @@ class Profile(msgspec.Struct, frozen=True):
         return sum(getattr(self, kind) for kind in PLANNED)
 
 
-_MOST = {
+_MAX_FAULTS = {
     "crashes": 6,
     "crashes_at_output": 5,
     "crashes_in_disk": 5,
@@ -213,7 +213,7 @@ _MOST = {
 }
 """Maximum number of planned faults of each kind."""
 
-PLANNED = tuple(_MOST)
+PLANNED = tuple(_MAX_FAULTS)
 """Names of the `Profile` fields that count faults scheduled before the run starts."""
 
 CALM = Profile()
@@ -276,7 +276,7 @@ def draw_profile(name: str, random: Random) -> Profile:
     def count(fault: str, most: int) -> int:
         return random.randint(1, most) if on.get(fault) else 0
 
-    counts: dict[str, Any] = {kind: count(kind, most) for kind, most in _MOST.items()}
+    counts: dict[str, Any] = {kind: count(kind, most) for kind, most in _MAX_FAULTS.items()}
     rates: dict[str, Any] = {kind: rate(kind, most) for kind, most in _RATES.items()}
     spread = random.choice((200, 1_000, 5_000, 20_000))
     return Profile(

@@ -33,7 +33,7 @@ from bftkit.testing.sim.wall_clock import BEGINNING_MS
 EXPIRES_AFTER = 40
 """Number of heights after which an unfinished reconfiguration expires."""
 
-PATIENCE_US = 600_000
+RETRY_US = 600_000
 """Retry interval for a request, which is lost if the member that received it crashes."""
 
 CANCELLED = 0.1
@@ -123,11 +123,11 @@ class SimulatedOperators:
         self.request(genesis, change)
         if self._random.random() < RIVALS:
             other = msgspec.structs.replace(change, config=self._next_config(genesis.config), at=0, not_before_ms=0)
-            self._context.events.after(self._random.randrange(1, PATIENCE_US), self._submit_once, genesis, other)
+            self._context.events.after(self._random.randrange(1, RETRY_US), self._submit_once, genesis, other)
         if self._random.random() < CANCELLED:
             authority = self.signed(genesis, cancel_statement(change.digest()))
             command = CancelChange(genesis.config.epoch, change.digest(), authority)
-            self._context.events.after(self._random.randrange(1, PATIENCE_US), self._submit_repeatedly, command)
+            self._context.events.after(self._random.randrange(1, RETRY_US), self._submit_repeatedly, command)
 
     def _time_ms(self) -> int:
         """Return a time of day in the near future, or 0 for none."""
@@ -166,7 +166,7 @@ class SimulatedOperators:
             if node.replica.settings.epoch == command.epoch and is_open == isinstance(command, CancelChange):
                 node.later(0, self._submit, node, command)
         if not self._context.healed:
-            self._context.events.after(PATIENCE_US, self._submit_repeatedly, command)
+            self._context.events.after(RETRY_US, self._submit_repeatedly, command)
 
     def _submit(self, node: SimulatedNode, command: AnyControl) -> None:
         if node.replica.settings.epoch == command.epoch:

@@ -21,13 +21,13 @@ from bftkit.testing.sim.clock import EventHeap
 LONGEST_WAIT_US = 2_000_000
 """Maximum delay of the lowest priority: longer than several views, but shorter than a run."""
 
-MOST_CHANGES = 5
+MAX_CHANGES = 5
 """Maximum number of priority change points in a run."""
 
 CHANGE_RATE = 0.8
 """Probability that each priority change point is used."""
 
-FINE = 1_024
+RESOLUTION = 1_024
 """Number of distinct priorities."""
 
 Source = tuple[str, int]
@@ -35,7 +35,7 @@ Source = tuple[str, int]
 
 
 class AdversarialHeap(EventHeap):
-    """An event heap that orders events by the priority of their source until `keep_time` is called."""
+    """An event heap that orders events by the priority of their source until `stop_reordering` is called."""
 
     __slots__ = ("_changes_at", "_hits", "_latest_due_us", "_longest_us", "_over", "_stream", "_waits", "changes")
 
@@ -47,7 +47,7 @@ class AdversarialHeap(EventHeap):
         self._longest_us = stream.below("longest wait", 0, LONGEST_WAIT_US + 1)
         self._changes_at = sorted(
             stream.below("change at", number, duration_us)
-            for number in range(MOST_CHANGES)
+            for number in range(MAX_CHANGES)
             if stream.chance("change", number, CHANGE_RATE)
         )
         self._waits: dict[Source, int] = {}
@@ -74,8 +74,8 @@ class AdversarialHeap(EventHeap):
 
     def _draw_wait_us(self, kind: str, where: int) -> int:
         """Draw a priority. The cube makes most delays short compared with the longest."""
-        share = self._stream.below(f"wait of {kind}", where, FINE)
-        return self._longest_us * share**3 // FINE**3
+        share = self._stream.below(f"wait of {kind}", where, RESOLUTION)
+        return self._longest_us * share**3 // RESOLUTION**3
 
     def _take_turn(
         self, order: int, source: Source, due_us: int, function: Callable[..., None], arguments: tuple[Any, ...]
@@ -97,7 +97,7 @@ class AdversarialHeap(EventHeap):
             self._latest_due_us = due_us
         function(*arguments)
 
-    def keep_time(self) -> None:
+    def stop_reordering(self) -> None:
         """Order events by time from now on. Events that were already due run next."""
         self._over = True
         for place, event in enumerate(self._heap):

@@ -12,7 +12,7 @@ from bftkit.replication.member.effects import Applied
 from bftkit.replication.replica.inputs import Executed, SnapshotInstalled, SnapshotSaved
 from bftkit.replication.replica.outputs import Execute, SaveSnapshot
 from bftkit.testing.sim.member_context import SimulatedMemberContext
-from bftkit.testing.sim.network import FINE
+from bftkit.testing.sim.network import RESOLUTION
 from bftkit.testing.sim.processor import TURN_US
 from bftkit.testing.sim.run_context import RunContext
 
@@ -67,7 +67,9 @@ class SimulatedApplyLoop:
         taken = [self._jobs.popleft() for _ in range(min(len(self._jobs), MAX_TAKEN))]
         member = self._member
         least, spread = member.context.profile.apply_us
-        delay_us = least + spread * member.context.choices.disk.below("apply", member.instance, FINE) // FINE
+        delay_us = (
+            least + spread * member.context.choices.disk.below("apply", member.instance, RESOLUTION) // RESOLUTION
+        )
         member.later(delay_us + member.disk_time_us(), self._worked, taken, kind="application")
 
     def _worked(self, jobs: list[Any]) -> None:
@@ -81,7 +83,7 @@ class SimulatedApplyLoop:
         refs = (pair for job in outcome.executed + outcome.begun for pair in enumerate(job.refs, job.first_height))
         # The processor has been charged for the signatures of the requests.
         owed_us = sum(price_us(0, most_commands(ref), ref.size) for height, ref in refs if height in heights)
-        self._pay(outcome, 0 if member.is_tireless else owed_us, member.processor.worked_us)
+        self._pay(outcome, 0 if member.has_unlimited_cpu else owed_us, member.processor.worked_us)
 
     def _pay(self, outcome: ApplyResult, owed_us: int, worked_us: int) -> None:
         """Report an outcome after its CPU cost has elapsed, plus the CPU time spent on messages since `worked_us`."""

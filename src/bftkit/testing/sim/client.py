@@ -47,16 +47,16 @@ from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.signing import SimulatedKey
 from bftkit.testing.sim.workload import RequestSource
 
-MOST_OPEN = 3
+MAX_IN_FLIGHT = 3
 """Maximum number of requests that a client has in flight."""
 
 BUSY_US = 20_000
-"""Minimum pause of a client that cannot send, for example because it has reached `MOST_OPEN`."""
+"""Minimum pause of a client that cannot send, for example because it has reached `MAX_IN_FLIGHT`."""
 
-MOST_COMMANDS = 5
+MAX_COMMANDS = 5
 """Maximum number of commands in one request."""
 
-MOST_AFTER_FAULTS = 2
+MAX_REQUESTS_AFTER_FAULTS = 2
 """Maximum number of requests that a client sends after the faults end, to show that the group serves it."""
 
 LENGTH_BYTES = 5
@@ -69,7 +69,7 @@ TICK_US = 50_000
 """Interval between retry checks while requests are in flight."""
 
 POLICY = SessionPolicy(
-    run_commands=MOST_COMMANDS, retry_after_ms=400, open_retry_ms=200, longest_retry_ms=800, confirm_after_ms=1_000
+    run_commands=MAX_COMMANDS, retry_after_ms=400, open_retry_ms=200, longest_retry_ms=800, confirm_after_ms=1_000
 )
 """Session policy whose retry intervals are short compared with the recovery deadline.
 
@@ -80,7 +80,7 @@ the group's window, which members refuse.
 
 def longest(limits: Limits) -> int:
     """Return the maximum size of a simulated client's request, in bytes."""
-    return MOST_COMMANDS * (limits.max_command_bytes + LENGTH_BYTES) + ENVELOPE_BYTES
+    return MAX_COMMANDS * (limits.max_command_bytes + LENGTH_BYTES) + ENVELOPE_BYTES
 
 
 _Commands = tuple[bytes, ...]
@@ -158,7 +158,7 @@ class SimulatedClient:
         """Reconnect, and send only a few more requests. A client that `leaves` closes its session instead."""
         for member in sorted(self._broken):
             self._reconnect(member)
-        self._left = min(self._left, MOST_AFTER_FAULTS)
+        self._left = min(self._left, MAX_REQUESTS_AFTER_FAULTS)
         if leaves:
             self._context.counters["clients left"] += 1
             self._has_left = True
@@ -278,7 +278,7 @@ class SimulatedClient:
             return
         pause_us = 1_000 * self._below("think", 1 + self._context.profile.think_ms)
         if (
-            session.open_runs < MOST_OPEN
+            session.open_runs < MAX_IN_FLIGHT
             and not session.unsigned_runs
             and self._has_connection
             and not session.is_evicted
@@ -292,7 +292,7 @@ class SimulatedClient:
         self._context.events.due("client", self._number, pause_us, self._think)
 
     def _send(self, session: ClientSession) -> None:
-        commands = self._new_commands(1 + self._below("count", MOST_COMMANDS))
+        commands = self._new_commands(1 + self._below("count", MAX_COMMANDS))
         ((run, _, _),) = session.submit(commands)
         self._record_submission(session, run.first, commands)
         self._sent_us[run.first] = self._context.events.now_us

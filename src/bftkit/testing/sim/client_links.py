@@ -10,7 +10,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.replication.member.reads import Read
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.watched_member import WatchedMember
-from bftkit.testing.sim.network import FINE
+from bftkit.testing.sim.network import RESOLUTION
 from bftkit.testing.sim.run_context import RunContext
 
 
@@ -161,5 +161,5 @@ class ClientLinks:
         if stream.chance("loss", member, profile.loss):
             return
         least, spread = profile.link_us
-        delay_us = least + spread * stream.below("delay", member, FINE) // FINE
+        delay_us = least + spread * stream.below("delay", member, RESOLUTION) // RESOLUTION
         self._context.events.due(kind, member, delay_us, function, *arguments)

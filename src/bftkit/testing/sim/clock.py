@@ -40,7 +40,7 @@ class EventHeap:
         self._order += 1
         heappush(self._heap, (self.now_us + delay_us, self._order, function, arguments))
 
-    def keep_time(self) -> None:
+    def stop_reordering(self) -> None:
         """Stop reordering events. Only `AdversarialHeap` reorders, so this implementation does nothing."""
 
     def hasten(self, function: Callable[..., None], most_us: int) -> None:

@@ -26,7 +26,7 @@ CLUSTER = "simulated"
 """Name of every simulated cluster."""
 
 
-def every_settings(
+def make_settings(
     spec: EngineSpec,
     replicas: int,
     options: Any,

@@ -26,7 +26,7 @@ from bftkit.replication.replica.messages import CROSS_EPOCH_MESSAGES, AnyReplica
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.sim.network import EpochMessage
 
-MOST_OPENED = 1_024
+MAX_CACHED = 1_024
 """Maximum number of verified messages cached for other receivers.
 
 A broadcast normally arrives everywhere long before the cache fills.
@@ -151,7 +151,7 @@ class SimulatedCodec(PeerCodec):
         message, shared = opened and opened.message, self._shared.opened
         # Only its receiver knows whether it has signed the mark that a status quotes.
         if message is not REDUNDANT and not (type(message) is PeerStatus and message.receiver_mark is not None):
-            if len(shared) >= MOST_OPENED:
+            if len(shared) >= MAX_CACHED:
                 shared.clear()
             # Keep the message alive, or a later one could be allocated at its address and match its id().
             shared[self.settings.domain, sender, id(carried)] = carried, opened, claims

@@ -52,7 +52,7 @@ class SimulatedMemberContext(ABC):
         """Changes the replica's outputs before they are performed, for faulty members."""
         self.behaviour: Behaviour | None = None
         """Changes each message before it is signed and sent, for Byzantine members."""
-        self.is_tireless: bool = False
+        self.has_unlimited_cpu: bool = False
         """Whether the member's work takes no virtual time. This is true for attackers."""
         self.alive = False
         self.incarnation = 0
@@ -68,7 +68,7 @@ class SimulatedMemberContext(ABC):
         self.honest, self.behaviour, self.rewrite = False, behaviour, rewrite
         self.wall_clock = WallClock(self.context.events, None)
 
-    def stop_for_good(self, reason: str) -> None:
+    def stop_permanently(self, reason: str) -> None:
         """Mark this member as permanently stopped."""
         self.stopped = reason
 
@@ -78,7 +78,7 @@ class SimulatedMemberContext(ABC):
 
     # -- disk -------------------------------------------------------------------------------------
 
-    def doubt_disk(self, *, loses_log: bool) -> None:
+    def mark_disk_damaged(self, *, loses_log: bool) -> None:
         """Mark the disk as damaged. With `loses_log`, the member may also have forgotten its votes."""
         self.disk_damaged = True
         self.log_unreliable = self.log_unreliable or loses_log
@@ -87,7 +87,7 @@ class SimulatedMemberContext(ABC):
         """Replace the disk with an older copy or an empty disk for the next start."""
         self.disk, self.trimmed_below = disk, 0
         self.rewrite = rewrite or self.rewrite
-        self.doubt_disk(loses_log=True)
+        self.mark_disk_damaged(loses_log=True)
 
     def arm(self, failpoint: str, hits: int = 1, fault: Fault | None = None) -> None:
         """Crash this member when it passes a failpoint for the `hits`-th time; see `CrashPlan.arm`."""

@@ -110,7 +110,7 @@ class SimulatedMembers(Generic[NodeT]):
 
     def stopped(self, node: NodeT, reason: str) -> None:
         """Stop a member permanently, because its disk was damaged. `reason` is the error that it reported."""
-        node.stop_for_good(reason)
+        node.stop_permanently(reason)
         self._context.trace("e", node.instance, node.incarnation, "stopped")
         self._context.counters["stopped for good"] += 1
         self.switch_off(node)
@@ -147,7 +147,7 @@ class SimulatedMembers(Generic[NodeT]):
     def mark_damaged(self, node: NodeT, path: str) -> None:
         """Record that a member may have lost the content of a file, and relax the checks on it accordingly."""
         checkers, loses_log = self._context.checkers, is_irreplaceable(path)
-        node.doubt_disk(loses_log=loses_log)
+        node.mark_disk_damaged(loses_log=loses_log)
         if loses_log:
             checkers.suspects.setdefault(node.index, "its disk was damaged")
         else:

@@ -13,7 +13,7 @@ from bftkit.testing.sim.run_context import RunContext
 SPIKE_FACTOR = 100
 """Factor by which a latency spike multiplies a message's delay."""
 
-FINE = 1_024
+RESOLUTION = 1_024
 """Number of distinct values that a random delay can take."""
 
 ARCHIVED = 1 << 16
@@ -82,7 +82,7 @@ class Network:
         """Number of active faults that drop bulk traffic, per link."""
         least, spread = context.profile.link_us
         self._least_us = least
-        self._spread_us = [1 + spread * stream.below("share", link, FINE) // FINE for link in range(links)]
+        self._spread_us = [1 + spread * stream.below("share", link, RESOLUTION) // RESOLUTION for link in range(links)]
         self._busy_until = [0] * links
         self._archive: list[tuple[int, int, Any]] = []
         """Old messages, with sender and receiver."""
@@ -150,7 +150,7 @@ class Network:
 
     def _transmit(self, link: int, session: int, sender: int, receiver: int, message: Any) -> None:
         profile, now = self._context.profile, self._context.events.now_us
-        delay = self._least_us + self._spread_us[link] * self._stream.below("delay", link, FINE) // FINE
+        delay = self._least_us + self._spread_us[link] * self._stream.below("delay", link, RESOLUTION) // RESOLUTION
         if profile.spike and self._stream.chance("spike", link, profile.spike):
             self._context.hits["spike"] += 1
             delay *= SPIKE_FACTOR
@@ -278,7 +278,7 @@ class Network:
         link = sender * self._size + receiver
         self._sheds[link] = max(0, self._sheds[link] + more)
 
-    def calm_down(self) -> None:
+    def end_faults(self) -> None:
         """End all faults, and continue with the delays of the current profile.
 
         Messages in transit arrive within those delays, and each link keeps its order.

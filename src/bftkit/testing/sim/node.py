@@ -69,7 +69,7 @@ from bftkit.testing.sim.codec import Packed, SimulatedCodec
 from bftkit.testing.sim.frontend import SimulatedFrontend
 from bftkit.testing.sim.member_context import SimulatedMemberContext
 from bftkit.testing.sim.members import SimulatedMembers
-from bftkit.testing.sim.network import FINE, CorruptedFrame
+from bftkit.testing.sim.network import RESOLUTION, CorruptedFrame
 from bftkit.testing.sim.processor import SimulatedProcessor
 from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.signing import Signatures
@@ -81,7 +81,7 @@ LOADING_US = 500
 MEMORY_BYTES = 8_192
 """Size of the batch body cache in bytes. It is small, so that runs also read bodies back from the log."""
 
-MOST_LATENESS = 10
+MAX_LATENESS = 10
 """Maximum factor by which a late timer's delay is multiplied."""
 
 WORKER_JOB_US = (200, 200, 200, 2_000, 2_000 * JOB_TIMEOUT_MS)
@@ -292,7 +292,7 @@ class SimulatedNode(SimulatedMemberContext):
         """Run one event of this member. An exception is either a planned crash or a violation."""
         try:
             function(*arguments)
-            if not self.is_tireless:
+            if not self.has_unlimited_cpu:
                 self.processor.end_event(self.context.events.now_us)
         except SimulatedCrash:
             self.members.crashed(self)
@@ -332,7 +332,7 @@ class SimulatedNode(SimulatedMemberContext):
             share = self.instance * (jitter_ms + 1) // len(self.members.nodes)
             delay_ms += stream.below("jitter", self.instance, jitter_ms + 1, share)
         if context.profile.late_timers and stream.chance("late", self.instance, context.profile.late_timers):
-            times = 1 + stream.below("lateness", self.instance, MOST_LATENESS)
+            times = 1 + stream.below("lateness", self.instance, MAX_LATENESS)
             context.hits["late_timers"] += times > 1
             delay_ms *= times
         return delay_ms
@@ -570,7 +570,7 @@ class SimulatedNode(SimulatedMemberContext):
     def _begin_sync(self, job: effects.Sync) -> None:
         stream = self.context.choices.disk
         least, spread = self.context.profile.sync_us
-        delay_us = least + spread * stream.below("sync", self.instance, FINE) // FINE
+        delay_us = least + spread * stream.below("sync", self.instance, RESOLUTION) // RESOLUTION
         # Half of the syncs write immediately and report later, so that crashes happen before and after the write.
         result = self._sync(job) if stream.chance("early", self.instance, 0.5) else None
         self.later(delay_us + self.disk_time_us(), self._end_sync, job, result, kind="disk")

@@ -32,13 +32,13 @@ from bftkit.testing.sim.workload import RequestSource
 RETRY_MS = 400
 """Minimum delay before an unanswered read is retried. Unlike a real connection, a simulated link drops messages."""
 
-WAYS = ("quorum", "quorum", "own", "ordered")
+READ_MODES = ("quorum", "quorum", "own", "ordered")
 """Read modes to choose from in a Byzantine fault-tolerant epoch. Repetition increases the weight."""
 
 TICK_US = 100_000
 """Interval between retry checks while ordered reads are pending."""
 
-MOST_OPEN = 2
+MAX_IN_FLIGHT = 2
 """Maximum number of reads that a client has in flight."""
 
 
@@ -96,8 +96,8 @@ class SimulatedReader:
         return self._context.events.now_us // 1_000
 
     def read(self) -> None:
-        """Start a read, unless `MOST_OPEN` reads are already in flight."""
-        if len(self._open) >= MOST_OPEN:
+        """Start a read, unless `MAX_IN_FLIGHT` reads are already in flight."""
+        if len(self._open) >= MAX_IN_FLIGHT:
             return
         self._count += 1
         number = self._count
@@ -163,7 +163,7 @@ class SimulatedReader:
         contact = choices.among("reader's contact", self._number, correct)
         way = "own" if settings.spec.answers_reads else "ordered"
         if settings.spec.voted_position is not None:
-            way = choices.among("way of a read", self._number, WAYS)
+            way = choices.among("way of a read", self._number, READ_MODES)
         if way == "ordered" or read.answers is not None or (read.asked and way == "quorum"):
             self._start(number, read)
             return

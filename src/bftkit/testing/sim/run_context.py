@@ -48,7 +48,7 @@ class RunContext:
         """End the fault phase. Events are no longer reordered, because recovery is measured in virtual time."""
         self.healed = True
         self.profile = CALM
-        self.events.keep_time()
+        self.events.stop_reordering()
 
     def trace(self, kind: str, who: int, number: int, what: Any) -> None:
         """Append one line to the trace of the run."""

@@ -37,7 +37,7 @@ class WallClock:
             self._skew_ms, self._step_ms = random.randint(-SKEW_MS, SKEW_MS), random.randint(-STEP_MS, STEP_MS)
             self._stepped_at_ms = random.randrange(STEPPED_WITHIN_MS)
 
-    def go_wrong(self, random: Random) -> None:
+    def make_faulty(self, random: Random) -> None:
         """Make the clock faulty: it is off by days, jumps by days, or runs at the wrong rate."""
         self.is_good, sign = False, random.choice((-1, 1))
         match random.choice(("off", "jumps", "drifts")):

@@ -30,7 +30,7 @@ from bftkit.testing.byzantine.members import (
 from bftkit.testing.campaign.journal import Journal
 from bftkit.testing.campaign.replay import replay_line
 from bftkit.testing.checks.engine_invariants import load_invariants
-from bftkit.testing.checks.reconfig_trace import EVERY, TracingCheckers
+from bftkit.testing.checks.reconfig_trace import MODEL_CHECK_INTERVAL, TracingCheckers
 from bftkit.testing.checks.reconfiguration import ChangeWatch
 from bftkit.testing.checks.reference_machine import ReferenceMachine
 from bftkit.testing.checks.safety import Checkers
@@ -49,7 +49,7 @@ from bftkit.testing.faults.signer import SimulatedSigner
 from bftkit.testing.sim.client import SimulatedClient
 from bftkit.testing.sim.client_links import ClientLinks
 from bftkit.testing.sim.clock import EventHeap
-from bftkit.testing.sim.cluster_settings import every_settings
+from bftkit.testing.sim.cluster_settings import make_settings
 from bftkit.testing.sim.codec import SimulatedCodec
 from bftkit.testing.sim.governed_sum import GovernedSum, governed_workload
 from bftkit.testing.sim.members import SimulatedMembers
@@ -61,13 +61,13 @@ from bftkit.testing.sim.watchers import Watchers
 from bftkit.testing.sim.workload import LateSum, RequestSource, Workload
 
 
-def _usual_workload(profile: Profile, engine: str | EngineSpec) -> Workload:
+def _default_workload(profile: Profile, engine: str | EngineSpec) -> Workload:
     if profile.governs:
         return governed_workload(engine)
     return Workload(LateSum) if profile.clock_ms else Workload()
 
 
-def _among(workload: Workload) -> slice:
+def _byzantine_candidates(workload: Workload) -> slice:
     """Return the members that may be chosen as Byzantine.
 
     A self-governing application may remove a Byzantine member, and the simulator can remove only the last member.
@@ -144,8 +144,8 @@ class World:
         options = usual_options(spec, settings) if options is None else options
         choices = Choices(seed, record=record, decisions=decisions)
         self.signatures: Signatures = RealSignatures() if profile.real_signatures else SignatureRegistry()
-        workload = workload or _usual_workload(profile, engine)
-        member_settings = every_settings(spec, replicas, options, workload, profile, self.signatures, self.tuning)
+        workload = workload or _default_workload(profile, engine)
+        member_settings = make_settings(spec, replicas, options, workload, profile, self.signatures, self.tuning)
         self.settings: ReplicaSettings = member_settings[0]
         self.tolerated: int = tolerated_byzantine(self.settings)
         """How many Byzantine members the engine tolerates."""
@@ -159,7 +159,9 @@ class World:
         """Hooks for watching messages, replies and executions."""
         self.hits: Counter[str] = context.hits
         self.counters: Counter[str] = context.counters
-        byzantine = choose_byzantine_members(byzantine or {}, self.settings, profile, choices, _among(workload))
+        byzantine = choose_byzantine_members(
+            byzantine or {}, self.settings, profile, choices, _byzantine_candidates(workload)
+        )
         # Each member has one instance. The second instances of twins come last.
         owners = [*range(replicas), *(index for index, how in byzantine.items() if how == TWINS)]
         self.nodes = []
@@ -191,7 +193,7 @@ class World:
         if room > 0:
             random = self.choices.random("wrong clocks")
             for node in random.sample([node for node in self.nodes if node.honest], room):
-                node.wall_clock.go_wrong(random)
+                node.wall_clock.make_faulty(random)
                 self.hits["wrong_clocks"] += 1
 
     def _make_clients(self, workload: Workload, profile: Profile) -> None:
@@ -231,7 +233,7 @@ class World:
             machine, workload.new_machine, must_answer=must_answer, limits=settings.limits, config=config
         )
         # Recording a trace for the reference model is slow, so only some seeds do it.
-        kind = TracingCheckers if seed % EVERY == 0 else Checkers
+        kind = TracingCheckers if seed % MODEL_CHECK_INTERVAL == 0 else Checkers
         changes = ChangeWatch(self._observe_log, self._is_time_reached)
         return kind(self.reference, invariants, settings, self.signatures.verify, changes)
 
@@ -300,7 +302,7 @@ class World:
         connects later. Otherwise the clients would evict each other's sessions forever.
         """
         self.context.heal()
-        self.network.calm_down()
+        self.network.end_faults()
         for node in self.nodes:
             node.end_faults()
             self.members.switch_on(node)
