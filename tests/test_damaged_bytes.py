@@ -11,7 +11,7 @@ import pytest
 from bftkit import Replicated, command
 from bftkit.app.execution.blocks import LastBlock
 from bftkit.app.execution.requests import CommandFailure, Reason, Refusal
-from bftkit.app.execution.snapshot_codec import _LENGTH_BYTES, SnapshotHeader, open_image
+from bftkit.app.execution.snapshot_codec import _LENGTH_BYTES, SnapshotHeader, open_snapshot_stream
 from bftkit.app.typed.machine import Interface
 from bftkit.client.replies import ReplyHead, answer_in, decode_reply, results_of
 from bftkit.core.ids import canonical
@@ -26,7 +26,7 @@ def results_in(data: bytes):
 
 
 def snapshot_with(header: bytes):
-    return open_image([len(header).to_bytes(_LENGTH_BYTES) + header])
+    return open_snapshot_stream([len(header).to_bytes(_LENGTH_BYTES) + header])
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from bftkit import Rejected, encode_call
 from bftkit.app.execution.blocks import milliseconds_of
 from bftkit.app.typed.machine import TypedMachine
 from bftkit.app.typed.timers import TIMERS_PER_BLOCK
-from bftkit.batteries.dictionary import LONGEST_SCAN, Dict
+from bftkit.batteries.dictionary import MAX_SCAN, Dict
 from bftkit.cli.options import to_command, to_query, to_text
 from tests.batteries.timed import Timed, at
 
@@ -98,7 +98,7 @@ def test_a_time_to_live_that_makes_no_sense_is_refused(ttl):
         Timed(Dict).call(Dict.put_for, "a", "", ttl)
 
 
-@pytest.mark.parametrize("limit", [-1, LONGEST_SCAN + 1])
+@pytest.mark.parametrize("limit", [-1, MAX_SCAN + 1])
 def test_a_scan_is_bounded(limit):
     with pytest.raises(Rejected, match="the limit of a scan"):
         Dict().scan("", limit)

@@ -9,7 +9,7 @@ from bftkit import Cluster, Rejected
 from bftkit.app.execution.context import executing
 from bftkit.app.typed.machine import interface_of
 from bftkit.app.typed.procedures import procedure_of
-from bftkit.batteries.ledger import MOST_MONEY, MOST_OWNERS, Ledger, Transfer
+from bftkit.batteries.ledger import MAX_OWNERS, MAX_SUPPLY, Ledger, Transfer
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.testing import simulate
 
@@ -98,7 +98,7 @@ def test_an_order_is_executed_once(ledger):
         ([PUBLIC[0], PUBLIC[0]], 1),
         ([bytes(32)], 1),
         ([b"short"], 1),
-        ([SigningKey(bytes([number]) * 32).public_key for number in range(MOST_OWNERS + 1)], 1),
+        ([SigningKey(bytes([number]) * 32).public_key for number in range(MAX_OWNERS + 1)], 1),
     ],
 )
 def test_an_account_needs_different_valid_keys_and_a_threshold_that_they_can_reach(ledger, owners, threshold):
@@ -115,7 +115,7 @@ def test_an_account_is_opened_once(ledger):
 def test_only_the_first_issuer_creates_money(ledger):
     with executing(OTHER_BANK.public_key), pytest.raises(Rejected, match="only the issuer"):
         ledger.issue("bob", 1)
-    for amount in (0, -1, MOST_MONEY - 9):
+    for amount in (0, -1, MAX_SUPPLY - 9):
         with executing(BANK.public_key), pytest.raises(Rejected, match="an amount is positive"):
             ledger.issue("bob", amount)
     assert (ledger.total, balances(ledger)) == (10, {"eve": 10, "bob": 0})

@@ -101,7 +101,7 @@ def test_refusals_that_the_client_has_counted_move_no_command(fault_model):
 @BOTH_MODELS
 @pytest.mark.parametrize("evictions", [0, 5])
 def test_an_idle_caller_needs_no_tombstone(fault_model, evictions, monkeypatch):
-    monkeypatch.setattr("bftkit.app.execution.sessions.LEAST_TOMBSTONES", 1)
+    monkeypatch.setattr("bftkit.app.execution.sessions.MIN_TOMBSTONES", 1)
     check_an_idle_caller(crowded(fault_model=fault_model), evictions)
 
 

@@ -8,7 +8,7 @@ import msgspec
 from bftkit import Rejected, Replicated, Table, TypedCalls, command, now, query, schedule, unschedule
 from bftkit.batteries.ttl import end_of
 
-LONGEST_SCAN = 10_000
+MAX_SCAN = 10_000
 """Maximum number of keys returned by one scan."""
 
 
@@ -125,8 +125,8 @@ class Dict(Replicated):
         Raises:
             Rejected: `limit` is out of range.
         """
-        if not 0 <= limit <= LONGEST_SCAN:
-            raise Rejected(f"the limit of a scan is 0 to {LONGEST_SCAN}")
+        if not 0 <= limit <= MAX_SCAN:
+            raise Rejected(f"the limit of a scan is 0 to {MAX_SCAN}")
         rows = self.entries.items(prefix=prefix, start=None if after is None else after + "\0")
         return dict(islice(((key, value) for key, row in rows if (value := _value_in(row)) is not None), limit))
 

@@ -6,9 +6,9 @@ from bftkit import Rejected, Replicated, Table, caller, command, genesis, query
 from bftkit.core.public_key import public_key_problem
 from bftkit.protocol.wire.auth import verify
 
-MOST_OWNERS = 16
+MAX_OWNERS = 16
 """Maximum number of owners per account. This bounds the signature verification work per transfer."""
-MOST_MONEY = 1 << 53
+MAX_SUPPLY = 1 << 53
 """Maximum money supply, chosen so that every balance is exactly representable as a JSON number."""
 
 
@@ -85,8 +85,8 @@ class Ledger(Replicated):
         """
         if name in self.accounts:
             raise Rejected(f"there is an account {name}")
-        if len(set(owners)) < len(owners) or not 1 <= threshold <= len(owners) <= MOST_OWNERS:
-            raise Rejected(f"an account has up to {MOST_OWNERS} different owners, and a threshold of 1 to all of them")
+        if len(set(owners)) < len(owners) or not 1 <= threshold <= len(owners) <= MAX_OWNERS:
+            raise Rejected(f"an account has up to {MAX_OWNERS} different owners, and a threshold of 1 to all of them")
         for owner in owners:
             if problem := public_key_problem(owner):
                 raise Rejected(problem)
@@ -109,8 +109,8 @@ class Ledger(Replicated):
         account = self._account(name)
         if self.issuer not in (b"", caller()):
             raise Rejected("only the issuer may create money")
-        if not 0 < amount <= MOST_MONEY - self.total:
-            raise Rejected(f"an amount is positive, and the total at most {MOST_MONEY}")
+        if not 0 < amount <= MAX_SUPPLY - self.total:
+            raise Rejected(f"an amount is positive, and the total at most {MAX_SUPPLY}")
         self.issuer = caller()
         self.total += amount
         account.balance += amount

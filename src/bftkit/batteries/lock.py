@@ -10,7 +10,7 @@ import anyio
 
 from bftkit import BftkitError, Clock, NotReady, OutcomeUnknown, Overloaded, Subscriptions, SystemClock, TypedCalls
 from bftkit.batteries.locks import Lease, Locks
-from bftkit.batteries.ttl import LONGEST_TTL_S
+from bftkit.batteries.ttl import MAX_TTL_S
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.02, 0.5
 """Initial and maximum backoff between attempts to acquire a lock, in seconds."""
@@ -59,7 +59,7 @@ class Lock:
         Raises:
             ValueError: `ttl` is out of range or less than twice `margin`, or `margin` is negative.
         """
-        if not (0 < ttl <= LONGEST_TTL_S and 0 <= 2 * margin <= ttl):
+        if not (0 < ttl <= MAX_TTL_S and 0 <= 2 * margin <= ttl):
             raise ValueError(f"a lock needs a positive ttl of at least twice its margin, not {ttl} and {margin}")
         self._client = client
         self._name = name

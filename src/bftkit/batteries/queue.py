@@ -27,7 +27,7 @@ from bftkit.batteries.ttl import end_of
 if TYPE_CHECKING:
     import bftkit
 
-AGAIN_S = 0.5
+RETRY_S = 0.5
 """Seconds that `pop` waits before retrying after a transient error."""
 
 
@@ -154,13 +154,13 @@ class Queue(Replicated):
         return len(self.jobs)
 
     def _unlist(self, job: Job) -> None:
-        del self.order[_place_of(job)]
+        del self.order[_order_key(job)]
         if job.number in self.timers:
             unschedule(self.timers.pop(job.number))
 
     def _store(self, job: Job) -> Job:
         self.jobs[job.number] = job
-        self.order[_place_of(job)] = job.number
+        self.order[_order_key(job)] = job.number
         return job
 
 
@@ -190,10 +190,10 @@ async def pop(client: "bftkit.Client | bftkit.Node | bftkit.Cluster", queue: str
                 return job
         except (NotReady, OutcomeUnknown, Overloaded) as error:  # the next watch raises if the client is closed
             logging.getLogger("bftkit").debug("no job of %r is taken yet: %s", queue, error)
-            await anyio.sleep(AGAIN_S)
+            await anyio.sleep(RETRY_S)
 
 
-def _place_of(job: Job) -> tuple[str, int, int]:
+def _order_key(job: Job) -> tuple[str, int, int]:
     if not job.deliveries:
         return job.queue, 0, job.number
     return job.queue, (job.due - datetime.min.replace(tzinfo=UTC)) // timedelta(microseconds=1), job.number

@@ -5,7 +5,7 @@ from math import ceil
 
 from bftkit import Rejected, now
 
-LONGEST_TTL_S = 10 * 365 * 86_400
+MAX_TTL_S = 10 * 365 * 86_400
 
 
 def end_of(ttl: float) -> datetime:
@@ -20,6 +20,6 @@ def end_of(ttl: float) -> datetime:
     Raises:
         Rejected: `ttl` is out of range.
     """
-    if not 0 < ttl <= LONGEST_TTL_S:
-        raise Rejected(f"a time to live is above 0 and at most {LONGEST_TTL_S} seconds")
+    if not 0 < ttl <= MAX_TTL_S:
+        raise Rejected(f"a time to live is above 0 and at most {MAX_TTL_S} seconds")
     return now() + timedelta(milliseconds=ceil(ttl * 1_000))

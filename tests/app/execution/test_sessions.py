@@ -287,7 +287,7 @@ def test_closed_sessions_leave_nothing_but_the_last_height():
 
 
 def test_a_holder_cannot_push_out_the_tombstones_of_others(monkeypatch):
-    monkeypatch.setattr("bftkit.app.execution.sessions.LEAST_TOMBSTONES", 8)
+    monkeypatch.setattr("bftkit.app.execution.sessions.MIN_TOMBSTONES", 8)
     sessions = table(max_sessions=1)
     idle = sessions.open(b"k", b"n", 1, 0, b"idle")
     for height in range(2, 100):

@@ -196,7 +196,7 @@ def test_apply_and_apply_batch_give_equal_results(commands, skip):
     single, several = Single(**EFFECTS), Several(**EFFECTS)
     results = run(single, *commands, skip=tuple(skip))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(user_code, "MAX_PORTION", 4)
+        patch.setattr(user_code, "MAX_APPLY_BATCH", 4)
         assert run(several, *commands, skip=tuple(skip)) == results
     assert len(results) == len(commands)
     assert several.seen == single.seen == [command for place, command in enumerate(commands) if place not in skip]

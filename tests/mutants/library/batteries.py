@@ -123,7 +123,7 @@ MUTANTS = (
         "a lease that is too short is given back at once",
         "Its timer is cancelled before it advances the time, so an origin that gives no time keeps a machine waiting.",
         "lock:Lock._give_back",
-        "move_on_after(patience)",
+        "move_on_after(timeout)",
         "move_on_after(0)",
         *fails(test_lock.test_an_origin_that_gives_no_time_does_not_keep_a_machine_from_the_lock),
     ),

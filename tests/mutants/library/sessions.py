@@ -205,7 +205,7 @@ def _fails(test: Callable[..., None], *arguments: Any) -> DirectCheck:
 
 
 def _an_idle_caller_needs_no_tombstone() -> None:
-    with patch("bftkit.app.execution.sessions.LEAST_TOMBSTONES", 1):
+    with patch("bftkit.app.execution.sessions.MIN_TOMBSTONES", 1):
         test_eviction.check_an_idle_caller(test_eviction.crowded(), 5)
 
 

@@ -77,10 +77,10 @@ def verify_command_proof(proof: CommandProof, verify: VerifySignature, anchor: T
     problem = problem or anchor.proof_problem(proof.genesis, proof.links, proof.batch.checkpoint)
     if problem is not None:
         raise NotProved(problem)
-    return place_in_batch(proof.batch, proof.command, client_domain(proof.genesis), verify)
+    return index_in_batch(proof.batch, proof.command, client_domain(proof.genesis), verify)
 
 
-def place_in_batch(batch: InclusionProof, wanted: ClientCommand, domain: bytes, verify: VerifySignature) -> int:
+def index_in_batch(batch: InclusionProof, wanted: ClientCommand, domain: bytes, verify: VerifySignature) -> int:
     """Return the index of a client's command in a verified batch; raise NotProved if the command is absent.
 
     `domain` is the result of `client_domain`.

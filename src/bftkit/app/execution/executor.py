@@ -38,7 +38,7 @@ from bftkit.app.execution.requests import (
 )
 from bftkit.app.execution.sessions import TAG_BYTES, Session, SessionTable
 from bftkit.app.execution.shard import Shard, in_shard
-from bftkit.app.execution.snapshot_codec import SnapshotHeader, SnapshotStream, checked_parts, open_image
+from bftkit.app.execution.snapshot_codec import SnapshotHeader, SnapshotStream, checked_parts, open_snapshot_stream
 from bftkit.app.execution.state_machine import (
     DurableStateMachine,
     LargeStateMachine,
@@ -499,7 +499,7 @@ class Executor:
             self.rows.restore(stream)
             self.read_library(self.rows.trees)
             return
-        header, parts = open_image(stream)
+        header, parts = open_snapshot_stream(stream)
         self.require_version(header.changes)
         try:
             self.sessions.load(header.sessions)

@@ -24,7 +24,7 @@ _PLACE, _ROOTS, _SESSION = "place", "landmark/", "session/"
 """Note names and prefixes. They are stored in users' databases and must never change."""
 
 
-class _Place(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class _CommitPoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The height of the last commit, and the cluster that it belongs to."""
 
     genesis: bytes
@@ -55,7 +55,7 @@ class DurableState:
         self._executor = executor
         self._machine = machine
         self._genesis = genesis
-        self._last_commit: _Place | None = None
+        self._last_commit: _CommitPoint | None = None
         """The last commit of the previous run, from `load_commit` until `resume`."""
         self._sessions: list[bytes] = []
         self._roots: dict[int, CheckpointRoots] = {}
@@ -76,7 +76,7 @@ class DurableState:
         """
         notes = dict(call("the state machine cannot return its last commit", self._machine.last_commit))
         try:
-            self._last_commit = msgspec.msgpack.decode(notes[_PLACE], type=_Place) if notes else None
+            self._last_commit = msgspec.msgpack.decode(notes[_PLACE], type=_CommitPoint) if notes else None
             self._sessions = [notes[name] for name in notes if name.startswith(_SESSION)]
             self._roots = {
                 int(name.removeprefix(_ROOTS)): msgspec.msgpack.decode(notes[name], type=CheckpointRoots)
@@ -140,7 +140,7 @@ class DurableState:
     # -- later ------------------------------------------------------------------------------------
 
     @property
-    def has_news(self) -> bool:
+    def is_dirty(self) -> bool:
         """Return whether anything was executed or restored since the last commit."""
         return self._committed != self._executor.height or bool(self._notes)
 
@@ -152,7 +152,9 @@ class DurableState:
             notes[_SESSION + "/".join(map(str, key))] = data
         # Commit the height and the sessions atomically with the state. Otherwise a command could execute twice after a
         # crash (decision 0031).
-        notes[_PLACE] = canonical(_Place(self._genesis, executor.height, executor.changes.state, executor.last_block))
+        notes[_PLACE] = canonical(
+            _CommitPoint(self._genesis, executor.height, executor.changes.state, executor.last_block)
+        )
         self._notes, self._committed = {}, executor.height
         call(f"the state machine cannot commit height {executor.height}", self._machine.commit, executor.height, notes)
 

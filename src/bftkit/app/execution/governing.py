@@ -29,7 +29,7 @@ from bftkit.protocol.reconfig.governance import (
 LASTS = 100_000
 """Default number of heights after which a step of a reconfiguration request expires."""
 
-LONGEST_LASTS = 10**12
+MAX_LASTS = 10**12
 """Maximum value of a request's `lasts`."""
 
 NOT_GOVERNED = (
@@ -196,8 +196,8 @@ def _request(request: RequestedChange) -> None:
         request = msgspec.msgpack.decode(canonical(request), type=RequestedChange)
     except (msgspec.MsgspecError, OverflowError, UnicodeError) as error:
         raise TypeError(f"a request to change the group is malformed: {error}") from error
-    if not 1 <= request.lasts <= LONGEST_LASTS:
-        raise Rejected(f"a request lasts for 1 to {LONGEST_LASTS:,} heights, not {request.lasts}")
+    if not 1 <= request.lasts <= MAX_LASTS:
+        raise Rejected(f"a request lasts for 1 to {MAX_LASTS:,} heights, not {request.lasts}")
     height, index = runner.running
     runner.group_calls.add(index, config, replace(request, height=height))
 

@@ -120,7 +120,7 @@ class RefusalCode(IntEnum):
     OVERLOADED = 4
     """The replica has too much work."""
     UNAVAILABLE = 5
-    """The replica cannot serve now: for example it stops, is frozen, lags, or has no vote."""
+    """The replica cannot serve right now, for example because it is stopping, frozen, lagging or not a voter."""
     UNKNOWN_SESSION = 6
     """The state does not show whether the commands were executed: their session was closed, or never existed."""
     SESSION_NOT_OPEN_YET = 7

@@ -45,7 +45,7 @@ TAG_BYTES = 8
 """Length of the suffix shared by all of a client's nonces. It is used only to route replies."""
 
 
-LEAST_TOMBSTONES = 10_000
+MIN_TOMBSTONES = 10_000
 """Minimum tombstone capacity. The table keeps up to `max_sessions` tombstones if that is larger."""
 
 _MARK: SessionId = (0, 0)
@@ -167,7 +167,7 @@ class SessionTable:
 
     @property
     def _most_tombstones(self) -> int:
-        return max(LEAST_TOMBSTONES, self._limits.max_sessions)
+        return max(MIN_TOMBSTONES, self._limits.max_sessions)
 
     def use_limits(self, limits: Limits) -> None:
         """Apply the limits of a new epoch."""

@@ -61,7 +61,7 @@ def checked_parts(parts: Iterable[bytes]) -> Iterator[bytes]:
         raise ApplicationError(f"the state machine cannot give a part of its state: {error!r}") from error
 
 
-def open_image(stream: Iterable[bytes | memoryview]) -> tuple[SnapshotHeader, Iterator[bytes]]:
+def open_snapshot_stream(stream: Iterable[bytes | memoryview]) -> tuple[SnapshotHeader, Iterator[bytes]]:
     """Return a snapshot stream's header and a lazy iterator over the parts that follow it.
 
     Both this function and the iterator raise StorageError if the stream is malformed or ends too early.

@@ -39,7 +39,7 @@ T = TypeVar("T")
 MAX_REASON_CHARACTERS = 1_000
 """Maximum length of a rejection reason. Longer reasons are truncated."""
 
-MAX_PORTION = 256
+MAX_APPLY_BATCH = 256
 """Maximum number of commands per `apply_batch` call. This bounds the cost of copying the remainder after a failure."""
 
 NO_QUERIES = "the state machine answers no queries"
@@ -50,10 +50,10 @@ HEADROOM = 850
 HIGHEST_LIMIT = 10_000
 """Maximum supported recursion limit. With a higher limit, padding the stack would take milliseconds per batch."""
 
-CALLS_AROUND = 20
+WRAPPER_FRAMES = 20
 """Upper bound on the stack frames between `near_fixed_depth` and a nested `at_fixed_depth`."""
 
-CALLS_OF_A_LOOP = 52
+LOOP_FRAMES = 52
 """Upper bound on the stack frames between a node's event loop entry point and `at_fixed_depth`."""
 
 _DECIMALS = Context(
@@ -272,7 +272,7 @@ class CommandRunner:
                 room -= len(SKIPPED) + RESULT_OVERHEAD_BYTES
                 continue
             until = min(
-                [end, begin + MAX_PORTION, *(index for at, index in self.skip if at == height and index > begin)]
+                [end, begin + MAX_APPLY_BATCH, *(index for at, index in self.skip if at == height and index > begin)]
             )
             try:
                 for result in apply_batch(commands[begin - first : until - first]):
@@ -402,7 +402,7 @@ def shown(error: BaseException) -> str:
         return type(error).__name__
 
 
-def missing_calls() -> int:
+def padding_frames() -> int:
     """Return how many frames to add so that exactly `HEADROOM` remain; negative if the stack is already too deep."""
     try:
         # The only exact way to learn the depth: Python counts some calls of C code too.
@@ -415,25 +415,25 @@ def missing_calls() -> int:
 
 def has_stack_room() -> bool:
     """Return whether the caller's stack is shallow enough to call `near_fixed_depth`."""
-    return missing_calls() >= CALLS_AROUND
+    return padding_frames() >= WRAPPER_FRAMES
 
 
 def at_fixed_depth(function: Callable[[A], T], argument: A) -> T:
     """Call a function at a fixed stack depth, so that RecursionError occurs at the same point on every replica.
 
     Replicas run the state machine on an event loop or in a thread, at various depths. Without this, a recursive command
-    could fail on one of them alone. `missing_calls` must not be negative. Raise ApplicationError if the program has
+    could fail on one of them alone. `padding_frames` must not be negative. Raise ApplicationError if the program has
     set a recursion limit that is too high for this.
     """
-    calls = missing_calls()
+    calls = padding_frames()
     if calls > HIGHEST_LIMIT:
         raise ApplicationError(f"sys.getrecursionlimit() must be at most {HIGHEST_LIMIT:,} in a program with a node")
     return _descend(calls, function, argument)
 
 
-def near_fixed_depth(function: Callable[[A], T], argument: A, room: int = CALLS_AROUND) -> T:
+def near_fixed_depth(function: Callable[[A], T], argument: A, room: int = WRAPPER_FRAMES) -> T:
     """Call a function `room` frames short of the fixed depth, which makes nested `at_fixed_depth` calls cheap."""
-    calls = missing_calls() - room
+    calls = padding_frames() - room
     return function(argument) if calls > HIGHEST_LIMIT else _descend(calls, function, argument)
 
 
@@ -446,7 +446,7 @@ def run_near_fixed_depth(run_loop: Callable[[], T]) -> T:
     # CPython keeps frames in chunks of 16 KiB, and maps and unmaps one for every call that crosses the end of the last.
     # A frame of just over 512 KiB gets a chunk of twice that size, whose rest holds all frames of the loop.
     run.__code__ = run.__code__.replace(co_stacksize=1 << 16)
-    return near_fixed_depth(run, None, CALLS_OF_A_LOOP)
+    return near_fixed_depth(run, None, LOOP_FRAMES)
 
 
 def _descend(calls: int, function: Callable[[A], T], argument: A) -> T:

@@ -54,7 +54,7 @@ class Schema(msgspec.Struct, frozen=True):
     """The declared events, by the names of their classes."""
 
     def without_retired(self, in_use: Collection[str] = (), scheduled: Collection[str] = ()) -> "Schema":
-        """Return the schema without what is retired, except the fields `in_use` and the `scheduled` commands."""
+        """Return the schema without retired definitions, except the fields `in_use` and the `scheduled` commands."""
         fields = {name: each for name, each in self.fields.items() if not each.is_retired or name in in_use}
         methods = {name: each for name, each in self.methods.items() if not each.is_retired or name in scheduled}
         return Schema(fields, methods, self.parts, self.events)

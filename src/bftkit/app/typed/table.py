@@ -17,7 +17,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 T = TypeVar("T")
 
-FIRST_PAGE, LONGEST_PAGE = 4, 512
+FIRST_PAGE, MAX_PAGE = 4, 512
 """Initial and maximum number of keys fetched per page. Pages start small so that short scans stay cheap."""
 
 _LENGTH = ValueCodec(int, "the length of a table")
@@ -256,7 +256,7 @@ class _Cursor(Iterator[Any]):
         if not self._page and self._page_size and self._limit:
             wanted = min(self._page_size, self._limit)
             self._page += state.keys(self._start, self._stop, wanted, self._reverse)
-            self._page_size = min(2 * self._page_size, LONGEST_PAGE) if len(self._page) == wanted else 0
+            self._page_size = min(2 * self._page_size, MAX_PAGE) if len(self._page) == wanted else 0
         if not self._page:
             self._limit = 0
             raise StopIteration

@@ -23,7 +23,7 @@ from bftkit.app.execution.blocks import LastBlock, milliseconds_of
 from bftkit.app.execution.executor import sessions_root_of
 from bftkit.app.execution.library_rows import LibraryRows
 from bftkit.app.execution.sessions import SessionTable
-from bftkit.app.execution.snapshot_codec import open_image
+from bftkit.app.execution.snapshot_codec import open_snapshot_stream
 from bftkit.app.typed.schema import SCHEMA_ROW, Schema, decode_schema
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import Genesis
@@ -98,7 +98,7 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             library = LibraryRows.from_stream(chunks, self.checkpoint)
             sessions.load_each(library.sessions.values())
             return library.changes, sessions, library.last_block
-        header, _ = open_image(chunks)
+        header, _ = open_snapshot_stream(chunks)
         try:
             sessions.load(header.sessions)
         except DECODE_ERRORS as error:

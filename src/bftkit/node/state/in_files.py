@@ -7,7 +7,7 @@ import msgspec
 
 from bftkit.app.execution.blocks import LastBlock
 from bftkit.app.execution.executor import Executor
-from bftkit.app.execution.snapshot_codec import SnapshotStream, open_image
+from bftkit.app.execution.snapshot_codec import SnapshotStream, open_snapshot_stream
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
@@ -82,7 +82,7 @@ class StateInFiles:
         executor, start, changes = self._executor, certificate.checkpoint, self._executor.changes.state
 
         def in_this_epoch() -> SnapshotStream:
-            header, parts = open_image(stream())
+            header, parts = open_snapshot_stream(stream())
             header = msgspec.structs.replace(header, height=start.height, changes=changes, last_block=last_block)
             return SnapshotStream(header, parts)
 
@@ -117,7 +117,7 @@ class StateInFiles:
         # the database must not be past it. But some state may wait at all times. So each new snapshot allows one
         # commit, unless that passes the end of an epoch: new members may need exactly this state.
         is_allowed = not self._kept or (self._committed_with < self._durable and self._final not in self._kept)
-        if durable is None or not is_allowed or not durable.has_news:
+        if durable is None or not is_allowed or not durable.is_dirty:
             return
         # Sync the log first: the database must never be ahead of it.
         self._hit("application.before_commit")
