@@ -5,20 +5,18 @@ applied most of that log. The executor therefore resumes from the application's 
 the checkpoints in between.
 """
 
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
 from bftkit.app.execution.blocks import LastBlock
+from bftkit.app.execution.sessions import SessionTable
 from bftkit.app.execution.state_machine import DurableStateMachine
 from bftkit.app.execution.user_code import call
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import ApplicationError, ConfigurationError
 from bftkit.protocol.reconfig.commands import ChangeState, ChangeStateMachine
-
-if TYPE_CHECKING:
-    from bftkit.app.execution.executor import Executor
 
 _PLACE, _ROOTS, _SESSION = "place", "landmark/", "session/"
 """Note names and prefixes. They are stored in users' databases and must never change."""
@@ -48,10 +46,22 @@ class CheckpointRoots(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
         return (self.height, self.state_root, self.sessions_root) == certified
 
 
+class ExecutorState(Protocol):
+    """The part of the executor that is saved with each commit and restored at startup."""
+
+    height: int
+    changes: ChangeStateMachine
+    last_block: LastBlock
+    sessions: SessionTable
+
+    def require_version(self, changes: ChangeState) -> None:
+        """Raise ConfigurationError if `changes` requires a newer application version."""
+
+
 class DurableState:
     """The executor's data in the application's database: client sessions, checkpoint roots, and the last height."""
 
-    def __init__(self, executor: "Executor", machine: DurableStateMachine, genesis: bytes) -> None:
+    def __init__(self, executor: ExecutorState, machine: DurableStateMachine, genesis: bytes) -> None:
         self._executor = executor
         self._machine = machine
         self._genesis = genesis
