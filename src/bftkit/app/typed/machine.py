@@ -12,13 +12,12 @@ from bftkit.app.execution.context import command_context, current_context
 from bftkit.app.execution.hooks import Hook
 from bftkit.app.execution.state_machine import SCHEMA_QUERY, StateMachine, application_class, application_name
 from bftkit.app.typed.active_schema import ActiveSchema, Calls, Program
-from bftkit.app.typed.checks import Check, checks_of, run_check
 from bftkit.app.typed.events import declared_events
 from bftkit.app.typed.first_state import GenesisMethod, call_genesis, genesis_methods
 from bftkit.app.typed.hooks import END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE, marked_hooks
 from bftkit.app.typed.idempotency import IdempotencyKeys, keyed_call_in
 from bftkit.app.typed.keys import decode_key, shown_key
-from bftkit.app.typed.procedures import Procedure, procedures_of, sampler_of
+from bftkit.app.typed.procedures import Check, Procedure, checks_of, procedures_of, run_check, sampler_of
 from bftkit.app.typed.replicated import PART, Part, Replicated, StateField
 from bftkit.app.typed.samples import random_call
 from bftkit.app.typed.schema import SCHEMA_ROW, Schema, changes, decode_schema
