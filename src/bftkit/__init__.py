@@ -1,6 +1,7 @@
 """Consensus for Python node software: replicate a state machine with Raft, PBFT, HotStuff or another engine.
 
-`__init__.pyi` lists the public names. Each name is imported on first use.
+Start with `node/node.py` to embed a node, or `core/engine.py` to write an engine. `__init__.pyi` lists the public
+names, which are imported on first use.
 """
 
 import lazy_loader

@@ -1,4 +1,4 @@
-"""The entry point of `bftkit` and `python -m bftkit`: it runs without the extra `cli`, in order to ask for it."""
+"""Entry point of `bftkit` and `python -m bftkit`. It works without the `cli` extra, so it can report its absence."""
 
 import gc
 import json
@@ -8,13 +8,13 @@ from bftkit.extras import missing_extra
 
 
 def main() -> None:
-    """Run the command line of this process; exit with 2 if a package of the extra `cli` is missing."""
+    """Run the command line, or exit with code 2 if the `cli` extra is not installed."""
     if problem := missing_extra("the command line", "click", "rich", "rich_click"):
         sys.stderr.write(f"bftkit: {problem}\n")
         if "--json" in sys.argv:
             sys.stdout.write(json.dumps({"error": problem, "kind": "ConfigurationError"}) + "\n")
         sys.exit(2)
-    # Imports make many objects and little garbage. The zeros are for gateways and signers: see `freeze_heap`.
+    # Imports create many objects but little garbage. See `freeze_heap` for why gateways and signers need the zeros.
     gc.set_threshold(50_000, 0, 0)
     from bftkit.cli import main as command_line
 

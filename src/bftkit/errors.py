@@ -3,9 +3,9 @@
 ::
 
     BftkitError
-    ├── ConfigurationError        a setting, a file or a membership is not valid (.problems)
-    │   ├── KeyUnavailable        a key in an HSM does not sign now
-    │   └── TemporaryProblem      the machine cannot provide what a setting names, for now
+    ├── ConfigurationError        a setting, file or membership is invalid (.problems)
+    │   ├── KeyUnavailable        an HSM key cannot sign at the moment
+    │   └── TemporaryProblem      a configured resource is temporarily unavailable
     ├── EngineError               an engine is not installed or cannot be loaded
     ├── StorageError              the disk failed, or its content is not valid (.path)
     │   ├── CorruptLog
@@ -14,7 +14,7 @@
     │   ├── StorageLocked
     │   ├── UnsupportedFormat
     │   └── DiskRolledBack        the disk was emptied or restored: the node is frozen
-    ├── WireError                 a peer sent bytes that are not valid: the connection closes
+    ├── WireError                 a peer sent invalid data: the connection closes
     │   ├── FrameTooLarge
     │   ├── MalformedMessage
     │   └── HandshakeRefused      (.reason, .key)
@@ -24,7 +24,7 @@
         ├── NotReady              before start, after stop, or while the node catches up (.activity, .is_final)
         ├── Overloaded            try again (.retry_after, seconds)
         ├── Rejected              the command is refused (.reason)
-        ├── CommandFailed         the state machine has raised another exception at the command (.kind)
+        ├── CommandFailed         the state machine raised an unexpected exception (.kind)
         └── OutcomeUnknown        no result (.reason): `resubmit(.command_id)` waits again, unless .is_final
 
 Misbehaviour of a peer is not an exception: engines report it as a value (`Reject`, `ReportEquivocation`).
@@ -40,24 +40,29 @@ from msgspec import Meta
 
 
 class BftkitError(Exception):
-    """Base class of all exceptions of bftkit."""
+    """Base class for all bftkit exceptions."""
 
 
 class ConfigurationError(BftkitError):
-    """Settings, files or memberships are not valid."""
+    """A setting, file or membership is invalid.
+
+    Args:
+        message: The error message.
+        problems: The individual problems, if there are several.
+    """
 
     def __init__(self, message: str, problems: Sequence[Any] = ()) -> None:
         super().__init__(message)
         self.problems: tuple[Any, ...] = tuple(problems)
-        """The single findings, if there are several."""
+        """The individual problems, if there are several."""
 
 
 class KeyUnavailable(ConfigurationError):
-    """A key in an HSM does not sign now: the token is away, or lacks the key or its PIN. A later call tries again."""
+    """An HSM key cannot sign because the token, the key or the PIN is unavailable. The next call retries."""
 
 
 class TemporaryProblem(ConfigurationError):
-    """The settings may be right, but the machine is not ready for them: a port is busy, or a volume is missing."""
+    """A configured resource is temporarily unavailable: for example, a port is in use or a volume is not mounted."""
 
 
 class EngineError(BftkitError):
@@ -65,7 +70,12 @@ class EngineError(BftkitError):
 
 
 class StorageError(BftkitError):
-    """The disk failed, or its content is not valid."""
+    """A disk operation failed, or the stored data is invalid.
+
+    Args:
+        message: The error message.
+        path: The affected file, if any.
+    """
 
     def __init__(self, message: str, path: str = "") -> None:
         super().__init__(message)
@@ -78,7 +88,7 @@ class CorruptLog(StorageError):
 
 
 class StateDamaged(StorageError):
-    """The state of a typed application is not what its root says. The node fetches it from others at its next start."""
+    """A typed application's state does not match its root hash. The node fetches it from peers when it restarts."""
 
 
 class StorageFull(StorageError):
@@ -86,7 +96,7 @@ class StorageFull(StorageError):
 
 
 class StorageLocked(StorageError):
-    """Another process uses this data folder."""
+    """Another process is using the data directory."""
 
 
 class UnsupportedFormat(StorageError):
@@ -98,11 +108,11 @@ class DiskRolledBack(StorageError):
 
 
 class WireError(BftkitError):
-    """A peer sent bytes that are not valid."""
+    """A peer sent invalid data."""
 
 
 class FrameTooLarge(WireError):
-    """A frame announced more bytes than its type may have."""
+    """A frame's declared length exceeds the limit for its type."""
 
 
 class MalformedMessage(WireError):
@@ -115,27 +125,27 @@ class HandshakeRefused(WireError):
     def __init__(self, reason: str, key: str = "") -> None:
         super().__init__(f"{reason} ({key})" if key else reason)
         self.reason = reason
-        """The reason in words."""
+        """Human-readable reason for the refusal."""
         self.key = key
         """The setting that differs, if that is the reason."""
 
 
 class ApplicationError(BftkitError):
-    """The state machine has failed in a way that stops its node.
+    """The state machine failed in a way that stops the node.
 
-    Its process has no memory left or ends, the disk has failed, or a method other than `apply` and `query` raised.
+    The process ran out of memory or is exiting, the disk failed, or a method other than `apply` or `query` raised.
     """
 
 
 class StateDiverged(ApplicationError):
-    """The state of this node differs from the one that a quorum certified."""
+    """This node's state differs from the state that a quorum certified."""
 
 
 class ClientError(BftkitError):
-    """Base class of the exceptions of `submit` and `query`."""
+    """Base class for the exceptions raised by `submit` and `query`."""
 
     failures: "Mapping[int, ClientError]" = MappingProxyType({})
-    """From `submit_many`: the error of each command that failed, by its index; the others were executed.
+    """For `submit_many`, the error of each failed command, by index. All other commands were executed.
 
     Empty if the call failed as a whole.
     """
@@ -145,24 +155,24 @@ class ActivityCode(StrEnum):
     """Why a node is not ready."""
 
     STOPPED = "stopped"
-    """It has not started, stops, has failed, or is frozen."""
+    """The node has not started, is stopping, has failed, or is frozen."""
     STALLED = "stalled"
-    """A sync or a command has not ended for seconds."""
+    """A disk sync or a command has been running for several seconds."""
     DISK_FULL = "disk_full"
     STATES_DIFFER = "states_differ"
-    """So many members have different states that none gets a quorum."""
+    """The members' states have diverged, and no state has a quorum."""
     REPLAYING = "replaying"
-    """It executes its log again after a start; the progress counts positions."""
+    """The node is replaying its log after a restart. Progress is measured in positions."""
     FETCHING_SNAPSHOT = "fetching_snapshot"
-    """The progress counts chunks."""
+    """The node is downloading a snapshot. Progress is measured in chunks."""
     NO_QUORUM = "no_quorum"
-    """It hears too few members."""
+    """The node is in contact with too few members."""
     CATCHING_UP = "catching_up"
-    """The progress is its position and that of the group."""
+    """The node lags behind. Progress compares its log position with the group's."""
     IN_DOUBT = "in_doubt"
-    """Other members have yet to confirm its epoch, its state or its log."""
+    """Other members have yet to confirm the node's epoch, state or log."""
     LEARNING = "learning"
-    """It is a learner: it answers only stale reads."""
+    """The node is a learner and serves only stale reads."""
     CHANGING_EPOCH = "changing_epoch"
     NO_LEADER = "no_leader"
 
@@ -171,48 +181,64 @@ _Progress = Annotated[int, Meta(gt=-(2**53), lt=2**53)]  # `bftkit.core.bounds.I
 
 
 class Activity(msgspec.Struct, frozen=True, gc=False):
-    """What a node does while it is not ready: programs decide by `code`, people read `text`."""
+    """What a node is doing while it is not ready. Branch on `code`, and display `text`."""
 
     code: ActivityCode
     text: Annotated[str, Meta(max_length=1 << 20)]
     done: _Progress | None = None
-    """With `total`, the progress; None where it is not known."""
+    """Units completed out of `total`, or None if unknown."""
     total: _Progress | None = None
 
 
 class NotReady(ClientError):
-    """The node has not started, is stopping, or is still catching up."""
+    """The node has not started, is stopping, or is still catching up.
+
+    Args:
+        message: The error message.
+        activity: What the node is doing, if known.
+        is_final: Whether retrying is pointless.
+    """
 
     def __init__(self, message: str = "", activity: Activity | None = None, *, is_final: bool = False) -> None:
         super().__init__(message)
         self.activity: Activity | None = activity
-        """What the node does, if the call went to a `Node` and that knows a reason."""
+        """What the node is doing, if the call was made on a `Node` and the reason is known."""
         self.is_final: bool = is_final or (activity is not None and activity.code is ActivityCode.STOPPED)
-        """Whether waiting is of no use: the client or node is not open, has failed, or cannot be used by the caller."""
+        """Whether retrying is pointless: the client or node is closed, has failed, or cannot be used by the caller."""
 
 
 class HistoryTrimmed(ClientError):
-    """Too few members have a block that a reader has asked for."""
+    """Too few members still store the requested block.
+
+    Args:
+        height: Height of the requested block.
+        oldest: The next available height.
+    """
 
     def __init__(self, height: int, oldest: int) -> None:
         super().__init__(height, oldest)
         self.height: int = height
-        """The height of that block."""
+        """Height of the requested block."""
         self.oldest: int = oldest
-        """The oldest height after it that they have, or will have: ``after=oldest - 1`` continues there."""
+        """The next height that is or will be available. Pass ``after=oldest - 1`` to resume there."""
 
     def __str__(self) -> str:
         return (
-            f"the block at height {self.height} is no longer kept, and the oldest one after it is {self.oldest}: "
-            "`max_bytes` in [history] says how much a member or an observer keeps"
+            f"the block at height {self.height} is no longer kept, and the next available height is "
+            f"{self.oldest}: `max_bytes` in [history] sets how much history a member or an observer keeps"
         )
 
 
 class HistoryLost(HistoryTrimmed):
-    """A reader has asked for a block of another generation than the cluster's.
+    """The requested block belongs to a different generation of the cluster.
 
-    A restore from a backup may have undone blocks that the reader has already processed. If the reader's generation is
-    the later one, `oldest` is the first height of the cluster, and so is below `height`.
+    Restoring a backup may have undone blocks that the reader already processed. If the reader's generation is newer
+    than the cluster's, `oldest` is the cluster's first height, and is therefore below `height`.
+
+    Args:
+        height: Height of the requested block.
+        oldest: The next available height.
+        backup_blocks: Number of blocks that the restored backup covers.
     """
 
     def __init__(self, height: int, oldest: int, backup_blocks: int) -> None:
@@ -224,7 +250,7 @@ class HistoryLost(HistoryTrimmed):
     def __str__(self) -> str:
         cause = "is unavailable because the cluster was restored from a backup"
         if self.oldest < self.height:
-            cause = "is of a later generation than the cluster"
+            cause = "belongs to a later generation than the cluster"
         if self.oldest > 1:
             cause += (
                 f"; the restored state reflects the blocks up to height {self.backup_blocks}, not counting generations"
@@ -234,7 +260,12 @@ class HistoryLost(HistoryTrimmed):
 
 
 class Overloaded(ClientError):
-    """The cluster has more work than it accepts. The command was not accepted, and may be submitted again."""
+    """The cluster is overloaded. The command was not accepted and can safely be resubmitted.
+
+    Args:
+        message: The error message.
+        retry_after: Seconds to wait before retrying.
+    """
 
     def __init__(self, message: str, retry_after: float = 0.1) -> None:
         super().__init__(message)
@@ -243,36 +274,52 @@ class Overloaded(ClientError):
 
 
 class Rejected(ClientError):
-    """The command is refused.
+    """The command or query was rejected.
 
-    A state machine raises it, in a command or a query, to give its client a reason in words: up to 1,000 characters,
-    which must be equal on every replica. A command of a typed class that raises has changed nothing.
+    A state machine raises this exception to send the client a reason of up to 1,000 characters. The reason must be
+    identical on every replica. When a command of a typed application raises, its changes are rolled back.
 
-    Replicas raise it too, for commands that they do not execute at all. There is one exception: if a check refused
-    the command, a Byzantine member may still have it ordered. Its effect is then up to the command itself.
+    Replicas also raise it for commands that they refuse to execute. However, a Byzantine member can still get a command
+    ordered after a check rejected it. The command itself then determines the effect.
+
+    Args:
+        reason: The explanation that the client receives.
     """
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
         self.reason = reason
-        """The reason in words."""
+        """Human-readable reason for the rejection."""
 
 
 class CommandFailed(ClientError):
-    """The state machine has raised an exception, at this command or query, on every replica.
+    """The state machine raised an exception for this command or query on every replica.
 
-    A command of a typed class has changed nothing then. The log of each node has the traceback.
+    In a typed application, the command's changes are rolled back. Each node logs the traceback.
+
+    Args:
+        kind: Name of the exception type.
+        reason: A message to use instead of the default.
     """
 
     def __init__(self, kind: str, reason: str = "") -> None:
-        super().__init__(reason or f"the state machine has raised {kind}; the logs of the nodes have the traceback")
+        super().__init__(reason or f"the state machine raised {kind}; see the node logs for the traceback")
         self.kind = kind
-        """Name of the exception's type; "Skipped" if the operators have excluded the command, and "ResultTooLarge" if a
-        state machine of bytes has executed it and returned more than `max_result_bytes`."""
+        """Name of the exception type.
+
+        It is "Skipped" if the operators excluded the command, and "ResultTooLarge" if a bytes state machine executed
+        the command and returned more than `max_result_bytes`.
+        """
 
 
 class OutcomeUnknown(ClientError):
-    """There is no result. The command may or may not have been executed."""
+    """No result was received. The command may or may not have been executed.
+
+    Args:
+        command_id: The id to pass to `resubmit`.
+        reason: Why there is no result.
+        is_final: Whether the result is permanently unavailable.
+    """
 
     def __init__(
         self, command_id: tuple[tuple[int, int], int], reason: str = "no answer in time", *, is_final: bool = False
@@ -280,12 +327,12 @@ class OutcomeUnknown(ClientError):
         advice = (
             "check its effect before you submit it again"
             if is_final
-            else "`resubmit` with this id waits again, and executes nothing twice"
+            else "call `resubmit` with this id to keep waiting without executing it twice"
         )
         super().__init__(f"command {command_id} has no result: {reason}; {advice}")
         self.command_id = command_id
-        """Pass it to `resubmit` to wait again; the command executes at most once."""
+        """Pass this id to `resubmit` to keep waiting. The command executes at most once."""
         self.reason = reason
-        """Why there is no result, in words."""
+        """Human-readable reason for the missing result."""
         self.is_final = is_final
-        """Whether `resubmit` is of no use, because the replicas or this client do not store the result."""
+        """Whether `resubmit` is pointless, because the replicas or this client no longer store the result."""

@@ -1,4 +1,4 @@
-"""The optional dependencies: which extra of the distribution brings which module."""
+"""Optional dependencies, and the error messages for missing ones."""
 
 from importlib.util import find_spec
 
@@ -17,7 +17,7 @@ EXTRAS = {
     "uvloop": "fast",
     "websockets": "web",
 }
-"""The extra of each module."""
+"""Maps each optional module to the extra that installs it."""
 
 
 def needs(feature: str, module: str) -> str:
@@ -26,5 +26,5 @@ def needs(feature: str, module: str) -> str:
 
 
 def missing_extra(feature: str, *modules: str) -> str | None:
-    """Return that message for the first of these modules that is missing; None if all are installed."""
+    """Return an error message for the first missing module, or None if all are installed."""
     return next((needs(feature, module) for module in modules if find_spec(module) is None), None)

@@ -25,7 +25,7 @@ ENTRY_POINT_GROUP = "bftkit"
 
 hookspec: pluggy.HookspecMarker = pluggy.HookspecMarker("bftkit")
 hookimpl: pluggy.HookimplMarker = pluggy.HookimplMarker("bftkit")
-"""Decorator for the function of a plugin that returns its engine."""
+"""Decorator that marks a plugin's `bftkit_engine` function."""
 
 
 class EngineHooks:
@@ -37,7 +37,11 @@ class EngineHooks:
 
 
 def installed_engines() -> list[str]:
-    """Return the names of all installed engines, without importing them."""
+    """List the installed engines without importing them.
+
+    Returns:
+        The engine names, sorted.
+    """
     return sorted({point.name for point in entry_points(group=ENTRY_POINT_GROUP)})
 
 
@@ -48,14 +52,21 @@ def installed_packages() -> tuple[str, ...]:
 
 
 def load_engine(name: str) -> EngineSpec:
-    """Import an engine and return its spec.
+    """Import an engine plugin.
 
-    Raise EngineError if it is not installed, cannot be imported, or does not return one engine of this name.
+    Args:
+        name: Name of the engine's entry point.
+
+    Returns:
+        The engine's specification.
+
+    Raises:
+        EngineError: The plugin is not installed, fails to import, or does not provide an engine with this name.
     """
     key = (name, *sys.path)
     point = _FOUND.get(key) or _find(name)
     spec = _load(point)
-    _FOUND[key] = point  # only one that works: a broken engine may be installed anew
+    _FOUND[key] = point  # cache only on success, because a broken engine may be reinstalled
     return spec
 
 
@@ -82,12 +93,12 @@ def _load(point: EntryPoint) -> EngineSpec:
             raise EngineError(needs(f"engine {name!r}", error.name)) from error
         raise EngineError(f"engine {name!r} cannot be loaded: {error}") from error
     if len(offers) != 1 or not isinstance(offers[0], EngineSpec) or offers[0].name != name:
-        raise EngineError(f"plugin {name!r} does not offer exactly one engine of that name")
+        raise EngineError(f"plugin {name!r} does not provide exactly one engine of that name")
     return offers[0]
 
 
 def _import(point: EntryPoint) -> Any:
-    """Import a plugin, also one that was installed after this process started."""
+    """Import a plugin, even if it was installed after this process started."""
     try:
         return point.load()
     except ModuleNotFoundError:
@@ -101,7 +112,7 @@ def _import(point: EntryPoint) -> Any:
 
 
 _FOUND: dict[tuple[str, ...], EntryPoint] = {}
-"""The engines that this process has looked up, by name and `sys.path`: a search costs more than to open a client."""
+"""Cache of entry points by engine name and `sys.path`. A lookup takes longer than opening a client."""
 
 
 class _LazyEngines(Mapping[str, EngineSpec]):
@@ -110,7 +121,7 @@ class _LazyEngines(Mapping[str, EngineSpec]):
 
     @cached_property
     def _points(self) -> dict[str, EntryPoint]:
-        # Of two with the same name the first counts, as in `load_engine`.
+        # If two entry points share a name, the first wins, as in `load_engine`.
         return {point.name: point for point in reversed(list(entry_points(group=ENTRY_POINT_GROUP)))}
 
     def __getitem__(self, name: str) -> EngineSpec:
@@ -129,8 +140,9 @@ class _LazyEngines(Mapping[str, EngineSpec]):
 
 
 def load_engines() -> Mapping[str, EngineSpec]:
-    """Return the installed engines by name.
+    """Look up the installed engines lazily, so that a broken engine does not affect the others.
 
-    Each is imported when it is looked up, which may raise EngineError. So a broken engine does not affect the others.
+    Returns:
+        A mapping from name to specification. Each lookup imports the engine and may raise EngineError.
     """
     return _LazyEngines()

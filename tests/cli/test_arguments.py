@@ -73,7 +73,7 @@ def test_an_empty_path_is_not_the_current_directory(refusal):
     ("line", "reason"),
     [
         ("engine list -- --json", "extra argument"),
-        ("engine swap raft --dry-run --out file", "leave out --out"),
+        ("engine swap raft --dry-run --out file", "combined with --out"),
         ("engine swap raft --option a=1 --option a=2", "only once"),
         ("cluster raise-limits a=1 a=2", "only once"),
         ("testnet new net --failure-domain n0", "NAME=VALUE"),
@@ -87,7 +87,7 @@ def test_an_empty_path_is_not_the_current_directory(refusal):
         ("snapshot save file --from-folder . --wait 1", "--wait does not apply"),
         ("snapshot save file --from-folder . --timeout 1", "--timeout does not apply"),
         ("cluster kubernetes . --offline --timeout 1", "--timeout does not apply"),
-        ("gateway --group 1 token add ann", "the last verb"),
+        ("gateway --group 1 token add ann", "the last subcommand"),
     ],
 )
 def test_arguments_without_an_effect_are_refused(line, reason, refusal):

@@ -46,7 +46,7 @@ def test_commands_that_fail_or_change_nothing_are_shown(tmp_path, capsys):
     assert "1 of 2 commands raised ValueError" in capsys.readouterr().out
     commands.write_text("red\n")
     assert run([*arguments, "1"]) == CHECK_FAILED
-    assert "no command has changed the state" in capsys.readouterr().out
+    assert "no command changed the state" in capsys.readouterr().out
 
 
 def test_missing_applications_and_bundles_are_wrong_usage(tmp_path, capsys):

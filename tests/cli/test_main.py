@@ -105,7 +105,7 @@ def test_a_full_disk_is_reported_without_a_traceback(monkeypatch, capsys):
 def test_an_unwritable_report_is_rejected_before_measuring(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(os, "access", lambda path, mode: Path(path) != tmp_path)
     assert run(["bench", "simulate", "--html", str(tmp_path / "page.html")]) == USAGE
-    assert "no permission to write in" in capsys.readouterr().err
+    assert "no permission to write to" in capsys.readouterr().err
 
 
 @pytest.mark.full

@@ -19,7 +19,7 @@ from bftkit.cli.signals import ends_on_signals
         (["submit", "put", "colour", "blue"], "may have been executed"),
         (["engine", "swap", "hotstuff"], "may still make the requested change; `bftkit engine cancel` cancels it"),
         (["cluster", "remove", "n1"], "may still make"),
-        (["engine", "cancel"], "may still be taken back"),
+        (["engine", "cancel"], "may still take effect"),
     ],
 )
 def test_an_interrupted_request_may_still_take_effect(words, outcome, tmp_path, monkeypatch, capsys):

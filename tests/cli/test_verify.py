@@ -66,7 +66,7 @@ def test_a_proof_is_verified(tmp_path, capsys):
     assert (verdict["client"], verdict["session"], verdict["sequence"]) == (CLIENT.public_key.hex(), [1, 0], 6)
     assert run(["verify", str(path)]) == FINE
     shown = capsys.readouterr().out
-    assert "'b' is at height 1, place 3" in shown
+    assert "'b' is at height 1, index 3" in shown
     assert GENESIS.digest().hex() in shown
     write_proof(path, proof_of(b"a"))
     assert run(["verify", str(path)]) == CHECK_FAILED
@@ -128,4 +128,4 @@ def test_an_existing_proof_is_not_overwritten(tmp_path, capsys):
 def test_options_for_rows_are_refused_with_the_proof_of_a_command(tmp_path, capsys, option):
     write_proof(tmp_path / "proof.json", proof_of())
     assert run(["verify", str(tmp_path / "proof.json"), option]) == USAGE
-    assert "is for the proof of a row" in capsys.readouterr().err
+    assert "only to row proofs" in capsys.readouterr().err

@@ -29,7 +29,7 @@ def test_the_audit_log_is_verified_with_and_without_bftkit(page):
 def test_a_command_is_proved_at_the_height_that_it_got(page):
     (height,) = re.findall(r"\(height (\d+)\)", page.run(before="engine swap"))
     page.replacements["prove 2"] = f"prove {height}"
-    assert f"is at height {height}, place 0" in page.run()
+    assert f"is at height {height}, index 0" in page.run()
 
 
 @pytest.mark.processes

@@ -1,1 +1,1 @@
-"""Run the verbs of the command line: `bftkit X` is in cli/X.py or the folder cli/X."""
+"""The command-line interface. Start with `main.py`. `bftkit X` is implemented in `X.py` or the package `X`."""

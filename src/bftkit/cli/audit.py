@@ -45,9 +45,9 @@ paths_argument: Decorator = click.argument(
     type=EXISTING_FILE,
     help="Also compare with the epochs in this file, as written by `engine history --export`.",
 )
-@optional_cluster("Also compare with the epochs of this running cluster: its folder, or HOST:PORT of any member.")
+@optional_cluster("Also compare with the epochs of this running cluster: its directory, or HOST:PORT of any member.")
 @click.option(
-    "--noted", multiple=True, metavar="DIGEST", help="A digest printed earlier, which the logs must still contain."
+    "--noted", multiple=True, metavar="DIGEST", help="A previously printed digest that the logs must still contain."
 )
 @json_option
 def verify(
@@ -59,8 +59,8 @@ def verify(
 ) -> int:
     """Verify the audit logs in PATHS, and compare them with each other.
 
-    PATHS are folders of clusters, of nodes or of their data, or single files. For each log, the first invalid line is
-    reported. In a sharded cluster, the logs of each group are compared.
+    PATHS are cluster, node or data directories, or single files. For each log, the first invalid line is reported. In a
+    sharded cluster, the logs of each group are compared.
     """
     import msgspec
 
@@ -77,7 +77,9 @@ def verify(
         histories[chain.genesis.config.group if is_sharded else None].add_chain(chain.genesis, chain.links)
     for log, group in logs.items():
         if is_sharded and chains and group not in histories:
-            raise ConfigurationError(f"{log} is of group {group}, and no chain is: choose the logs with --group")
+            raise ConfigurationError(
+                f"{log} belongs to group {group}, for which no chain was given: select logs with --group"
+            )
     verdicts = [
         verify_log(str(log), read_log(log), histories[logs[log] if is_sharded else None], missing) for log in logs
     ]
@@ -89,17 +91,17 @@ def verify(
 
 
 def _logs(paths: Sequence[Path], group: int | None) -> dict[Path, int | None]:
-    """Return the logs, of one group or of all, each with its group. The paths may overlap."""
+    """Map each log under `paths` to its group, optionally keeping only one group. The paths may overlap."""
     from bftkit.node.audit.reader import audit_logs
 
     found = {log: _group_of(log) for path in paths for log in audit_logs(path)}
     if group is not None and group not in found.values():
-        raise ConfigurationError(f"there is no audit log of group {group} in {', '.join(map(str, paths))}")
+        raise ConfigurationError(f"found no audit log for group {group} in {', '.join(map(str, paths))}")
     return {log: own for log, own in found.items() if group in (None, own)}
 
 
 def _group_of(log: Path) -> int | None:
-    """Return the group of a log: that of its folder, or, for a copy elsewhere, that of its first valid entry."""
+    """Determine a log's group from its directory or, if the log was copied elsewhere, its first valid entry."""
     from bftkit.host.config.groups import group_of_folder
     from bftkit.node.audit.entry import BrokenLine, decode_line
     from bftkit.node.audit.reader import read_log
@@ -131,7 +133,7 @@ def _verdict_text(verdict: "LogVerdict") -> str:
     if not verdict.ok:
         place = f"{verdict.file}, line {verdict.line}"
         return f"{verdict.log}: invalid at {place}: {verdict.problem} ({entries} valid before it)"
-    older = f", from number {verdict.first} on" if verdict.first not in (None, 1) else ""
+    older = f", starting at entry {verdict.first}" if verdict.first not in (None, 1) else ""
     torn = f"; {verdict.unfinished_bytes} bytes of an unfinished line ignored" if verdict.unfinished_bytes else ""
     return f"{verdict.log}: {entries} of {verdict.node} valid{older}, last digest {verdict.digest}{torn}"
 
@@ -191,11 +193,11 @@ def _entry_text(entry: "AuditEntry") -> str:
 
 
 def _difference_lines(differences: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield a line per difference between two epochs, in short; `--json` contains all values."""
+    """Yield a summary line for each difference between two epochs. `--json` contains the full values."""
     has_engine = any(each["object"] == "engine" for each in differences)
     for name, before, after in ((each["object"], each["before"], each["after"]) for each in differences):
         if name.startswith("option ") and has_engine:
-            continue  # another engine has other options
+            continue  # options of different engines are not comparable
         if isinstance(before, dict) and isinstance(after, dict):
             yield f"{name}: new {' and '.join(key for key in after if before.get(key) != after[key])}"
         elif name.startswith(("member ", "learner ")):

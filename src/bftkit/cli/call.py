@@ -19,11 +19,10 @@ from bftkit.errors import ConfigurationError
 @timeout_option
 @json_option
 def call(words: tuple[str, ...], cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
-    """Call a METHOD of the cluster's application, such as: deposit eve 5.
+    """Call a METHOD of the cluster's application, for example: deposit eve 5.
 
-    It is a command or a query of a class derived from `bftkit.Replicated`. Lists and objects are written as JSON,
-    and None as null.
-    Without a METHOD, the error lists all of them. In a sharded cluster, a query without a key goes to all groups.
+    METHOD is a command or query of a `bftkit.Replicated` subclass. Omit it to list the methods. Write lists and objects
+    as JSON, and None as null. In a sharded cluster, a query without a key goes to all groups.
     """
     from bftkit.app.typed.calls import value_in
     from bftkit.app.typed.machine import TypedMachine
@@ -31,7 +30,9 @@ def call(words: tuple[str, ...], cluster: ClusterLocation, timeout: float, as_js
 
     application = cluster.application()
     if not isinstance(application, TypedMachine):
-        raise ConfigurationError("the application of this cluster is no typed class: use `bftkit submit` and `query`")
+        raise ConfigurationError(
+            "the cluster's application is not a typed class: use `bftkit submit` or `bftkit query`"
+        )
     procedure, data = call_from_words(application.interface.procedures, words)
     cluster = cluster.for_call(application, data)
 
@@ -44,7 +45,7 @@ def call(words: tuple[str, ...], cluster: ClusterLocation, timeout: float, as_js
         print_answers(cluster, data, lambda found: shown(found.answer, found.height), timeout, as_json=as_json)
         return
     with (
-        explain_interruption("a command may have been executed: look at its effect before you call it again"),
+        explain_interruption("the command may have been executed: check its effect before retrying"),
         cluster.pointing_to_explain(),
     ):
         receipt = anyio.run(submit_once, cluster, data, timeout)

@@ -20,15 +20,15 @@ def certs() -> None:
 @click.argument("names", nargs=-1)
 @cluster_option
 @authority_option
-@click.option("--out", type=click.Path(path_type=Path), help="Write to OUT/NAME, and change no file that is in use.")
+@click.option("--out", type=click.Path(path_type=Path), help="Write to OUT/NAME instead of replacing files.")
 @click.option(
     "--role",
     type=click.Choice(["node", "observer", "client", "admin"]),
-    help="Role of names that the cluster's folder lacks.",
+    help="Role for names that are not in the cluster directory.",
 )
-@click.option("--days", type=click.IntRange(1, 3650), show_default="825", help="How long the certificates are valid.")
+@click.option("--days", type=click.IntRange(1, 3650), show_default="825", help="Validity period in days.")
 @json_option
-def renew(  # the options
+def renew(
     names: tuple[str, ...],
     cluster: ClusterLocation,
     authority: Path | None,
@@ -37,16 +37,16 @@ def renew(  # the options
     days: int | None,
     as_json: bool,
 ) -> int:
-    """Issue new certificates and TLS keys to the nodes and clients NAMES, or to all.
+    """Issue new certificates and TLS keys for the nodes and clients NAMES (default: all).
 
-    Files in folders that are here are replaced. For a member on another machine they go to `renewed/NAME`: copy them
-    into its key folder. A running node takes them within seconds, without a restart.
+    Local files are replaced. Files for a remote member are written to `renewed/NAME`: copy them into its key directory.
+    A running node loads them within seconds, without a restart.
     """
     from bftkit.admin import certificates
     from bftkit.host.network.credentials import CERTIFICATE_DAYS
 
     if cluster.group is not None:
-        raise click.UsageError("a certificate is valid in all groups: leave out --group")
+        raise click.UsageError("a certificate is valid in all groups: omit --group")
     days = days or CERTIFICATE_DAYS
     epochs = certificates.running_epochs(cluster.folder, cluster.address)
     renewed = certificates.renew(
@@ -54,7 +54,7 @@ def renew(  # the options
     )
     lines = [
         f"{one.role} {one.name}: valid until {one.expires_at:%Y-%m-%d}, in {one.folder}"
-        + ("" if one.in_place else f"; copy these files into the key folder of {one.name}")
+        + ("" if one.in_place else f"; copy these files into the key directory of {one.name}")
         for one in renewed
     ]
     emit({"renewed": msgspec.to_builtins(renewed)}, "\n".join(lines), as_json=as_json)

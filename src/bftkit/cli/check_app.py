@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 KEYS_SHOWN = 10
 NUMBERS = 10
-"""How many numbers take the place of {n} in a file of commands, as in `bench run`."""
+"""Number of values substituted for {n} in a command file, as in `bench run`."""
 EFFECTS = {
     "result": "has different results",
     "event": "emits different events",
@@ -24,10 +24,10 @@ EFFECTS = {
     "exception": "stops its node in some runs only",
     "raises": "stops its node: any client can submit it, and every member that executes it stops",
 }
-"""How the text describes each `effect` of a finding."""
+"""Description of each possible `effect` of a finding."""
 UNCHANGED = (
-    "no command has changed the state, so this proves nothing: give commands with --commands FILE, or the class a "
-    "@sample_command (a typed one) or a static method make_command(random)"
+    "no command changed the state, so this proves nothing: pass --commands FILE, or add a @sample_command (typed "
+    "classes) or a static make_command(random) method"
 )
 
 
@@ -37,14 +37,14 @@ UNCHANGED = (
     "--commands",
     "source",
     type=click.Path(path_type=Path, exists=True),
-    help="Commands to execute: a file with one per line, in the words of `submit`, or the bundle of a frozen node.",
+    help="Commands to execute: a file with one per line, written as for `submit`, or a frozen node's bundle.",
 )
 @click.option(
     "--count",
     default=300,
     show_default=True,
     type=click.IntRange(1, 1_000_000),
-    help="Minimum number of commands. Missing ones are generated.",
+    help="Minimum number of commands. Random commands make up any shortfall.",
 )
 @click.option(
     "--seed",
@@ -76,10 +76,10 @@ def check_app(
     genesis_arguments: dict[str, Any],
     as_json: bool,
 ) -> int:
-    """Check that the state machine MODULE:CLASS does the same on all members.
+    """Check that the state machine MODULE:CLASS is deterministic.
 
-    It executes the same commands with several hash seeds, clocks, time zones and locales, with snapshots and restarts
-    in between.
+    Runs the same commands under different hash seeds, clocks, time zones and locales, with snapshots and restarts in
+    between.
     """
     from bftkit.admin.backup.compare_program import compare_program
     from bftkit.node.load_application import load_application
@@ -144,7 +144,9 @@ def _text(verdict: "ApplicationVerdict") -> str:
     if found is None:
         return "\n".join([f"{name} is deterministic for {count} commands in all tested environments", *lines])
     which = (
-        f"command {found.number}" if found.batch == 1 else f"one of the {found.batch} commands from {found.number} on"
+        f"command {found.number}"
+        if found.batch == 1
+        else f"one of the {found.batch} commands starting at {found.number}"
     )
     lines += [f"{name}: {which} {EFFECTS[found.effect]}", f"  command: {_readable(found.command)}"]
     if found.keys:
@@ -159,7 +161,9 @@ def _hint(found: "ApplicationFinding") -> str:
 
     if found.effect == "raises":
         return "raise `Rejected` instead; `check` does not help, as a Byzantine member can skip it"
-    return CAUSES.get(found.cause, "no single cause: it takes another hash seed, clock, locale and restarts together")
+    return CAUSES.get(
+        found.cause, "no single cause: the difference appears only when hash seed, clock, locale and restarts all vary"
+    )
 
 
 def _readable(data: bytes) -> str:

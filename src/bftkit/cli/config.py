@@ -1,4 +1,4 @@
-"""`bftkit config`: check configuration files, and write those for monitoring."""
+"""`bftkit config`: validate configuration files and generate monitoring configuration."""
 
 from pathlib import Path
 from typing import Any
@@ -12,17 +12,17 @@ from bftkit.cli.options import emit, json_option
 
 @click.group(cls=VerbGroup)
 def config() -> None:
-    """Check configuration files, and write those for Prometheus and Grafana."""
+    """Validate configuration files, or generate files for Prometheus and Grafana."""
 
 
 @config.command("check")
 @click.argument("paths", nargs=-1, required=True, type=click.Path(path_type=Path))
 @json_option
 def check(paths: tuple[Path, ...], as_json: bool) -> int:
-    """Report all errors in the configuration files PATHS, or in those of the folders PATHS.
+    """Report all errors in PATHS, which are configuration files or directories.
 
-    The nodes in one folder, or those that are named one by one, are compared with each other: their settings, keys and
-    certificates.
+    Also checks that settings, keys and certificates are consistent across the nodes in one directory, or across the
+    nodes that you list.
     """
     from bftkit.admin.config_check import check_cluster_files
     from bftkit.host.config.loader import render
@@ -43,12 +43,12 @@ def check(paths: tuple[Path, ...], as_json: bool) -> int:
 
 @config.command("monitoring")
 @click.argument("folder", type=click.Path(path_type=Path, file_okay=False))
-@click.option("--force", is_flag=True, help="Replace these files if they exist.")
+@click.option("--force", is_flag=True, help="Overwrite existing files.")
 @json_option
 def monitoring(folder: Path, force: bool, as_json: bool) -> int:
     """Write alert rules for Prometheus, their tests and a Grafana dashboard into FOLDER.
 
-    They fit every cluster of this release.
+    The files work with every cluster of this release.
     """
     from bftkit.admin.monitoring import write_monitoring_files
 

@@ -24,12 +24,12 @@ def divergence() -> None:
 
 @divergence.command("compare")
 @click.argument("bundle", type=click.Path(path_type=Path))
-@click.option("--application", metavar="MODULE:CLASS", help="The state machine. By default the one that the node ran.")
+@click.option("--application", metavar="MODULE:CLASS", help="The state machine (default: the node's).")
 @json_option
 def compare(bundle: Path, application: str | None, as_json: bool) -> int:
-    """Execute the commands in BUNDLE again, and report the first height and key that differ.
+    """Replay the commands in BUNDLE, and report the first height and key that differ.
 
-    BUNDLE is the folder that the status of a frozen node names. Run this on any machine with the application installed.
+    BUNDLE is the directory shown in a frozen node's status. Run this on any machine that has the application installed.
     """
     from bftkit.node.load_application import load_application
     from bftkit.node.safety import reexecution

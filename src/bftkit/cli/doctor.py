@@ -1,4 +1,4 @@
-"""`bftkit doctor`: check a machine, a node's folder and a cluster."""
+"""`bftkit doctor`: check a machine, a node's directory and a cluster."""
 
 import textwrap
 from collections import Counter
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
 
 _COLOURS = {"PASS": "green", "WARN": "yellow", "FAIL": "red", "SKIP": None}
 _MARGIN = 23
-"""Columns for the status and the longest code."""
+"""Width reserved for the status and the longest check code."""
 
 
 @click.command("doctor")
 @click.argument("folder", required=False, type=click.Path(path_type=Path))
 @optional_cluster(
-    "Folder of the cluster or of a client, or HOST:PORT of any member, for the checks of running members. Default: "
+    "Cluster or client directory, or HOST:PORT of any member, for checking running members. Default: "
     f"${CLUSTER_VARIABLE}.",
     CLUSTER_VARIABLE,
 )
@@ -37,9 +37,10 @@ _MARGIN = 23
 )
 @json_option
 def doctor(folder: Path | None, cluster: ClusterLocation | None, timeout: float, as_json: bool) -> int:
-    """Check this machine and FOLDER, a node's or a cluster's, and change nothing. Exit code 1 if a check fails.
+    """Diagnose this machine and the node or cluster in FOLDER. Exits with 1 if a check fails.
 
-    Without FOLDER and --cluster, it checks the node in the current folder, else ./net, else the current folder.
+    Nothing is modified. Without FOLDER or --cluster, it checks the node in the current directory if there is one,
+    otherwise ./net, otherwise the current directory.
     """
     from bftkit.admin.doctor.examination import CHECKS, PATIENCE_S, examine
     from bftkit.admin.doctor.site import Site
@@ -52,7 +53,7 @@ def doctor(folder: Path | None, cluster: ClusterLocation | None, timeout: float,
     if cluster is None:
         site = Site(folder, None, timeout, group=chosen_group())
     else:
-        # FOLDER may have the client's files for an address, or stand beside them.
+        # The client files for an address may be inside FOLDER or next to it.
         site = Site(
             folder, cluster.folder if folder is None else cluster.found, timeout, cluster.address, cluster.group
         )
@@ -69,7 +70,7 @@ def doctor(folder: Path | None, cluster: ClusterLocation | None, timeout: float,
 
 
 def _lines(outcome: "CheckOutcome") -> str:
-    """Return a result within `PLAIN_WIDTH` columns: status and code, and beside them the evidence and the way out."""
+    """Format a check's status, code, evidence and remedy within `PLAIN_WIDTH` columns."""
     texts = [*outcome.evidence.splitlines(), *(f"-> {line}" for line in (outcome.way_out or "").splitlines())]
     # Members supply some of this text, and must not control the terminal.
     texts = [printable(text) for text in texts]

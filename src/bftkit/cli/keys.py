@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 
 
 class Keys(LazyGroup):
-    """The verbs about keys."""
+    """Subcommands of `bftkit keys`."""
 
     verbs: ClassVar[Mapping[str, str]] = {"rotate": "keys:rotate", "new": "keys:new", "to-token": "keys:to_token"}
 
 
 @click.group(cls=Keys)
 def keys() -> None:
-    """Make and change keys, also in an HSM."""
+    """Generate and rotate keys, in files or in an HSM."""
 
 
 @click.command("rotate")
@@ -37,13 +37,13 @@ def keys() -> None:
     default="",
     callback=public_key_of,
     metavar="HEX",
-    help="What `keys new` has printed where the node is; without it, the node's folder is here.",
+    help="The output of `keys new` on the node's machine. Omit it if the node directory is local.",
 )
 @changes_the_cluster
 def rotate(name: str, public_key: bytes) -> EpochChange:
-    """Give the member NAME another key to sign votes with.
+    """Rotate the key that the member NAME signs votes with.
 
-    Its node uses the old one until the next epoch begins, and need not be restarted.
+    The node uses the old key until the next epoch begins. No restart is needed.
     """
     return _Rotation(name, public_key)
 
@@ -53,12 +53,12 @@ def rotate(name: str, public_key: bytes) -> EpochChange:
 @click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Write the key to this folder, if the node's keys are read-only; then add the file to them under its name.",
+    help="Write the key here if the node's key directory is read-only. Then install the file under the same name.",
 )
 @click.option("--pkcs11", "uri", metavar="URI", help="Generate the key in this token, for a signer or an operator.")
 @json_option
 def new(folder: Path, out: Path | None, uri: str | None, as_json: bool) -> int:
-    """Make another key for the node or signer in FOLDER, and print its public half for `keys rotate`."""
+    """Generate a new key for the node or signer in FOLDER, and print the public key for `keys rotate`."""
     from bftkit.admin.node_folder import keys_folder
     from bftkit.host.config.loader import NODE_FILE
     from bftkit.host.network.credentials import names_token_key
@@ -68,11 +68,11 @@ def new(folder: Path, out: Path | None, uri: str | None, as_json: bool) -> int:
 
     where = keys_folder(folder)
     if uri is not None and out is None and (folder / NODE_FILE).exists():
-        raise click.UsageError("a node cannot use a key in a token: name the folder of its signer")
+        raise click.UsageError("a node cannot use a key in a token: specify the directory of its signer")
     key = SigningKey.generate() if uri is None else create_token_key(uri)
     file = write_rotated_key(where, key, out)
     if uri is None and any(map(names_token_key, [*where.glob("*.key"), *file.parent.glob("*.key")])):
-        print_progress(f"warning: {file} holds the new key itself, but an earlier key is in a token; see --pkcs11")
+        print_progress(f"warning: {file} contains the new private key, but an earlier key is in a token; see --pkcs11")
     emit({"public_key": key.public_key.hex(), "file": str(file)}, key.public_key.hex(), as_json=as_json)
     return FINE
 
@@ -82,9 +82,9 @@ def new(folder: Path, out: Path | None, uri: str | None, as_json: bool) -> int:
 @click.argument("uri")
 @json_option
 def to_token(file: Path, uri: str, as_json: bool) -> int:
-    """Move the key in FILE, of a signer or an operator, to the PKCS#11 URI.
+    """Move a signer's or operator's key from FILE into the PKCS#11 token at URI.
 
-    The token never gives it back, and FILE then only names it.
+    The key cannot be exported from the token. Afterwards, FILE contains only a reference to it.
     """
     from bftkit.client.config import CLIENT_FILE
     from bftkit.host.config.loader import NODE_FILE
@@ -99,13 +99,13 @@ def to_token(file: Path, uri: str, as_json: bool) -> int:
 
 
 class _Rotation(EpochChange):
-    """Another key for a member; without a public key, one is generated and written to the node's folder."""
+    """Rotates a member's key. If no public key is given, generates a key in the node directory."""
 
     def __init__(self, name: str, public_key: bytes) -> None:
         super().__init__(f"new key of {name}", self._with_any_key)
         self.name = self.member = name
         self.public_key = public_key
-        """Once a key is generated for the first group of a sharded cluster, the others get the same."""
+        """The new public key. In a sharded cluster, all groups reuse the key generated for the first group."""
 
     def _with_any_key(self, config: "EpochConfig") -> "EpochConfig":
         """Return the next configuration for a dry run, which writes no key."""

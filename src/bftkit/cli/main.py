@@ -1,4 +1,4 @@
-"""The command `bftkit`: import the module of the verb, run it, and turn its result into an exit code."""
+"""The `bftkit` command: import a subcommand, run it, and convert its result to an exit code."""
 
 import errno
 import json
@@ -39,7 +39,7 @@ UNREACHABLE = 3
 UNSAFE = 4
 """Commands were lost or executed twice, or replicas have different states."""
 SIGNALLED = 128
-"""A signal stopped the verb before it had finished. The number of the signal is added, as in a shell."""
+"""Base exit code for a command interrupted by a signal. The signal number is added, as in a shell."""
 
 _CODES: tuple[tuple[type[BftkitError], int], ...] = (
     (StateDiverged, UNSAFE),
@@ -54,7 +54,7 @@ _CODES: tuple[tuple[type[BftkitError], int], ...] = (
 )
 
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
-"""Errors of a disk. They name no file if it was open already."""
+"""Disk error numbers. These errors carry no file name if the file was already open."""
 _POSIX_ONLY = {
     *(f"bftkit {name}" for name in ("demo", "up", "down", "doctor", "wal", "divergence", "check-app", "node run")),
     *(f"bftkit {name}" for name in ("signer", "gateway", "snapshot restore", "bench swap", "bench saturation")),
@@ -64,17 +64,17 @@ _LITERAL_HINT = "Write -- before arguments that begin with a hyphen."
 
 
 class VerbGroup(click.RichGroup):
-    """A group that checks the arguments of its verbs, and suggests a verb in place of one that it does not have."""
+    """A command group that validates arguments strictly and suggests corrections for unknown commands."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Treat a missing verb as a usage error, and print the help to standard error."""
+        """Treat a missing command as a usage error, and print the help to standard error."""
         if not args and self.no_args_is_help and not ctx.resilient_parsing:
             click.echo(ctx.get_help(), err=True)
             ctx.exit(USAGE)
         return super().parse_args(ctx, args)
 
     def resolve_command(self, ctx: click.Context, args: list[str]) -> tuple[str | None, Any, list[str]]:
-        """Find the verb that the arguments begin with."""
+        """Find the command that the arguments begin with."""
         word = args[0]
         if ctx.resilient_parsing:
             return super().resolve_command(ctx, args)
@@ -85,22 +85,26 @@ class VerbGroup(click.RichGroup):
         root = ctx.find_root()
         own = [(name, f"{ctx.command_path} {name}") for name in self.list_commands(ctx)]
         every = list(_verbs_below(root.command, root, root.command_path))
-        # A verb of another group that is spelled right is more likely than one of this group that is not.
+        # Prefer an exact match in another group to a poor match in this group.
         found = _nearest(word, own, 0.8) or _nearest(word, every, 0.9) or _nearest(word, own, 0.6)
         found = found or _nearest(word, every, 0.7)
-        hint = f"Did you mean {' or '.join(map(repr, found))}?" if found else f"There are: {', '.join(dict(own))}."
+        hint = (
+            f"Did you mean {' or '.join(map(repr, found))}?"
+            if found
+            else f"Available commands: {', '.join(dict(own))}."
+        )
         raise click.UsageError(f"No such command {word!r}. {hint}", ctx)
 
 
 def _checked_arguments(context: click.Context, arguments: Sequence[str]) -> list[str]:
-    """Return the arguments of the context's verb in an unambiguous order: options, `--`, operands.
+    """Return the arguments of the context's command in an unambiguous order: options, `--`, operands.
 
     Raises:
         UsageError: An option is unknown, repeated or lacks its value, or a path is empty or `-`.
     """
     options, operands = _split(context, arguments)
     if context.ignore_unknown_options and operands and set(options) & set(context.help_option_names):
-        # The word may be a value for the application, and the help would exit with 0 without sending it.
+        # The argument may be meant for the application. Showing help would exit with 0 without sending it.
         context.fail(f"-h and --help cannot be combined with arguments. {_LITERAL_HINT}")
     ordered = [*options, "--", *operands] if operands else options
     values, _, given = context.command.make_parser(context).parse_args(list(ordered))
@@ -113,7 +117,7 @@ def _checked_arguments(context: click.Context, arguments: Sequence[str]) -> list
             if "" in paths:  # Path("") is the current directory
                 raise click.BadParameter("the path is empty", context, parameter)
             if "-" in paths:
-                raise click.BadParameter("- for a standard stream is not supported: name a file", context, parameter)
+                raise click.BadParameter("- for a standard stream is not supported: specify a file", context, parameter)
     return ordered
 
 
@@ -152,7 +156,7 @@ def _takes_value(parameter: click.Parameter) -> bool:
 
 
 def _verbs_below(command: Any, ctx: click.Context, line: str) -> Iterator[tuple[str, str]]:
-    """Yield each verb in a group and in its groups: the name, and the command line that leads to it."""
+    """Recursively yield the name and full command line of each subcommand."""
     for name in command.list_commands(ctx) if isinstance(command, VerbGroup) else ():
         yield name, f"{line} {name}"
         yield from _verbs_below(command.get_command(ctx, name), ctx, f"{line} {name}")
@@ -164,17 +168,17 @@ def _nearest(word: str, verbs: Sequence[tuple[str, str]], cutoff: float) -> list
 
 
 class LazyGroup(VerbGroup):
-    """A group whose verbs are imported when they are used, which keeps the start of each command fast."""
+    """A command group that imports subcommands on demand, to keep startup fast."""
 
     verbs: ClassVar[Mapping[str, str]] = {}
-    """The place of each verb, as "module:attribute"."""
+    """Import path of each subcommand, as "module:attribute"."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """List the names in the order of `verbs`."""
         return list(self.verbs)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import one verb."""
+        """Import one command."""
         place = self.verbs.get(cmd_name)
         if place is None:
             return None
@@ -219,11 +223,11 @@ TASKS: Mapping[str, Mapping[str, str]] = {
     },
     "Test and measure": {"check-app": "check_app:check_app", "sim": "sim:sim", "bench": "bench:bench"},
 }
-"""The verbs with their places, below the headings of the first page."""
+"""Top-level commands and their import paths, grouped by heading in `--help`."""
 
 
 class Bftkit(LazyGroup):
-    """All verbs."""
+    """The top-level command group."""
 
     verbs: ClassVar[Mapping[str, str]] = {verb: place for verbs in TASKS.values() for verb, place in verbs.items()}
 
@@ -249,7 +253,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def run_command(command: click.Command, program: str, arguments: Sequence[str]) -> int:
-    """Run a command under the name of a program, print its error if it fails, and return the exit code."""
+    """Run a command as `program`, print any error, and return the exit code."""
     # An error may occur before click has parsed this option.
     as_json = "--json" in takewhile("--".__ne__, arguments)
     color = False if os.environ.get("NO_COLOR") else None
@@ -278,19 +282,19 @@ def run_command(command: click.Command, program: str, arguments: Sequence[str]) 
     except OSError as error:
         if error.filename is None and error.errno not in _DISK_ERRORS:
             raise
-        # The user may not access a file of the command line, or a disk is full or broken. Anything else is a defect.
+        # A file is inaccessible, or a disk is full or failing. Any other OSError is a bug.
         where = "" if error.filename is None else f"{error.filename}: "
         return _fail(ConfigurationError(f"{where}{error.strerror}"), as_json=as_json)
     return code if isinstance(code, int) else FINE
 
 
 def _require_text(arguments: Sequence[str]) -> None:
-    """Raise ConfigurationError for bytes that are no text, which no command, file or JSON document could hold."""
+    """Raise ConfigurationError if an argument is not valid UTF-8."""
     for argument in arguments:
         try:
             argument.encode()
         except UnicodeEncodeError:
-            raise ConfigurationError(f"the argument {argument!a} is no text in UTF-8") from None
+            raise ConfigurationError(f"the argument {argument!a} is not valid UTF-8") from None
 
 
 def _fail(error: BftkitError, *, as_json: bool) -> int:
@@ -302,12 +306,12 @@ def _fail(error: BftkitError, *, as_json: bool) -> int:
 
 
 def exit_code_of(error: BftkitError) -> int:
-    """Return the exit code of a verb that has failed with an error."""
+    """Return the exit code for an error."""
     return next((code for kind, code in _CODES if isinstance(error, kind)), CHECK_FAILED)
 
 
 def _emit_error(text: str, error: BaseException, *, as_json: bool) -> None:
-    """Print an error as the one JSON document that `--json` promises, also for errors."""
+    """With `--json`, print the error as a JSON document."""
     if as_json:
         with suppress(OSError):  # the error may be that standard output is full
             click.echo(json.dumps({"error": text, "kind": type(error).__name__}))
@@ -326,7 +330,7 @@ def main() -> None:
     try:
         sys.stdout.flush()
     except OSError:
-        # The verb has failed already. Python would flush again at its exit, and replace the exit code.
+        # The command already failed. Python would flush again on exit and overwrite the exit code.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     if code == SIGNALLED + signal.SIGINT:
         # A shell stops its script only if the child ends by SIGINT, as Python does after this exception.

@@ -34,5 +34,5 @@ def _run(folder: Path) -> int:
         return run_node(folder)
     except Exception as error:
         if isinstance(error, ConfigurationError) and not is_temporary(error):
-            raise  # its text may have many lines, which a log line would make unreadable
+            raise  # the message may span many lines, which would be unreadable in a log record
         return log_refusal(error)

@@ -1,4 +1,4 @@
-"""Options and output that the verbs share."""
+"""Options and output that the commands share."""
 
 import json
 import math
@@ -31,41 +31,41 @@ from bftkit.extras import missing_extra
 
 F = TypeVar("F", bound=Callable[..., Any])
 Pairs = tuple[tuple[str, str], ...]
-"""The names and values of an option NAME=VALUE."""
+"""Parsed values of a NAME=VALUE option."""
 
 DEFAULT_CLUSTER = "net"
 PLAIN_WIDTH = 80
 """The width of tables that are not printed to a terminal."""
 NARROWEST = 40
-"""A narrower terminal breaks the lines itself."""
+"""Minimum output width. Narrower terminals wrap lines themselves."""
 PROGRESS_EVERY_S = 2.0
 """How often progress is printed if standard error is not a terminal."""
 LARGEST = 1_000_000_000
-"""The highest number of seconds, or of seeds in a range."""
+"""Upper bound for durations in seconds, and for the size of a seed range."""
 LARGEST_INTEGER = 2**63 - 1
-"""The highest seed, height or weight: files and messages hold 64 bits."""
+"""Maximum seed, height or weight. Files and messages store 64-bit integers."""
 MOST_NUMBERED = 1_000_000
-"""The most commands that lines with {n} may stand for."""
+"""Maximum number of commands that lines containing {n} may expand to."""
 
 _GAP = 2
 """Spaces between two columns."""
 _NUMBER = re.compile(r"[-+]?\d[\d.,]*\D{0,2}|-|")
-"""A cell of a numeric column: a number, perhaps with a mark such as %, or none."""
+"""Matches a cell of a numeric column: a number with an optional suffix such as %, a dash, or nothing."""
 
 
 # --- Options --------------------------------------------------------------------------------------------------------
 
 
 class Decorator(Protocol):
-    """An option or argument that several verbs share."""
+    """An option or argument that several commands share."""
 
     def __call__(self, function: F, /) -> F:
-        """Add it to the function of a verb."""
+        """Add the parameter to a command function."""
         ...
 
 
 def _genesis_arguments(context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]) -> dict[str, Any]:
-    """Parse texts of the form NAME=VALUE. A value is one of TOML, or else a text."""
+    """Parse NAME=VALUE pairs. Each value is read as TOML if possible, and as a string otherwise."""
     import tomllib
 
     arguments: dict[str, Any] = {}
@@ -83,45 +83,45 @@ genesis_argument_option: Callable[[Any], Any] = click.option(
     multiple=True,
     metavar="NAME=VALUE",
     callback=_genesis_arguments,
-    help="An argument of the application's @genesis; once for each. VALUE is written as in TOML, or is a plain text.",
+    help="An argument for the application's @genesis method. VALUE is TOML or a plain string. May be repeated.",
 )
 
 
 authority_option: Decorator = click.option(
     "--authority",
     type=click.Path(path_type=Path),
-    show_default="authority in the cluster's folder",
-    help="Folder of the authority, with its key and the certificates that it has issued.",
+    show_default="authority in the cluster directory",
+    help="Directory with the certificate authority's key and issued certificates.",
 )
 
 
 def add_options(function: F, options: Sequence[Decorator]) -> F:
-    """Add options to the function of a verb; its help lists them in this order."""
+    """Add options to a command function, in the order in which the help lists them."""
     for option in reversed(options):
         function = option(function)
     return function
 
 
 class Number(click.FloatRange):
-    """A range of numbers that also refuses nan and absurd ones, without saying so in the help."""
+    """A float range that also rejects NaN and values above `LARGEST`. The help omits this bound."""
 
     name: str = "number"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Return the number; raises BadParameter."""
+        """Parse the number, or raise BadParameter."""
         number = super().convert(value, param, ctx)
         if math.isnan(number) or number > LARGEST:
-            self.fail(f"{value} is no number up to {LARGEST:,}.", param, ctx)
+            self.fail(f"{value} is not a number less than or equal to {LARGEST:,}.", param, ctx)
         return number
 
 
 class Integer(click.IntRange):
-    """A range of integers that also refuses absurd ones, without saying so in the help."""
+    """An integer range that also rejects values above `LARGEST_INTEGER`. The help omits this bound."""
 
     name: str = "integer"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Return the integer; raises BadParameter."""
+        """Parse the integer, or raise BadParameter."""
         number = super().convert(value, param, ctx)
         if number > LARGEST_INTEGER:
             self.fail(f"{value} is greater than {LARGEST_INTEGER}.", param, ctx)
@@ -133,7 +133,7 @@ SECONDS: Number = Number(0, min_open=True)
 
 
 class WordsCommand(click.RichCommand):
-    """A verb whose arguments are words of the application, so they may begin with a hyphen, as -5 does."""
+    """A command whose arguments go to the application, and may therefore start with a hyphen, like -5."""
 
     ignore_unknown_options: bool = True
 
@@ -144,13 +144,13 @@ def json_option(function: F) -> F:
 
 
 def group_option(function: F) -> F:
-    """Add `--group` to a verb that reads folders; `--cluster` brings its own."""
-    text = "Only this group of a sharded cluster."
+    """Add `--group` to a command that has no `--cluster` option."""
+    text = "Select one group of a sharded cluster."
     return click.option("--group", type=Integer(0), metavar="N", help=text)(function)
 
 
 def html_option(function: F) -> F:
-    """Add `--html`, the file of a report. Its folder must exist before anything is measured."""
+    """Add `--html`. The report's directory is checked before the measurement starts."""
     return click.option(
         "--html",
         type=click.Path(path_type=Path, dir_okay=False, writable=True),
@@ -171,37 +171,37 @@ def whole_numbers(_: click.Context, __: click.Parameter, value: str | None) -> l
     try:
         return [] if value is None else [int(part) for part in value.split(",")]
     except ValueError:
-        raise click.BadParameter("give integers separated by commas, such as 4,7") from None
+        raise click.BadParameter(f"expected integers separated by commas, such as 4,7, got {value!r}") from None
 
 
 def named_values(_: click.Context, __: click.Parameter, values: Sequence[str]) -> Pairs:
     """Parse NAME=VALUE; a callback for click."""
     pairs = [value.partition("=") for value in values]
     if not all(name and equals for name, equals, _ in pairs):
-        raise click.BadParameter("give NAME=VALUE")
+        raise click.BadParameter("expected NAME=VALUE")
     if len({name for name, _, _ in pairs}) < len(pairs):
-        raise click.BadParameter("give each name only once")
+        raise click.BadParameter("each name may appear only once")
     return tuple((name, value) for name, _, value in pairs)
 
 
 def in_a_folder(_: click.Context, __: click.Parameter, path: Path | None) -> Path | None:
-    """Reject a file whose folder is missing or read-only; a callback for click."""
+    """Reject a file whose directory is missing or read-only; a callback for click."""
     if path is not None and not path.absolute().parent.is_dir():
-        raise click.BadParameter(f"there is no folder {path.parent}: create it first")
+        raise click.BadParameter(f"the directory {path.parent} does not exist: create it first")
     if path is not None and not path.exists() and not os.access(path.absolute().parent, os.W_OK | os.X_OK):
-        raise click.BadParameter(f"you have no permission to write in the folder {path.parent}")
+        raise click.BadParameter(f"no permission to write to the directory {path.parent}")
     return path
 
 
 def for_plots(context: click.Context, parameter: click.Parameter, path: Path | None) -> Path | None:
-    """Like `in_a_folder`, and raise ConfigurationError without the extra `plots`, before anything is measured."""
+    """Validate a plot's output path, and raise ConfigurationError if the `plots` extra is missing."""
     if path is not None and (missing := missing_extra(parameter.opts[0], "matplotlib")) is not None:
         raise ConfigurationError(missing)
     return in_a_folder(context, parameter, path)
 
 
 def new_file(context: click.Context, parameter: click.Parameter, path: Path | None) -> Path | None:
-    """Reject a file that exists already, or whose folder is missing or read-only; a callback for click."""
+    """Reject a file that exists already, or whose directory is missing or read-only; a callback for click."""
     if path is not None and (path.is_file() or path.is_dir()):
         raise click.BadParameter(f"{path} already exists: choose another name, or move it away")
     return in_a_folder(context, parameter, path)
@@ -216,12 +216,12 @@ def emit(document: Any, text: str, *, as_json: bool) -> None:
 
 
 def print_progress(text: str) -> None:
-    """Print a line about the progress to standard error."""
+    """Print a progress message to standard error."""
     click.echo(text, err=True)
 
 
 def wrapped(lines: Iterable[str], indent: int = 2) -> list[str]:
-    """Return lines that fit the width of `table`; each goes on indented. A longer word, such as a path, stays whole."""
+    """Wrap lines to the output width with a hanging indent. Long words, such as paths, are not split."""
     wrapper = textwrap.TextWrapper(
         _width(), subsequent_indent=" " * indent, break_long_words=False, break_on_hyphens=False
     )
@@ -235,8 +235,8 @@ def _width() -> int:
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]], *, keys: int = 1) -> str:
     """Return a text table no wider than the terminal, or than `PLAIN_WIDTH` if the output goes elsewhere.
 
-    Columns of numbers are aligned to the right. Long cells are wrapped between words. Columns that do not fit even so
-    go on in another table below, which repeats the first `keys` columns. Nothing is cut off.
+    Columns of numbers are aligned to the right. Long cells are wrapped between words. Columns that still do not fit
+    continue in another table below, which repeats the first `keys` columns. Nothing is cut off.
     """
     width = _width()
     every = list(zip(columns, *rows, strict=True))
@@ -259,7 +259,7 @@ def _table_width(widths: Iterable[int]) -> int:
 
 
 def _column_widths(columns: Sequence[Sequence[str]], width: int) -> list[int]:
-    """Narrow the columns until they fit: first wrap their names, then their cells, and at last words."""
+    """Narrow the columns until they fit: first wrap headings, then cells, and finally split words."""
     from rich.cells import cell_len
 
     widths = [max(1, *map(cell_len, column)) for column in columns]
@@ -284,8 +284,8 @@ def _drawn(columns: Sequence[Sequence[str]], width: int) -> str:
         drawn.add_column(name, justify=justify, width=room, overflow="fold")
     for row in list(zip(*columns, strict=True))[1:]:
         drawn.add_row(*row)
-    # Cells may contain text from elsewhere, which must not be taken for rich's markup. The console has room to spare,
-    # so that rich narrows no column by itself.
+    # Cells may contain untrusted text, which must not be parsed as rich markup. The console is extra wide,
+    # so that rich does not shrink any column.
     console = Console(width=2 * width, markup=False, emoji=False, highlight=False)
     with console.capture() as text:
         console.print(drawn)
@@ -293,12 +293,12 @@ def _drawn(columns: Sequence[Sequence[str]], width: int) -> str:
 
 
 ShowProgress = Callable[[int, int, str], None]
-"""Takes the number of finished units, the number of all units, and a few words."""
+"""Progress callback that takes the units completed, the total units, and a short status message."""
 
 
 @contextmanager
 def progress_of(units: str) -> Iterator[ShowProgress]:
-    """Yield a function that shows progress on standard error: a bar in a terminal, otherwise a line now and then."""
+    """Yield a callback that shows progress on standard error: a bar in a terminal, or periodic lines otherwise."""
     if not sys.stderr.isatty():
         last = time.monotonic()
 
@@ -327,19 +327,19 @@ def progress_of(units: str) -> Iterator[ShowProgress]:
 
 
 def to_command(application: Any, words: Sequence[str]) -> bytes:
-    """Return the command that a user has typed."""
+    """Encode command-line arguments as an application command."""
     return _to_bytes(application, "command_from_text", words)
 
 
 def to_query(application: Any, words: Sequence[str]) -> bytes:
-    """Return the query that a user has typed."""
+    """Encode command-line arguments as an application query."""
     return _to_bytes(application, "query_from_text", words)
 
 
 def _to_bytes(application: Any, method: str, words: Sequence[str]) -> bytes:
-    """Encode words as the application does: a typed class by its methods, another one with one of its own.
+    """Encode arguments with a typed application's schema, or with the named method of any other application.
 
-    Without such a method, join the words with spaces.
+    If the application has no such method, join the arguments with spaces.
     """
     if isinstance(application, TypedMachine):
         procedure, data = call_from_words(application.interface.procedures, words)
@@ -354,30 +354,31 @@ def _to_bytes(application: Any, method: str, words: Sequence[str]) -> bytes:
     except BftkitError:
         raise
     except Exception as error:
-        raise Rejected(f"{type(application).__name__}.{method} has raised {error!r}") from error
+        raise Rejected(f"{type(application).__name__}.{method} raised {error!r}") from error
     if not isinstance(data, bytes):
         raise ConfigurationError(f"{type(application).__name__}.{method} must return bytes")
     return data
 
 
 def lines_of(file: Path) -> list[tuple[str, str]]:
-    """Return the lines of a text file that are not empty, each behind its place; ConfigurationError for other files."""
+    """Return (location, line) for each non-empty line. Raise ConfigurationError if the file is not UTF-8."""
     try:
         lines = file.read_text(encoding="utf-8").split("\n")
     except UnicodeDecodeError as error:
-        raise ConfigurationError(f"{file} is no text in UTF-8: {error.reason}") from error
+        raise ConfigurationError(f"{file} is not valid UTF-8: {error.reason}") from error
     return [(f"{file}, line {number}", line) for number, line in enumerate(lines, 1) if line.strip()]
 
 
 def encode_lines(application: Any, lines: Sequence[tuple[str, str]], numbers: int) -> list[bytes]:
-    """Return the commands in lines like those of `lines_of`, which are split as a shell would.
+    """Encode the output of `lines_of` as commands, splitting each line as a shell would.
 
-    If a line contains {n}, all are repeated with so many numbers in its place. ConfigurationError names a bad line.
+    If any line contains {n}, all lines are repeated `numbers` times with a counter substituted for it. Raises
+    ConfigurationError for an invalid line.
     """
     rounds = numbers if any("{n}" in line for _, line in lines) else 1
     if rounds > 1 and rounds * len(lines) > MOST_NUMBERED:
         raise ConfigurationError(
-            f"{len(lines):,} lines with {rounds:,} numbers are more than {MOST_NUMBERED:,} commands"
+            f"{len(lines):,} lines with {rounds:,} numbers expand to more than {MOST_NUMBERED:,} commands"
         )
     commands = []
     for number, (place, line) in product(range(rounds), lines):
@@ -393,17 +394,17 @@ def _as_text(value: Any) -> str:
 
 
 def as_plain(value: Any, layout: Layout | None = None) -> Any:
-    """Return a value of a typed class in lists and dictionaries, with all attributes of its objects."""
+    """Convert a typed value to lists and dictionaries, including all attributes."""
     return json_form(value, layout, in_hex=True)
 
 
 def value_as_text(value: Any) -> str:
-    """Return a value of a typed class for people: as JSON, with bytes in hexadecimal digits."""
+    """Format a typed value for display as JSON, with bytes in hexadecimal."""
     return json.dumps(as_plain(value), ensure_ascii=False)
 
 
 def to_text(application: Any, data: bytes, call: bytes = b"") -> str:
-    """Return a result for people; `call` is the encoded command or query."""
+    """Format a result for display. `call` is the encoded command or query."""
     if isinstance(application, TypedMachine):
         procedure = application.interface.procedure_in(call)
         if procedure is not None and procedure.result is NoneType:
@@ -416,7 +417,7 @@ def to_text(application: Any, data: bytes, call: bytes = b"") -> str:
 
 
 def refuse_options(names: Sequence[str], reason: str) -> None:
-    """Raise UsageError if the user has typed one of these options."""
+    """Raise UsageError if any of these options was given on the command line."""
     if name := _first_typed(names):
         raise click.UsageError(f"{name} {reason}")
 
@@ -433,21 +434,22 @@ def _first_typed(names: Sequence[str]) -> str | None:
 def web_options(*, default_port: int) -> Decorator:
     """Return a decorator that adds `--web` and `--port`, which the function passes to `web_port`."""
     web = click.option("--web", is_flag=True, help="Serve the live page, with controls, until Ctrl-C.")
-    text = "Of the page, on loopback; 0: any free one."
+    text = "Loopback port for the live page. 0 picks a free port."
     port = click.option("--port", default=default_port, show_default=True, type=click.IntRange(0, 65_535), help=text)
     return lambda function: web(port(function))
 
 
 def web_port(web: bool, port: int, *, excludes: Sequence[str]) -> int | None:
-    """Return the port of the live page, or None without `--web`; `excludes` names options that do not go with it.
+    """Return the port of the live page, or None without `--web`.
 
-    Raises UsageError for those, and ConfigurationError without the extra `web`.
+    Raises UsageError if `--web` is combined with an option in `excludes`, and ConfigurationError if the `web` extra is
+    missing.
     """
     if not web:
         refuse_options(("--port",), "needs --web")
         return None
     if name := _first_typed(excludes):
-        raise click.UsageError(f"--web runs until Ctrl-C, and does not go with {name}")
+        raise click.UsageError(f"--web runs until Ctrl-C and cannot be combined with {name}")
     if (missing := missing_extra("--web", "starlette", "uvicorn", "websockets")) is not None:
         raise ConfigurationError(missing)
     return port

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     show_default=True,
     type=click.Path(path_type=Path),
     callback=new_file,
-    help="The file for the proof.",
+    help="Output file for the proof.",
 )
 @cluster_or_observer
 @timeout_option
@@ -71,7 +71,7 @@ def _write_command_proof(
     write_proof(file, proof)
     place = judge_proof(proof, None).place
     document = {"file": str(file), "height": height, "place": place, "command_hex": data.hex()}
-    text = f"{file}: the command is at height {height}, place {place}\nnext: bftkit verify {file}"
+    text = f"{file}: the command is at height {height}, index {place}\nnext: bftkit verify {file}"
     emit(document | cluster.in_json(), text, as_json=as_json)
 
 
@@ -90,7 +90,7 @@ def _write_row_proof(
 
     application = cluster.application()
     if not isinstance(application, TypedMachine):
-        raise ConfigurationError("the application of this cluster is no typed class, so it has no tables")
+        raise ConfigurationError("the cluster's application is not a typed class, so it has no tables")
     field = application.interface.table(table)
     typed_key, groups = key_from_words(get_args(field.annotation)[0], key), cluster.each_group()
     named = "" if cluster.group is None else f" --group {cluster.group}"

@@ -15,14 +15,14 @@ if TYPE_CHECKING:
 
 @click.command(cls=WordsCommand)
 @click.argument("request", nargs=-1, required=True)
-@click.option("--stale-ok", is_flag=True, help="Accept a result that may be outdated, but is faster.")
+@click.option("--stale-ok", is_flag=True, help="Accept a possibly stale result in exchange for a faster reply.")
 @cluster_or_observer
 @timeout_option
 @json_option
 def query(request: tuple[str, ...], stale_ok: bool, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
-    """Send REQUEST, a query in the words of the application, such as: get colour.
+    """Send the query REQUEST to the application, for example: get colour.
 
-    Without --stale-ok and --observer, the result includes every command that was acknowledged to any client before. In
+    Unless you use --stale-ok or --observer, the result reflects every command previously acknowledged to any client. In
     a sharded cluster, a query without a key goes to all groups.
     """
     application = cluster.application()
@@ -45,7 +45,7 @@ def print_answers(
     stale_ok: bool = False,
     as_json: bool,
 ) -> None:
-    """Print the answers of all groups that are meant, or raise; `shown` returns the document and the text of one."""
+    """Query all selected groups and print the answers. `shown` formats one answer as JSON and as text."""
     from bftkit.app.typed.routing import in_all
 
     async def read() -> list["QueryResult"]:

@@ -1,4 +1,4 @@
-"""Options, steps and output that all verbs share which begin another epoch of a cluster."""
+"""Options, steps and output shared by all commands that reconfigure a cluster."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext
@@ -33,7 +33,7 @@ Printed = tuple[dict[str, Any], str]
 
 @dataclass(frozen=True)
 class ChangeOptions:
-    """The values of the options that all these verbs have."""
+    """Values of the options that all reconfiguration commands share."""
 
     cluster: ClusterLocation
     conditions: "ChangeConditions"
@@ -44,21 +44,21 @@ class ChangeOptions:
 
 
 class EpochChange:
-    """What a verb changes: it can be tried, written to a file for other operators to sign, or carried out.
+    """A reconfiguration that can be dry-run, written to a file for signing, or applied.
 
-    This class handles a change of the configuration alone. Subclasses also write the files that belong to theirs.
+    This class changes only the epoch configuration. Subclasses also write related files.
     """
 
     where: Path
-    """The cluster's folder, or a client's; set before any method is called."""
+    """The cluster's directory, or a client's; set before any method is called."""
     conditions: Mapping[str, Any] = {}
-    """Fields of `ChangeConditions` beside those that all verbs have options for."""
+    """Additional `ChangeConditions` fields, beyond those set by the shared options."""
     member = ""
-    """If set, the change is only for those groups of a sharded cluster that have this member."""
+    """If set, only the groups that contain this member are reconfigured."""
     persists = False
-    """Whether the other groups make the change although one has failed."""
+    """Whether to continue with the remaining groups after one fails."""
     second_step: "NextConfig | None" = None
-    """Set by `plan` if the verb requests a further epoch after the planned one."""
+    """A second reconfiguration that follows the first, if any. Set by `plan`."""
 
     def __init__(self, what: str, next_config: "NextConfig", **conditions: Any) -> None:
         """`what` is the name of the change in the output."""
@@ -74,11 +74,11 @@ class EpochChange:
         return ClusterFolder(self.where)
 
     def run(self, options: ChangeOptions) -> int:
-        """Do what the options say, in each group that is meant; print the outcome, and return the exit code."""
+        """Run the reconfiguration in each selected group, print the outcome, and return the exit code."""
         changes, turns = not options.dry_run and options.out is None, dict[str, Any]()
         if means_all_groups(options.cluster):
             if isinstance(options.conditions.at, int) and options.conditions.at:
-                raise click.UsageError("each group has its own heights: name one with --group, or say +N or a time")
+                raise click.UsageError("each group has its own heights: select one with --group, or use +N or a time")
             turns = {"next_config": self.next_config, "member": self.member, "persists": self.persists}
             turns["timeout"] = options.timeout if changes else 0
         with explain_interruption(CHANGE_MAY_COME) if changes else nullcontext():
@@ -93,13 +93,13 @@ class EpochChange:
         if options.out is not None:
             file = file_of_group(options.out, options.cluster, operator)
             if file != options.out and file.exists():
-                raise ConfigurationError(f"{file} exists: name another file")
+                raise ConfigurationError(f"{file} already exists: choose another name")
             return saved_draft(file, await self.draft(operator, options.conditions))
         report = await self.make(operator, options.conditions, options.timeout)
         return await with_tolerance(operator, self.where, report, self.words(report))
 
     async def plan(self, operator: "Operator", conditions: "ChangeConditions") -> "Change":
-        """Return the change for a dry run; raises Rejected with the reason if the cluster cannot have it."""
+        """Return the change for a dry run. Raise Rejected if it is invalid for this cluster."""
         return await operator.plan(self.next_config, conditions)
 
     async def draft(self, operator: "Operator", conditions: "ChangeConditions") -> "RequestFile":
@@ -111,7 +111,7 @@ class EpochChange:
         return await reported(operator, await operator.change(self.next_config, conditions, timeout=timeout))
 
     def words(self, report: dict[str, Any]) -> str:
-        """Return that document as text."""
+        """Format the report from `make` as text."""
         return live_text(self.what, report)
 
 
@@ -120,33 +120,36 @@ change_timeout_option: Decorator = click.option(
     default=30.0,
     show_default=True,
     type=SECONDS,
-    help="Seconds until a change is taken back that is not live.",
+    help="Cancel the reconfiguration if it is not live after this many seconds.",
 )
 
 _OPTIONS = (
-    click.option("--dry-run", is_flag=True, help="Ask every replica whether it could, and change nothing."),
-    click.option("--allow-missing", is_flag=True, help="Without as many replicas as may be faulty."),
+    click.option("--dry-run", is_flag=True, help="Check that every replica is ready, without changing anything."),
+    click.option("--allow-missing", is_flag=True, help="Proceed even if up to f replicas are not ready."),
     change_timeout_option,
     click.option(
-        "--lasts", type=click.IntRange(1, 10**12), help="Heights until the request lapses.", show_default="100000"
+        "--lasts",
+        type=click.IntRange(1, 10**12),
+        help="Number of blocks until the request expires.",
+        show_default="100000",
     ),
     click.option(
         "--out",
         type=click.Path(path_type=Path, dir_okay=False),
         callback=new_file,
-        help="Change nothing: write the request for other operators to sign.",
+        help="Write the request to this file for other operators to sign, instead of submitting it.",
     ),
     cluster_option,
     json_option,
 )
-"""The options of every such verb."""
+"""Options shared by all reconfiguration commands."""
 
 
 def changes_the_cluster(function: Callable[..., EpochChange]) -> Callable[..., int]:
-    """Make a verb of a function that returns an `EpochChange`.
+    """Turn a function that returns an `EpochChange` into a command.
 
-    The verb has `--dry-run`, `--allow-missing`, `--timeout`, `--lasts`, `--out`, `--cluster` and `--json` besides the
-    options of the function.
+    The command has `--dry-run`, `--allow-missing`, `--timeout`, `--lasts`, `--out`, `--cluster` and `--json` besides
+    the options of the function.
     """
 
     @wraps(function)
@@ -164,7 +167,7 @@ def changes_the_cluster(function: Callable[..., EpochChange]) -> Callable[..., i
         from bftkit.client.reconfigure import EXPIRES_AFTER, ChangeConditions
 
         if dry_run and out is not None:
-            raise click.UsageError("--dry-run writes no request: leave out --out")
+            raise click.UsageError("--dry-run cannot be combined with --out")
         change = function(**others)
         change.where = cluster.folder
         chosen: dict[str, Any] = {"allow_missing": allow_missing, "lasts": lasts or EXPIRES_AFTER, **change.conditions}
@@ -174,12 +177,12 @@ def changes_the_cluster(function: Callable[..., EpochChange]) -> Callable[..., i
 
 
 def means_all_groups(cluster: ClusterLocation) -> bool:
-    """Return whether the cluster is sharded, and `--group` names none of its groups."""
+    """Return whether the cluster is sharded and `--group` was not given."""
     return cluster.each_group() != [cluster]
 
 
 def file_of_group(file: Path, cluster: ClusterLocation, operator: "Operator") -> Path:
-    """Return the file that a verb writes for an operator's group: NAME.group-N.json if it writes one for each."""
+    """Return the output path for an operator's group. With several groups, this is NAME.group-N.json."""
     return file.with_stem(f"{file.stem}.group-{operator.first.config.group}") if means_all_groups(cluster) else file
 
 
@@ -191,7 +194,7 @@ def in_turn(
     open_timeout: float = 10.0,
     **turns: Any,
 ) -> dict[str, Any]:
-    """Do the work in each group that is meant; print the outcome, and return it. `turns` are for `GroupTurns.each`."""
+    """Run `work` in each selected group, then print and return the outcome. `turns` go to `GroupTurns.each`."""
 
     async def alone() -> Printed:
         async with cluster.operator(open_timeout) as operator:
@@ -227,7 +230,7 @@ async def reported(operator: "Operator", record: "EpochRecord") -> dict[str, Any
 
 
 async def with_tolerance(operator: "Operator", where: Path, report: dict[str, Any], text: str) -> Printed:
-    """Add to the outcome of a change which faults the group tolerates now. Write the trust anchor if one is needed."""
+    """Add the group's new fault tolerance to a report, and write the trust anchor if one is needed."""
     import msgspec
 
     from bftkit.admin.cluster_folder import write_trust_anchor
@@ -243,21 +246,21 @@ async def with_tolerance(operator: "Operator", where: Path, report: dict[str, An
             path = report["trust_anchor"] = str(write_trust_anchor(where, operator))
             is_current = tolerance.anchor_epoch <= len(operator.links)
             first = "" if is_current else "then update it with `bftkit cluster status`, and "
-            lines.append(f"the trust anchor is {path}: {first}distribute it; each party reads it at its start")
+            lines.append(f"the trust anchor is {path}: {first}distribute it; each party reads it at startup")
         except ConfigurationError as error:
-            lines.append(f"the trust anchor is not written: {error}; use `bftkit engine history --export FILE`")
-    is_news = "from" in report or tolerance.remaining_ms or tolerance.anchor_epoch  # a hot swap always says it
+            lines.append(f"the trust anchor was not written: {error}; use `bftkit engine history --export FILE`")
+    is_news = "from" in report or tolerance.remaining_ms or tolerance.anchor_epoch  # always shown for a hot swap
     return report, "\n".join([text, *map(printable, lines)]) if is_news else text
 
 
 def tell_problems(folder: "ClusterFolder") -> None:
-    """Print on standard error what could not be written to the cluster's folder after a change."""
+    """Print to standard error any failures to update the cluster directory after a reconfiguration."""
     for problem in folder.problems:
         print_progress(problem)
 
 
 async def try_change(operator: "Operator", change: "Change", second_step: "NextConfig | None") -> dict[str, Any]:
-    """Let every replica try a change without making it; return the results as a JSON document."""
+    """Dry-run a change on every replica, and return the results as a JSON document."""
     import msgspec
 
     from bftkit.protocol.reconfig.change import retained_members
@@ -298,7 +301,7 @@ def _readiness(answer: dict[str, Any]) -> str:
 
 
 def live_text(what: str, report: dict[str, Any]) -> str:
-    """Return a line that says that an epoch has begun, or when it will."""
+    """Describe when an epoch began or will begin."""
     if not report["live"]:
         when = f"at {report['from_time']}" if report["from_time"] else f"after height {report['sealed_at']}"
         return f"{what}: ordered; epoch {report['epoch']} begins {when}"
@@ -307,7 +310,7 @@ def live_text(what: str, report: dict[str, Any]) -> str:
 
 
 def swap_text(report: dict[str, Any]) -> str:
-    """Return the outcome of a change of engine as a line."""
+    """Format the outcome of a hot swap as one line."""
     return live_text(f"{report['from']} -> {report['engine']}", report)
 
 

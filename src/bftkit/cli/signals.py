@@ -9,7 +9,7 @@ from bftkit.errors import BftkitError
 from bftkit.host.platform import STOP_SIGNALS
 
 CHANGE_MAY_COME = "the cluster may still make the requested change; `bftkit engine cancel` cancels it"
-"""The outcome of an interrupted verb that changes the cluster."""
+"""Message shown when a reconfiguration command is interrupted."""
 
 
 class Interrupted(BftkitError):
@@ -27,7 +27,7 @@ def explain_interruption(outcome: str) -> Iterator[None]:
 
 @contextmanager
 def ends_on_signals() -> Iterator[None]:
-    """Raise `KeyboardInterrupt` on the first signal to stop, and ignore later ones, so that cleaning up completes."""
+    """Raise `KeyboardInterrupt` on the first termination signal. Ignore later signals so that cleanup finishes."""
     before = {number: signal.signal(number, _interrupt) for number in _handled_signals()}
     try:
         yield
@@ -43,17 +43,17 @@ def _handled_signals() -> list[signal.Signals]:
 
 @contextmanager
 def until_signal() -> Iterator[None]:
-    """Like `ends_on_signals`, for a verb without an end of its own: the signal ends the block without an error."""
+    """Like `ends_on_signals`, but treat the signal as a normal exit. For commands that run indefinitely."""
     with ends_on_signals(), suppress(KeyboardInterrupt):
         yield
 
 
 def run_until_signal(function: Callable[[], Awaitable[None]]) -> None:
-    """Run an async function inside `ends_on_signals`; a signal cancels it, and raises `KeyboardInterrupt` afterwards.
+    """Run an async function inside `ends_on_signals`. A signal cancels it and then raises `KeyboardInterrupt`.
 
-    Raised within one of several tasks, that exception would keep the others from cleaning up.
+    Raising the exception inside one task would prevent the other tasks from cleaning up.
     """
-    import anyio  # only here: `bftkit --help` loads no event loop
+    import anyio  # imported here so that `bftkit --help` does not load an event loop
 
     received: list[int] = []
 

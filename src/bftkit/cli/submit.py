@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 @timeout_option
 @json_option
 def submit(command: tuple[str, ...], cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
-    """Execute COMMAND, in the words of the application, such as: put colour blue."""
+    """Submit COMMAND to the application, for example: put colour blue."""
     application = cluster.application()
     encoded = to_command(application, command)
     cluster = cluster.for_call(application, encoded)
@@ -45,7 +45,7 @@ def submit(command: tuple[str, ...], cluster: ClusterLocation, timeout: float, a
 
 
 async def submit_once(cluster: ClusterLocation, command: bytes, timeout: float) -> "Receipt":
-    """Submit a command with a client of its own; raises as `Client.submit`."""
+    """Submit a command through a temporary client. Raises the same exceptions as `Client.submit`."""
     async with cluster.group_client(open_timeout_s=timeout) as client:
         await cluster.require_schema(client, command, timeout)
         try:

@@ -20,7 +20,7 @@ def testnet() -> None:
     "--base-port",
     default=None,
     type=click.IntRange(0, 65535),
-    help="First port; 0: any free ports. Without it: 27100, unless those ports are in use.",
+    help="First port, or 0 for any free ports. Defaults to 27100 unless those ports are in use.",
 )
 @click.option("--id", "cluster_id", default="testnet", show_default=True, help="Name of the cluster.")
 @new_cluster_options

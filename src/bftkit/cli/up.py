@@ -1,4 +1,4 @@
-"""`bftkit up` and `bftkit down`: start and stop all nodes of a folder on this machine."""
+"""`bftkit up` and `bftkit down`: start and stop all nodes of a directory on this machine."""
 
 import sys
 from collections.abc import Awaitable, Callable, Collection
@@ -19,21 +19,21 @@ if TYPE_CHECKING:
     from bftkit.protocol.reconfig.proposal import EngineProposal
 
 WATCH_S = 0.2
-"""Pause between two checks of the nodes and the genesis file."""
+"""Polling interval for the nodes and the genesis file."""
 
 directory_argument: Decorator = click.argument("directory", type=click.Path(path_type=Path, exists=True), default="net")
 
 
 @click.command()
 @directory_argument
-@click.option("--kill", is_flag=True, help="End them with SIGKILL, to try out a crash.")
+@click.option("--kill", is_flag=True, help="Use SIGKILL, to simulate a crash.")
 @json_option
 def down(directory: Path, kill: bool, as_json: bool) -> None:
     """Stop the nodes in DIRECTORY that `up` started on this machine."""
     from bftkit.admin.processes.cluster import stop_recorded
 
     stopped = stop_recorded(directory.absolute(), kill=kill)
-    none = "no node was running that `up` has started; one of `node run` stops on SIGTERM or Ctrl-C"
+    none = "no node started by `up` was running; stop a `node run` process with SIGTERM or Ctrl-C"
     verb = "killed" if kill else "stopped"
     emit({"stopped": stopped}, f"{verb} {', '.join(stopped)}" if stopped else none, as_json=as_json)
 
@@ -46,16 +46,16 @@ def down(directory: Path, kill: bool, as_json: bool) -> None:
 @web_options(default_port=8080)
 @json_option
 def up(directory: Path, detach: bool, web: bool, port: int, as_json: bool) -> int:
-    """Start the nodes in DIRECTORY, each as a process, and stop them on Ctrl-C.
+    """Start each node in DIRECTORY as a process, and stop them all on Ctrl-C.
 
-    DIRECTORY is the folder of a cluster or of one node. Nodes that an earlier `up` has started are left alone, and
-    the folders of members that have left are retired. On a machine without the cluster's client folder, use `node run`.
+    DIRECTORY is a cluster or node directory. Nodes started by an earlier `up` are left running, and the directories of
+    removed members are retired. On a machine without the cluster's client directory, use `node run`.
     """
     from bftkit.admin.processes.cluster import NodeProcess, node_folders, read_record
     from bftkit.errors import ConfigurationError
 
     page_port = web_port(web, port, excludes=("--detach", "--json"))
-    directory = directory.absolute()  # a node is named after its folder, even if that was given as "."
+    directory = directory.absolute()  # a node is named after its directory, even if that was given as "."
     folders = node_folders(directory)
     _require_client(directory, folders)
     nodes = [NodeProcess(folder, detached=detach) for folder in folders if read_record(folder) is None]
@@ -66,14 +66,14 @@ def up(directory: Path, detach: bool, web: bool, port: int, as_json: bool) -> in
 
 
 def _cluster_around(directory: Path) -> Path:
-    """Return the folder of the cluster, given that or the folder of a node."""
+    """Return the cluster directory, given either a cluster or a node directory."""
     from bftkit.host.config.loader import NODE_FILE
 
     return directory.parent if (directory / NODE_FILE).is_file() else directory
 
 
 def _require_client(directory: Path, folders: list[Path]) -> None:
-    """Raise ConfigurationError unless there are a client's files, with which `up` asks whether nodes have joined."""
+    """Raise ConfigurationError if there are no client files. `up` needs them to check that nodes have joined."""
     from bftkit.admin.each_group import groups_in
     from bftkit.client.config import client_parts, find_client_file
     from bftkit.errors import ConfigurationError
@@ -83,9 +83,9 @@ def _require_client(directory: Path, folders: list[Path]) -> None:
         find_client_file(cluster)
     except ConfigurationError:
         raise ConfigurationError(
-            f"`up` asks the nodes whether they have joined, and there is no client.toml in {cluster}. Start a node "
-            f"that stands alone with `bftkit node run {folders[0]}`, by hand or as a service; its log names each "
-            "member that connects or refuses"
+            f"`up` needs a client to check that the nodes have joined, but there is no client.toml in {cluster}. "
+            f"Start a standalone node with `bftkit node run {folders[0]}`; it logs each member that connects or "
+            "refuses"
         ) from None
     client_parts(cluster, group=0 if groups_in(cluster) else None)
 
@@ -122,7 +122,7 @@ def _run(directory: Path, nodes: "list[NodeProcess]", page_port: int | None, *, 
 async def _watch(
     directory: Path, nodes: "list[NodeProcess]", genesis_file: "RequestedEngines", killed: Collection[str] = ()
 ) -> None:
-    """Follow the genesis file until a node fails or all have ended; those `killed` from the page do not count."""
+    """Watch the genesis file until a node fails or all exit. Ignore nodes `killed` from the live page."""
     from bftkit.admin.each_group import groups_in
 
     groups = groups_in(_cluster_around(directory))
@@ -147,9 +147,9 @@ async def _serve(
 
 
 def _ended(nodes: "list[NodeProcess]", killed: Collection[str]) -> "list[NodeProcess]":
-    """Remove and report nodes that have ended; return those that failed, or the last one of all.
+    """Remove and report nodes that exited. Return those that failed, or all of them if no node remains.
 
-    A member that was removed from the cluster ends without an error, and the others continue.
+    A member that was removed from the cluster exits cleanly, and the others keep running.
     """
     from bftkit.node.health.exit_codes import REMOVED
 
@@ -181,7 +181,7 @@ async def _swap(directory: Path, groups: range, requested: "EngineProposal") -> 
 def _report_start(directory: Path, nodes: "list[NodeProcess]", *, as_json: bool) -> bool:
     """Wait for the nodes, and print which have joined; return whether all have.
 
-    Nodes that turn out to be no members any more are stopped, and removed from the list.
+    Nodes that are no longer members are stopped and removed from the list.
     """
     from bftkit.admin.processes.cluster import stop_nodes
     from bftkit.admin.processes.joining import wait_until_joined
@@ -202,10 +202,10 @@ def _report_start(directory: Path, nodes: "list[NodeProcess]", *, as_json: bool)
     reasons = (f"{name}: {reason}" for name, reason in outcome.not_joined.items())
     ready = f"{joined - len(outcome.learners)} of {len(nodes)} nodes are ready"
     lines = [ready if all_joined else "; ".join([f"{joined} of {len(nodes)} joined", *reasons])]
-    lines += [f"{name} is a learner: it follows the group, and answers no client" for name in outcome.learners]
+    lines += [f"{name} is a learner: it follows the group but does not serve clients" for name in outcome.learners]
     lines += [f"{name} is retired: it has left the cluster" for name in retired]
     emit(document, "\n".join(lines), as_json=as_json)
-    # A program that reads this through a pipe needs it now, and not when `up` ends.
+    # Flush, so that a program reading from a pipe does not have to wait until `up` exits.
     sys.stdout.flush()
     for problem in outcome.problems:
         print_progress(problem)

@@ -70,9 +70,9 @@ def _verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
     "--application",
     default="",
     metavar="MODULE:CLASS",
-    help="The typed class of the cluster. Without it, a row is shown without the attributes that have their default.",
+    help="The cluster's typed class. Without it, row attributes that have their default value are omitted.",
 )
-@click.option("--group", type=Integer(0), show_default="that of its key", help="The group that a row must come from.")
+@click.option("--group", type=Integer(0), show_default="the key's group", help="The group that a row must come from.")
 @json_option
 def verify(path: Path, anchor: Path | None, application: str, group: int | None, as_json: bool) -> int:
     """Verify a proof or an epoch chain offline.
@@ -89,7 +89,7 @@ def verify(path: Path, anchor: Path | None, application: str, group: int | None,
 
     is_row = has_kind(path, ROW_PROOF_FORMAT)
     if not is_row:
-        refuse_options(("--group", "--application"), "is for the proof of a row")
+        refuse_options(("--group", "--application"), "applies only to row proofs")
     if path.is_dir() or path.name == CHAIN_FILE or has_kind(path, CHAIN_FORMAT):
         if anchor is not None and (anchor.is_dir() or has_kind(anchor, CHAIN_FORMAT)):
             raise click.UsageError(f"the anchor of a chain must be a genesis.toml, not {anchor}")
@@ -103,7 +103,7 @@ def verify(path: Path, anchor: Path | None, application: str, group: int | None,
         text = f"not proved: {verdict.problem}"
     else:
         command = bytes.fromhex(verdict.command_hex).decode("utf-8", "backslashreplace")
-        text = f"{command!r} is at height {verdict.height}, place {verdict.place}, signed by {verdict.client}"
+        text = f"{command!r} is at height {verdict.height}, index {verdict.place}, signed by {verdict.client}"
         text += f", in group {verdict.group}" if isinstance(verdict.group, int) else ""
     emit(msgspec.to_builtins(verdict), "\n".join([text, *_limits(verdict)]), as_json=as_json)
     return FINE if verdict.ok else CHECK_FAILED
@@ -121,7 +121,7 @@ def _verify_row(file: Path, anchor: Path | None, application: str, group: int | 
     if application:
         machine = load_application(application)
         if not isinstance(machine, TypedMachine):
-            raise ConfigurationError(f"{application} is no typed class, so it has no tables")
+            raise ConfigurationError(f"{application} is not a typed class, so it has no tables")
         table = machine.interface.table(decode_key(evidence.row)[0])
     verdict = judge_row_proof(evidence, anchor, table, group)
     if verdict.problem is not None:
@@ -134,7 +134,7 @@ def _verify_row(file: Path, anchor: Path | None, application: str, group: int | 
 
 
 def _limits(verdict: "ChainVerdict | ProofVerdict | RowVerdict") -> list[str]:
-    """Return what the verdict does not prove by itself."""
+    """Return caveats about what the verdict does not prove."""
     lines = []
     if verdict.weakest_link == "crash":
         lines.append(
@@ -142,7 +142,7 @@ def _limits(verdict: "ChainVerdict | ProofVerdict | RowVerdict") -> list[str]:
             "up to their end"
         )
     if not verdict.anchored:
-        lines.append(f"check yourself that the cluster's first genesis has the digest {verdict.genesis}")
+        lines.append(f"confirm independently that the cluster's first genesis has the digest {verdict.genesis}")
     if verdict.ok and getattr(verdict, "anchor_epoch", None) == 0:
         lines.append("the anchor is the genesis, so the keys of former members are trusted: prefer a recent chain.json")
     return lines

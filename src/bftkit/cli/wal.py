@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from bftkit.admin.wal_inspect import LogReport
 
 SHOWN = 10
-"""The most damaged records in the text; `--json` contains all."""
+"""Maximum number of damaged records in text output. `--json` contains all of them."""
 
 
 @click.group(cls=VerbGroup)
@@ -26,16 +26,18 @@ def wal() -> None:
 @group_option
 @json_option
 def inspect(folder: Path, group: int | None, as_json: bool) -> int:
-    """Report the contents and any damage of the log in FOLDER, which is that of a node, of its data, or of the log.
+    """Report the contents of a write-ahead log, and any damage. FOLDER is a node, data or log directory.
 
-    This changes nothing. The node may be running; its latest records may be missing then. The exit code is 1 if a
-    record is damaged that was durable. A machine of a sharded cluster has a log for each of its groups.
+    Nothing is modified. If the node is running, its latest records may be missing. The exit code is 1 if a durable
+    record is damaged. In a sharded cluster, a machine has one log per group.
     """
     from bftkit.admin.each_group import stored_groups
 
     groups = stored_groups(folder)
     if group is not None and group not in groups:
-        raise ConfigurationError(f"there is no log of group {group} in {folder}: name the folder of one of its members")
+        raise ConfigurationError(
+            f"found no log for group {group} in {folder}: specify the directory of one of its members"
+        )
     if group is not None or not groups:
         document, text = _inspected(folder if group is None else groups[group])
     else:

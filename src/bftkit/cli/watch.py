@@ -17,8 +17,8 @@ from bftkit.client.internals import ClientInternals
 @click.command(cls=WordsCommand)
 @click.argument("words", metavar="METHOD [ARGUMENT]...", nargs=-1, required=True)
 @cluster_or_observer
-@click.option("--seconds", type=Number(0, min_open=True), help="Stop after so many seconds.")
-@click.option("--events", type=Integer(1), help="Stop after so many events.")
+@click.option("--seconds", type=Number(0, min_open=True), help="Stop after this many seconds.")
+@click.option("--events", type=Integer(1), help="Stop after this many answers.")
 @json_option
 def watch(
     *, words: tuple[str, ...], cluster: ClusterLocation, seconds: float | None, events: int | None, as_json: bool
@@ -28,7 +28,7 @@ def watch(
     Runs until Ctrl-C, unless you pass --seconds or --events.
     """
     if as_json and seconds is None and events is None:
-        raise click.UsageError("--json prints one document at the end: set the end with --seconds or --events")
+        raise click.UsageError("--json prints one document at the end, so it needs --seconds or --events")
     application = cluster.application()
     request, answers, count = to_query(application, words), list[dict[str, str]](), 0
     cluster = cluster.for_call(application, request)

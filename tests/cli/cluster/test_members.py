@@ -67,7 +67,7 @@ async def test_adding_a_learner_again_returns_at_once_and_says_to_start_it(tmp_p
         with anyio.fail_after(60):
             assert await anyio.to_thread.run_sync(run, add) == FINE
         first, following, _ = capsys.readouterr().out.splitlines()
-        assert first == "n4 is a learner already, and a change is under way"
+        assert first == "n4 is already a learner, and a reconfiguration is in progress"
         assert following == f"next: bftkit node run {net.folder / 'n4'}"
 
 

@@ -119,7 +119,7 @@ def test_a_set_that_does_not_fit_is_refused_and_changes_nothing(net):
     for other in ("three", "one"):
         assert "--groups 2" in refusal(f"snapshot restore new {other}")
     assert "only one group" in refusal("snapshot restore new/group-0.backup one")
-    assert "not replaced" in refusal("snapshot save new")
+    assert "already contains" in refusal("snapshot save new")
     assert "another cluster" in refusal("snapshot save new --cluster clone --group 0")
     assert "no backup" in refusal("snapshot save net")
     shutil.copyfile("new/group-0.backup", "new/group-1.backup")
@@ -133,7 +133,7 @@ def test_a_set_that_does_not_fit_is_refused_and_changes_nothing(net):
 
 def test_a_damaged_log_is_found_in_its_group(net):
     assert [each["group"] for each in document("wal inspect net/n1")["groups"]] == [1]
-    assert "no log of group 0" in refusal("wal inspect net/n1 --group 0")
+    assert "no log for group 0" in refusal("wal inspect net/n1 --group 0")
     (segment,) = net.glob("n1/data/group-1/log/*.log")
     segment.write_bytes(segment.read_bytes().replace(b"last", b"lost"))
     assert not document("wal inspect net/n1/data", CHECK_FAILED)["ok"]

@@ -68,8 +68,8 @@ def test_a_broken_property_is_reported(capsys):
         (["unknown"], "is not installed"),
         (["solo", "--property", "perfect"], "there is no promise"),
         (["solo", "--members", "3"], "supports 1 members"),
-        (["solo", "--seeds", "some"], "whole numbers"),
-        (["solo", "--seeds", "3:3"], "no number between"),
+        (["solo", "--seeds", "some"], "comma-separated integers"),
+        (["solo", "--seeds", "3:3"], "is empty"),
         (["solo", "--bound-ms", "0"], "bound-ms"),
     ],
 )

@@ -55,7 +55,7 @@ def test_without_an_operators_key_nothing_is_signed(folder, capsys):
     assert run(["engine", "sign", "change.json", "--key", "eve.key", "--yes"]) == CHECK_FAILED
     assert "no operator's key" in capsys.readouterr().err
     assert run(["engine", "sign", "change.json", "--cluster", "net", "--yes"]) == USAGE
-    assert "name one with --key" in capsys.readouterr().err
+    assert "specify one with --key" in capsys.readouterr().err
 
 
 def test_an_incomplete_request_is_not_submitted(folder, capsys):

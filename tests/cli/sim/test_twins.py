@@ -108,14 +108,17 @@ def test_a_violation_in_a_file_is_reported(capsys, tmp_path):
     [
         (["--views", "7"], "select some of them with --range"),
         (["--views", "1", "--range", "0:21"], "there are only 20 scenarios"),
-        (["--range", "5"], "give A:B"),
-        (["--range", "7:7"], "give A:B"),
+        (["--range", "5"], "expected integers A:B"),
+        (["--range", "7:7"], "expected integers A:B"),
         (["--members", "3"], "needs at least 4 members"),
         (["--members", "12"], "honest members"),
         (["--engine", "solo"], "decides alone"),
         (["--twins", "5"], "are not a valid group"),
         (["--twins", "2", "--change"], "at most 1 twins of 4 members"),
-        (["--change", "--trace", "--scenario", str(SCENARIOS / "zyzzyva.txt")], "--trace does not work with --change"),
+        (
+            ["--change", "--trace", "--scenario", str(SCENARIOS / "zyzzyva.txt")],
+            "--trace cannot be combined with --change",
+        ),
     ],
 )
 def test_impossible_scenarios_are_wrong_usage(arguments, says):

@@ -122,7 +122,7 @@ async def test_a_reader_is_told_the_oldest_block_although_a_member_is_silent():
     async with anyio.create_task_group() as tasks:
         group = Group(FOUR, Random(0), tasks)
         group.lie, group.heights, group.gaps = "silence", [BLOCKS] * 4, [range(1, 41)] * 4
-        with pytest.raises(HistoryTrimmed, match="height 8 is no longer kept, and the oldest one after it is 41"):
+        with pytest.raises(HistoryTrimmed, match="height 8 is no longer kept, and the next available height is 41"):
             await anext(group.blocks(after=7))
         assert (await group.block_at(41)).emitted(bytes) == [b"true 41"]
         tasks.cancel_scope.cancel()

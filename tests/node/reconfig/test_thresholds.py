@@ -71,7 +71,7 @@ async def test_a_request_file_is_not_overwritten(tmp_path, capsys):
     """Where a file or its folder stands in the way, nothing is asked for, and no key is made."""
     async with loopback_net(tmp_path, operators=2) as net:
         (file := tmp_path / "request.json").write_text("signed by others")
-        for place, reason in ((file, "already exists"), (tmp_path / "none" / "request.json", "there is no folder")):
+        for place, reason in ((file, "already exists"), (tmp_path / "none" / "request.json", "does not exist")):
             assert await command(net, "keys", "rotate", "n1", "--out", place) != FINE
             assert reason in " ".join(capsys.readouterr().err.replace("│", " ").split())
         assert file.read_text() == "signed by others"

@@ -16,22 +16,22 @@ if TYPE_CHECKING:
     from bftkit.client.following.subscriptions import Block
 
 HASH_DIGITS = 12
-"""How many digits of a hash a line shows."""
+"""Number of hash digits to display."""
 
 
 @click.command()
-@click.option("--after", type=Integer(0), show_default="from the oldest block", help="Begin after this height.")
-@click.option("--follow", is_flag=True, help="Wait for further blocks, until Ctrl-C.")
+@click.option("--after", type=Integer(0), show_default="from the oldest block", help="Start after this height.")
+@click.option("--follow", is_flag=True, help="Keep printing new blocks until Ctrl-C.")
 @cluster_or_observer
 @timeout_option
 @json_option
 def blocks(*, after: int | None, follow: bool, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
     """Print the verified blocks, up to the newest one. The client must be a reader.
 
-    Each group of a sharded cluster has its own blocks: name one with --group.
+    Each group of a sharded cluster has its own blocks: select one with --group.
     """
     if as_json and follow:
-        raise click.UsageError("--json prints one document at the end, and --follow has no end")
+        raise click.UsageError("--json cannot be combined with --follow, which never finishes")
     documents: list[dict[str, Any]] = []
 
     async def read() -> None:
@@ -61,7 +61,7 @@ async def _read(
             with anyio.fail_after(None if last is None else timeout):
                 block = await anext(stream)
         except TimeoutError:
-            raise NotReady(f"too few members have sent the block at height {height + 1} in time") from None
+            raise NotReady(f"timed out waiting for enough members to send the block at height {height + 1}") from None
         except HistoryTrimmed as error:
             if after is not None:
                 raise

@@ -1,4 +1,4 @@
-"""`bftkit clients`: the clients of a cluster, each with a key and a certificate of its own."""
+"""`bftkit clients`: manage client keys and certificates."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -29,10 +29,10 @@ def clients() -> None:
 @click.argument("name")
 @cluster_option
 @authority_option
-@click.option("--out", type=click.Path(path_type=Path), help="The new folder, in place of clients/NAME.")
-@click.option("--days", type=click.IntRange(1, 3650), show_default="825", help="How long the certificate is valid.")
-@click.option("--reader", is_flag=True, help="Let it read blocks and proofs, which show the data of all clients.")
-@click.option("--key", type=click.Path(path_type=Path), help="Copy the key in this file of `new-key`, and make none.")
+@click.option("--out", type=click.Path(path_type=Path), help="Output directory (default: clients/NAME).")
+@click.option("--days", type=click.IntRange(1, 3650), show_default="825", help="Validity period in days.")
+@click.option("--reader", is_flag=True, help="Allow reading blocks and proofs, which expose all clients' data.")
+@click.option("--key", type=click.Path(path_type=Path), help="Use this key from `new-key` instead of generating one.")
 @json_option
 def add(
     *,
@@ -45,15 +45,15 @@ def add(
     key: Path | None,
     as_json: bool,
 ) -> int:
-    """Write the folder of the client NAME, with a key and a certificate of its own.
+    """Create a directory with a key and certificate for the client NAME.
 
-    `Client.open` and --cluster take that folder. The cluster need not run.
+    Pass the directory to `Client.open` or --cluster. The cluster does not need to be running.
     """
     from bftkit.admin.clients import add_client
     from bftkit.host.network.credentials import CERTIFICATE_DAYS, read_signing_key
 
     if cluster.group is not None:
-        raise click.UsageError("a certificate is valid in all groups: leave out --group")
+        raise click.UsageError("a certificate is valid in all groups: omit --group")
     added = add_client(
         cluster.folder,
         name,
@@ -72,9 +72,9 @@ def add(
 @click.argument("file", type=click.Path(path_type=Path))
 @json_option
 def new_key(file: Path, as_json: bool) -> int:
-    """Write a key for `clients add --key` to the new FILE, and print its public half: the client's `caller()`.
+    """Generate a key in FILE for `clients add --key`, and print the public key.
 
-    It needs no cluster, so an argument of the genesis can name the client.
+    The public key is the client's `caller()`. No cluster is needed, so you can use the key in a genesis argument.
     """
     from bftkit.host.network.credentials import write_signing_key
     from bftkit.protocol.wire.auth import SigningKey
@@ -99,7 +99,7 @@ def list_all(*, cluster: ClusterLocation, authority: Path | None, as_json: bool)
 
     newest = [(chain.links[-1] if chain.links else chain.genesis).config for chain in anyio.run(cluster.chains)]
     known = list_clients(authority or cluster.folder / AUTHORITY_FOLDER, newest)
-    text = "\n".join(map(_line, known)) or "no certificate is on record here, and none is revoked"
+    text = "\n".join(map(_line, known)) or "no issued or revoked certificates found"
     emit({"clients": msgspec.to_builtins(known)}, text, as_json=as_json)
     return FINE
 
@@ -141,7 +141,7 @@ class _Revoking(EpochChange):
         return with_revoked(config, self._certificates())
 
     async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
-        """Revoke the certificates, and note that in the cluster's folder for `certs renew`."""
+        """Revoke the certificates, and record the revocation in the cluster directory for `certs renew`."""
         report = await super().make(operator, conditions, timeout)
         self.folder.update_if_possible(operator)
         tell_problems(self.folder)
@@ -160,8 +160,8 @@ class _Revoking(EpochChange):
 @authority_option
 @changes_the_cluster
 def revoke(name: str, files: tuple[Path, ...], authority: Path | None) -> EpochChange:
-    """Revoke every certificate that the client NAME was given, and end its connections and sessions.
+    """Revoke all certificates of the client NAME, and close its connections and sessions.
 
-    The operators sign this, and the group orders it in its log, also while as many members are down as may be faulty.
+    The operators sign the revocation and the group commits it to the log. This works with up to f members down.
     """
     return _Revoking(name, authority, files)

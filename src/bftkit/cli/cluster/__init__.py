@@ -1,4 +1,4 @@
-"""`bftkit cluster`: create a cluster, look at it, and change its members, limits or application's version."""
+"""`bftkit cluster`: create, inspect and reconfigure a cluster. The table below locates each subcommand."""
 
 from collections.abc import Mapping
 from typing import ClassVar
@@ -9,7 +9,7 @@ from bftkit.cli.main import LazyGroup
 
 
 class ClusterVerbs(LazyGroup):
-    """The verbs about a cluster."""
+    """Subcommands of `bftkit cluster`."""
 
     verbs: ClassVar[Mapping[str, str]] = {
         "new": "cluster.new:new",
@@ -30,4 +30,4 @@ class ClusterVerbs(LazyGroup):
 
 @click.group(cls=ClusterVerbs)
 def cluster() -> None:
-    """Create a cluster, look at it, and change its members, its limits or the version of its application."""
+    """Create or inspect a cluster, or change its members, limits or application version."""

@@ -1,4 +1,4 @@
-"""`--cluster` and `--client`: a cluster is named by a folder, or by the address of a member and a client's folder."""
+"""The `--cluster` and `--client` options, which locate a cluster by directory or by a member's address."""
 
 import os
 import shlex
@@ -25,37 +25,37 @@ if TYPE_CHECKING:
 
 CLUSTER_VARIABLE = "BFTKIT_CLUSTER"
 _CLIENT, _GROUP = "bftkit.client", "bftkit.group"
-"""Where `--client` and `--group` leave their values in click's context."""
+"""Keys under which `--client` and `--group` are stored in the click context."""
 
 
 @dataclass(frozen=True)
 class ClusterLocation:
-    """Where a verb finds the files of a cluster, and its members."""
+    """The location of a cluster's files and members."""
 
     found: Path | None
-    """The folder of the cluster or of a client; None if there is an address, but no folder for it."""
+    """The cluster or client directory, or None if only an address is known."""
     address: str = ""
-    """The member to ask for the others, "host:port"; empty: the folder has their addresses."""
+    """The "host:port" of a member to use for discovery. If empty, addresses are read from the directory."""
     group: int | None = None
-    """The group of a sharded cluster that is meant; None for all."""
+    """The selected group of a sharded cluster, or None for all groups."""
     observer: str = ""
-    """The observer that clients use in place of the members, if any."""
+    """The observer to connect to instead of the members, if any."""
     procedure: "Procedure | None" = None
-    """The typed method that the verb calls; `for_call` sets it."""
+    """The typed method that the command calls; `for_call` sets it."""
 
     @property
     def folder(self) -> Path:
-        """The folder; raises ConfigurationError if there is none."""
+        """The cluster or client directory. Raises ConfigurationError if none was found."""
         if self.found is None:
             raise ConfigurationError(
-                f"to connect to {self.address}, a client needs its keys and the cluster's genesis, and there is no "
-                f"client.toml in ., ./client or ./{DEFAULT_CLUSTER}/client: name its folder with --client or "
-                "$BFTKIT_CLIENT"
+                f"to connect to {self.address}, a client needs its keys and the cluster's genesis, but there is "
+                f"no client.toml in ., ./client or ./{DEFAULT_CLUSTER}/client: specify its directory with "
+                "--client or $BFTKIT_CLIENT"
             )
         return self.found
 
     def each_group(self) -> list["ClusterLocation"]:
-        """Return a location for each group that is meant; this one alone if the cluster is not sharded."""
+        """Return a location for each selected group, or just this location if the cluster is not sharded."""
         from bftkit.client.config import cluster_of
 
         groups = range(len(cluster_of(self.folder).groups)) if self.group is None else ()
@@ -68,7 +68,7 @@ class ClusterLocation:
         return Client.open(self.folder, address=self.address, group=self.group, observer=self.observer, **options)
 
     def for_call(self, application: "StateMachine", call: bytes) -> "ClusterLocation":
-        """Return the location of the group of an encoded call; this one if it has no key, or a group is named."""
+        """Return the location of the group that owns a call's key. An explicit `--group` takes precedence."""
         from bftkit.app.typed.machine import group_of_call, typed_machine_in
 
         groups = self.each_group()
@@ -77,7 +77,7 @@ class ClusterLocation:
         return replace(location, procedure=None if typed is None else typed.interface.procedure_in(call))
 
     async def require_schema(self, client: "Client", call: bytes, timeout: float, *, stale_ok: bool = False) -> None:
-        """Raise Rejected if the call that `for_call` has got means something else in the schema of a group."""
+        """Raise Rejected if the call passed to `for_call` has a different meaning in the group's schema."""
         from bftkit.client.internals import ClientInternals
 
         if self.procedure is not None:
@@ -85,9 +85,9 @@ class ClusterLocation:
 
     @asynccontextmanager
     async def group_client(self, **options: Any) -> "AsyncIterator[Client]":
-        """Open a client of one group; raise ConfigurationError if several are meant."""
+        """Open a client for a single group. Raise ConfigurationError if several groups are selected."""
         if (count := len(self.each_group())) > 1:
-            raise ConfigurationError(f"this cluster has {count} groups, and no key says which is meant: add --group")
+            raise ConfigurationError(f"this cluster has {count} groups and the request has no shard key: add --group")
         if self.group is None or not self.address or self.observer:
             async with self.client(**options) as client:
                 yield client
@@ -96,7 +96,7 @@ class ClusterLocation:
                 yield client.group(self.group)
 
     def in_json(self) -> dict[str, int]:
-        """Return the member of a JSON document that names the group, if there is one."""
+        """Return the `group` field for JSON output, or nothing if no group is selected."""
         return {} if self.group is None else {"group": self.group}
 
     def operator(self, timeout: float = 10.0) -> "AbstractAsyncContextManager[Operator]":
@@ -106,7 +106,7 @@ class ClusterLocation:
         return Operator.open(self.folder, address=self.address, timeout=timeout, group=self.group)
 
     async def chains(self) -> "list[ChainFile]":
-        """Fetch the verified epochs of each group that is meant; raise NotReady if one of them does not answer."""
+        """Fetch the verified epoch chain of each selected group. Raise NotReady if a group does not respond."""
         from bftkit.admin.each_group import all_results, groups_in, through_machine
         from bftkit.host.config.chain_file import ChainFile
 
@@ -120,7 +120,7 @@ class ClusterLocation:
         return list(all_results(await through_machine(self.address, groups, fetch)).values())
 
     def application(self) -> "StateMachine":
-        """Return a state machine of the cluster's application; raise ConfigurationError if it cannot be made here."""
+        """Instantiate the cluster's application. Raise ConfigurationError if it cannot be loaded."""
         from bftkit.client.config import cluster_of
         from bftkit.node.load_application import load_application
 
@@ -128,7 +128,7 @@ class ClusterLocation:
 
     @contextmanager
     def pointing_to_explain(self) -> Iterator[None]:
-        """If the cluster is out of reach or does not answer, add a note with the command that says why to the error."""
+        """Add a note that suggests `bftkit cluster explain` to connection errors and timeouts."""
         try:
             yield
         except (NotReady, OutcomeUnknown, HandshakeRefused) as error:
@@ -138,7 +138,7 @@ class ClusterLocation:
             raise
 
     def _arguments(self) -> list[str]:
-        """Return the options with which another verb finds this cluster."""
+        """Return the command-line options that select this cluster."""
         if self.address:
             return ["--cluster", self.address, "--client", str(self.folder)]
         is_default = self.folder == Path(os.environ.get(CLUSTER_VARIABLE) or DEFAULT_CLUSTER)
@@ -148,7 +148,7 @@ class ClusterLocation:
 def cluster_option(function: F) -> F:
     """Add `--cluster` and `--client`; the function gets a `ClusterLocation` as `cluster`."""
     return _options(
-        help="Folder of the cluster or of a client, or HOST:PORT of any member.",
+        help="Cluster or client directory, or HOST:PORT of any member.",
         envvar=CLUSTER_VARIABLE,
         default=DEFAULT_CLUSTER,
         show_default=f"${CLUSTER_VARIABLE}, else ./{DEFAULT_CLUSTER}",
@@ -162,14 +162,14 @@ def cluster_or_observer(function: F) -> F:
     def verb(*arguments: Any, cluster: ClusterLocation, observer: str, **options: Any) -> Any:
         return function(*arguments, cluster=replace(cluster, observer=observer), **options)
 
-    text = "Use and trust this observer in place of the members; its answers may be older than theirs."
+    text = "Use and trust this observer instead of the members. Its answers may be stale."
     return cast(
         "F", cluster_option(click.option("--observer", default="", metavar="[NAME@]HOST:PORT", help=text)(verb))
     )
 
 
 def optional_cluster(text: str, envvar: str | None = None) -> Callable[[F], F]:
-    """Return a decorator like `cluster_option` with this help, whose `cluster` is None by default."""
+    """Return a variant of `cluster_option` that has the given help text and defaults to None."""
     return _options(help=text, envvar=envvar)
 
 
@@ -183,7 +183,7 @@ def _options(**settings: Any) -> Callable[[F], F]:
         expose_value=False,
         callback=_keep_client,
         show_default=f"$BFTKIT_CLIENT, else ., ./client or ./{DEFAULT_CLUSTER}",
-        help="With an ADDRESS: folder of a client or of the cluster, for keys and genesis.",
+        help="With an ADDRESS: the client or cluster directory that contains the keys and genesis.",
     )
     group = click.option(
         "--group",
@@ -192,13 +192,13 @@ def _options(**settings: Any) -> Callable[[F], F]:
         is_eager=True,
         expose_value=False,
         callback=lambda context, _, value: context.meta.update({_GROUP: value}),
-        help="Only this group of a sharded cluster.",
+        help="Select one group of a sharded cluster.",
     )
     return lambda function: cluster(client(group(function)))
 
 
 def chosen_group() -> int | None:
-    """Return the value of `--group`, for a verb that also runs without `--cluster`."""
+    """Return the value of `--group`, for a command that also runs without `--cluster`."""
     group: int | None = get_current_context().meta[_GROUP]
     return group
 
@@ -219,20 +219,20 @@ def _find(context: click.Context, value: str | None) -> ClusterLocation | None:
     if value is not None and _is_address(value):
         return ClusterLocation(client or _default_folder(), value)
     if is_client_typed and (value is None or source is ParameterSource.COMMANDLINE):
-        raise click.UsageError("--client needs --cluster HOST:PORT; a folder alone is named with --cluster")
+        raise click.UsageError("--client needs --cluster HOST:PORT; to use only a directory, pass it to --cluster")
     if client is not None and (is_client_typed or (value is not None and source is ParameterSource.DEFAULT)):
         return ClusterLocation(client)
     return None if value is None else ClusterLocation(Path(value))
 
 
 def _is_address(value: str) -> bool:
-    """Return whether a text is an address, and not a folder; raise BadParameter if it is neither."""
+    """Return True for an address and False for a directory. Raise BadParameter if the value is neither."""
     if ":" not in value or os.path.exists(value) or ("/" in value and "://" not in value):  # noqa: PTH110 - never raises
         return False
     from bftkit.host.config.schema import address_rule
 
     if (problem := address_rule(value)) is not None:
-        raise click.BadParameter(f"{value} is no folder, and {problem}")
+        raise click.BadParameter(f"{value} is not a directory, and {problem}")
     return True
 
 

@@ -37,7 +37,7 @@ def public_key_of(_: click.Context, __: click.Parameter, value: str) -> bytes:
     except ValueError:
         key = b""
     if value and len(key) != 32:
-        raise click.BadParameter("a public key has 64 hexadecimal digits")
+        raise click.BadParameter("a public key must have 64 hexadecimal digits")
     return key
 
 
@@ -55,22 +55,22 @@ def _new_member_options(function: F) -> F:
             "--peer-address",
             default="",
             metavar="HOST[:PORT]",
-            help="Where other members reach it; the default port is 27100.",
+            help="Address for connections from other members (default port: 27100).",
         ),
         click.option(
             "--client-address",
             default="",
             metavar="HOST[:PORT]",
-            help="Where clients reach it; by default the next port.",
+            help="Address for client connections (default: the next port).",
         ),
         click.option(
             "--public-key",
             default="",
             callback=public_key_of,
             metavar="HEX",
-            help="Of a member whose folder is elsewhere; without it, one is written here.",
+            help="Public key of a member that was set up elsewhere. If omitted, a node directory is created here.",
         ),
-        click.option("--failure-domain", default="", callback=_domain, metavar="NAME", help="Its rack or zone."),
+        click.option("--failure-domain", default="", callback=_domain, metavar="NAME", help="Its rack or zone name."),
     )
     return add_options(function, options)
 
@@ -80,12 +80,12 @@ def _new_member_options(function: F) -> F:
 @_new_member_options
 @changes_the_cluster
 def add(name: str, peer_address: str, client_address: str, public_key: bytes, failure_domain: str) -> EpochChange:
-    """Add NAME to the cluster as a learner, and write its folder; then it can be started.
+    """Add NAME to the cluster as a learner, and create its node directory.
 
-    It fetches the state from the others, and becomes a member as soon as it has that. Without addresses it gets free
-    ports of this machine.
+    Once started, the learner fetches the state and then becomes a voting member. If you omit the addresses, it uses
+    free ports on this machine.
 
-    In a sharded cluster, start NAME and repeat the command: then its share of the groups moves there.
+    In a sharded cluster, start NAME and repeat the command to move its share of the groups to it.
     """
     return _Joining(name, "", peer_address, client_address, public_key, failure_domain)
 
@@ -96,15 +96,15 @@ def add(name: str, peer_address: str, client_address: str, public_key: bytes, fa
 @cluster_option
 @json_option
 def prepare(name: str, peer_address: str, cluster: ClusterLocation, as_json: bool) -> int:
-    """Make the keys of NAME, for an application that adds its own members, and print the public one.
+    """Generate keys for NAME, for an application that manages its own members.
 
-    Run it again once the application has added NAME: then it completes the folder. It does not change the cluster, and
-    needs no operator's key.
+    Prints the public key. After the application adds NAME, run this command again to complete the node directory. It
+    does not change the cluster and needs no operator key.
     """
     joining = _Joining(name, "", peer_address, "", b"")
     joining.where = cluster.folder
     if joining.folder.genesis.groups:
-        raise click.UsageError("only operators add machines to a sharded cluster, with `cluster add`")
+        raise click.UsageError("only operators can add machines to a sharded cluster, with `cluster add`")
 
     async def run() -> dict[str, Any]:
         async with cluster.operator() as operator:
@@ -126,7 +126,7 @@ def prepare(name: str, peer_address: str, cluster: ClusterLocation, as_json: boo
 def replace(
     old: str, new: str, peer_address: str, client_address: str, public_key: bytes, failure_domain: str
 ) -> EpochChange:
-    """Let NEW take the place of OLD, which may have lost its disk, as soon as NEW has the state."""
+    """Replace the member OLD with NEW once NEW has caught up. OLD may have lost its disk."""
     return _Joining(new, old, peer_address, client_address, public_key, failure_domain)
 
 
@@ -134,7 +134,7 @@ def replace(
 @click.argument("name")
 @changes_the_cluster
 def remove(name: str) -> EpochChange:
-    """Remove the member NAME from the cluster; its node stops. In a sharded cluster, its groups move to others."""
+    """Remove the member NAME, which stops its node. In a sharded cluster, its groups move to other machines."""
     return _Leaving(name)
 
 
@@ -143,7 +143,7 @@ def remove(name: str) -> EpochChange:
 @click.argument("weight", type=Integer(0))
 @changes_the_cluster
 def weigh(name: str, weight: int) -> EpochChange:
-    """Let the member NAME lead WEIGHT times as often as one of weight 1; quorums ignore weights."""
+    """Make the member NAME lead WEIGHT times as often as a member of weight 1. Quorums ignore weights."""
     from bftkit.admin.member_changes import with_weight
 
     change = EpochChange(f"weight {weight} of {name}", lambda config: with_weight(config, name, weight))
@@ -157,20 +157,22 @@ def _public_keys(context: click.Context, parameter: click.Parameter, values: tup
 
 @click.command("operators")
 @click.argument("keys", nargs=-1, required=True, callback=_public_keys)
-@click.option("--threshold", default=0, type=Integer(0), help="How many must sign.", show_default="all of them")
+@click.option(
+    "--threshold", default=0, type=Integer(0), help="Number of signatures required.", show_default="all of them"
+)
 @changes_the_cluster
 def operators(keys: tuple[bytes, ...], threshold: int) -> EpochChange:
-    """Let the operators with these public KEYS, and no others, change the cluster from now on.
+    """Replace the cluster's operators with the given public KEYS.
 
-    So a key that was lost or stolen is of no use any more. The present operators must sign this.
+    Use this to revoke a lost or stolen key. The current operators must sign the change.
     """
     from bftkit.admin.member_changes import with_operators
 
-    return EpochChange("other operators", lambda config: with_operators(config, keys, threshold))
+    return EpochChange("new operators", lambda config: with_operators(config, keys, threshold))
 
 
 def _remote_host(address: str | None) -> str:
-    """Return the host of an address; empty for loopback, or without an address."""
+    """Return the host part of an address, or an empty string if the address is loopback or missing."""
     from bftkit.host.config.hosts import is_loopback
     from bftkit.host.config.schema import split_address
 
@@ -179,7 +181,7 @@ def _remote_host(address: str | None) -> str:
 
 
 class _Joining(EpochChange):
-    """A new member: a learner at first, which becomes a member once it has the state."""
+    """Adds a learner, and promotes it to a member once it has the state."""
 
     def __init__(
         self, name: str, old: str, address: str, client_address: str, public_key: bytes, domain: str = ""
@@ -191,7 +193,7 @@ class _Joining(EpochChange):
         port = address.rpartition(":")[2]
         client_port = 1 + (int(port) if port.isdecimal() else DEFAULT_BASE_PORT)
         self.place = address, with_port(client_address, client_port), public_key
-        """Its addresses and its public key, as far as they are given."""
+        """Peer address, client address and public key. Each is empty if not given."""
 
     def run(self, options: ChangeOptions) -> int:
         from bftkit.admin.groups.moves import NewMachine
@@ -205,7 +207,7 @@ class _Joining(EpochChange):
         await operator.refresh()
         others = operator.addresses()
         if self.place[0] and self.old:
-            others[self.old] = ("", "")  # a replacement may stand on the same machine
+            others[self.old] = ("", "")  # a replacement may run on the same machine
         member = self.folder.new_member(operator.genesis.config, self.name, *self.place, others=others)
         if _remote_host(self.place[0]) and not any(_remote_host(one) for one, _ in operator.addresses().values()):
             print_progress(
@@ -264,25 +266,27 @@ class _Joining(EpochChange):
     def words(self, report: dict[str, Any]) -> str:
         if report["folder"] is None:
             following = (
-                "next: give its folder the chain that `bftkit engine history --export` writes, "
-                "set `address` in its bftkit.toml, and start it"
+                "next: copy the chain from `bftkit engine history --export` into its directory, set `address` in "
+                "its bftkit.toml, and start it"
             )
         elif _remote_host(report["peer_address"]).endswith(".svc"):
             following = f"next: bftkit cluster kubernetes {self.folder.where}"
         elif host := _remote_host(report["peer_address"]):
-            following = f"next: copy {report['folder']} to {host}, and there: bftkit node run {self.name}"
+            following = f"next: copy {report['folder']} to {host}, and run there: bftkit node run {self.name}"
         else:
             following = f"next: bftkit node run {report['folder']}"
         if report["was_under_way"]:
-            learns = f"{self.name} is a learner already, and a change is under way"
-            return f"{learns}\n{following}\nif it is no member once that change is over, repeat this command"
-        becomes = f"takes the place of {self.old}" if self.old else "becomes a member"
-        lines = (live_text(f"{self.name} learns", report), following, f"it {becomes} as soon as it holds the state")
+            learns = f"{self.name} is already a learner, and a reconfiguration is in progress"
+            return (
+                f"{learns}\n{following}\nif it is not a member when the reconfiguration finishes, repeat this command"
+            )
+        becomes = f"replaces {self.old}" if self.old else "becomes a member"
+        lines = (live_text(f"learner {self.name}", report), following, f"it {becomes} as soon as it holds the state")
         return "\n".join(lines)
 
 
 class _Leaving(EpochChange):
-    """A member leaves, and its folder is retired if it is here."""
+    """Removes a member, and retires its directory if that is on this machine."""
 
     def __init__(self, name: str) -> None:
         super().__init__(f"without {name}", self._without)
@@ -311,5 +315,5 @@ class _Leaving(EpochChange):
     def words(self, report: dict[str, Any]) -> str:
         if report["answered"]:
             return super().words(report)
-        unaware = f"{self.name} did not answer and cannot know: if its node still runs somewhere, stop it"
+        unaware = f"{self.name} did not answer and is unaware of its removal: if its node is still running, stop it"
         return f"{super().words(report)}\n{unaware}"

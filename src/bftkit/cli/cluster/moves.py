@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 
 @click.command("rebalance")
-@click.option("--replication", type=Integer(1), help="Another number of members for each group.")
+@click.option("--replication", type=Integer(1), help="New number of members per group.")
 @changes_the_cluster
 def rebalance(replication: int | None) -> EpochChange:
-    """Spread the groups of a sharded cluster and their leaders evenly, such as after restarts."""
+    """Spread the groups and leaders of a sharded cluster evenly, for example after restarts."""
     return _Rebalancing(replication or 0)
 
 
@@ -53,7 +53,7 @@ def move_groups(options: ChangeOptions, **wish: Any) -> int:
     elif options.dry_run:
         lines.append("nothing was changed")
     elif wish.get("remove") and cluster.group is None:
-        lines.append(f"{wish['remove']} has no group any more: stop it")
+        lines.append(f"{wish['remove']} no longer hosts any group: stop it")
     emit({"dry_run": options.dry_run, **msgspec.to_builtins(report)}, "\n".join(lines), as_json=options.as_json)
     return FINE
 

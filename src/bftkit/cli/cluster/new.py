@@ -33,22 +33,22 @@ def new_cluster_options(function: F) -> F:
         click.option(
             "--application",
             default="",
-            help="The state machine, as package.module:Class. Without it, nodes take any, and `up` and `node run` run "
-            "a key-value store.",
+            help="The state machine, as package.module:Class. If omitted, nodes accept any application, and `up` and "
+            "`node run` use a key-value store.",
         ),
         click.option(
             "--groups",
             default=1,
             show_default=True,
             type=click.IntRange(1),
-            help="Number of groups that share the keys. It never changes.",
+            help="Number of groups to shard the keys across. Cannot be changed later.",
         ),
         click.option(
             "--replication",
             default=0,
             show_default="all machines",
             type=click.IntRange(0),
-            help="Members of each group.",
+            help="Number of members per group.",
         ),
         click.option(
             "--failure-domain",
@@ -56,7 +56,7 @@ def new_cluster_options(function: F) -> F:
             multiple=True,
             metavar="NAME=DOMAIN",
             callback=lambda context, parameter, values: dict(named_values(context, parameter, values)),
-            help="The rack or zone of a machine. The members of a group are in as many as possible.",
+            help="A machine's rack or zone. Each group is spread over as many domains as possible.",
         ),
         genesis_argument_option,
         click.option(
@@ -100,16 +100,16 @@ def print_cluster(directory: Path, genesis: "GenesisConfig", following: str, *, 
     "members",
     multiple=True,
     metavar="NAME=HOST[:PORT]",
-    help="A member, and where the others reach it; once for each. Clients use the next port. The default is 27100.",
+    help="A member and its peer address (default port: 27100). Clients use the next port. May be repeated.",
 )
-@click.option("--id", "cluster_id", default="", help="Name of the cluster.", show_default="that of DIRECTORY")
+@click.option("--id", "cluster_id", default="", help="Name of the cluster.", show_default="name of DIRECTORY")
 @click.option(
     "--kubernetes",
     "in_pods",
     is_flag=True,
-    help="Write a Helm chart, its values and secrets too. Each --member is only a NAME; the default is n0 to n3.",
+    help="Also write a Helm chart with values and secrets. Each --member is then just a NAME (default: n0 to n3).",
 )
-@click.option("--namespace", default="", help="With --kubernetes: its namespace.", show_default="the cluster's name")
+@click.option("--namespace", default="", help="Namespace for --kubernetes.", show_default="the cluster's name")
 @new_cluster_options
 def new(
     *,
@@ -121,7 +121,7 @@ def new(
     as_json: bool,
     **settings: Any,
 ) -> None:
-    """Write a folder for each machine into DIRECTORY, the operator's files, and a page that says what to copy where."""
+    """Create a cluster in DIRECTORY: a directory per machine, operator files, and deployment instructions."""
     from bftkit.admin.deploy import PAGE_FILE
     from bftkit.admin.testnet import NewCluster, parse_members, write_testnet
     from bftkit.core.membership import name_problem
@@ -142,13 +142,13 @@ def new(
 
 @click.command("kubernetes")
 @click.argument("directory", type=click.Path(path_type=Path, exists=True, file_okay=False))
-@click.option("--offline", is_flag=True, help="Do not ask the members, as before their first start.")
+@click.option("--offline", is_flag=True, help="Do not contact the members, for example before their first start.")
 @timeout_option
 @json_option
 def kubernetes(directory: Path, offline: bool, timeout: float, as_json: bool) -> None:
-    """Write the Helm chart, its values and secrets again, after members, keys or tokens in DIRECTORY have changed.
+    """Regenerate the Helm chart, values and secrets after changing members, keys or tokens in DIRECTORY.
 
-    A member that answers is recorded as having run: with the new secrets, it never starts on an empty volume.
+    Members that respond are recorded as having run. With the new secrets, they refuse to start on an empty volume.
     """
     from bftkit.admin.kubernetes import KUBERNETES_FOLDER, record_running, write_chart_files
     from bftkit.admin.node_folder import has_run

@@ -12,9 +12,9 @@ from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster
 @click.argument("settings", nargs=-1, required=True, metavar="NAME=VALUE...", callback=named_values)
 @changes_the_cluster
 def raise_limits(settings: Pairs) -> EpochChange:
-    """Raise limits of the cluster, such as max_answer_bytes=33554432.
+    """Raise cluster limits, for example: max_answer_bytes=33554432.
 
-    The names are those of the section "limits" in genesis.toml, which stays as it is. No limit can be lowered again.
+    Use the names from the "limits" section of genesis.toml. That file is not modified. Limits can never be lowered.
     """
     from bftkit.client.reconfigure import with_limits
 

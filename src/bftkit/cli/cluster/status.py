@@ -34,15 +34,14 @@ _Answers = tuple[list[NodeStatus | SilentNode], dict[str, list[str]]]
 @click.command("status")
 @cluster_option
 @timeout_option
-@click.option(
-    "--stages", is_flag=True, help="Show also the queues of each replica's stages, and how long items wait there."
-)
+@click.option("--stages", is_flag=True, help="Also show queue depths and wait times for each replica's stages.")
 @json_option
 def status(cluster: ClusterLocation, timeout: float, stages: bool, as_json: bool) -> int:
-    """Show engine, view, leader, height, state and versions of every replica.
+    """Show the engine, view, leader, height, state and versions of every replica.
 
-    If the cluster cannot decide, the first line says why, and the exit code is 3. A sharded cluster gets a line for
-    each group and each machine, and that exit code if any group cannot decide; --group shows the replicas of one.
+    If the cluster cannot commit, the first line gives the reason and the exit code is 3. For a sharded cluster, the
+    output has a line per group and machine, and the exit code is 3 if any group cannot commit. Use --group to see the
+    replicas of one group.
     """
     if cluster.group is None and groups_in(cluster.folder):
         if stages:
@@ -68,7 +67,7 @@ def status(cluster: ClusterLocation, timeout: float, stages: bool, as_json: bool
 def _report(
     diagnosis: Diagnosis, replicas: Sequence[dict[str, Any]], lines: Sequence[str], *, as_json: bool, **more: Any
 ) -> int:
-    """Print the outcome of either verb, and return its exit code."""
+    """Print the result of `status` or `explain`, and return the exit code."""
     document = {"summary": diagnosis.summary, "can_decide": diagnosis.can_decide, **more, "replicas": replicas}
     # Members supply much of this text, and must neither control the terminal nor add lines.
     emit(document, "\n".join(map(printable, lines)), as_json=as_json)
@@ -76,13 +75,13 @@ def _report(
 
 
 def _generation_lines(replicas: Sequence[NodeStatus | SilentNode]) -> list[str]:
-    """Return a line with the generation of a restored cluster. It is the median, which no single member sets."""
+    """Describe the generation of a restored cluster. Uses the median, which no single member controls."""
     generation = median_low([replica.generation for replica in replicas if isinstance(replica, NodeStatus)] or [0])
     return [f"Generation {generation}: the cluster was restored from a backup."] if generation else []
 
 
 def _version_lines(replicas: Sequence[NodeStatus | SilentNode]) -> list[str]:
-    """Return a line for each application version in force and each set of bftkit's versions, with its replicas."""
+    """Return a line for each application version and bftkit version in use, listing the replicas that run it."""
     answering = [replica for replica in replicas if isinstance(replica, NodeStatus)]
     names = grouped((replica.id, f"application version {replica.application_version}") for replica in answering)
     names |= grouped((replica.id, str(replica.versions)) for replica in answering)
@@ -90,7 +89,7 @@ def _version_lines(replicas: Sequence[NodeStatus | SilentNode]) -> list[str]:
 
 
 def _stages_table(replicas: Sequence[dict[str, Any]]) -> str:
-    """Return a table with each stage's queue, and the mean times that a list of items waited and took."""
+    """Format each stage's queue depth and its mean wait and processing time per batch of items."""
     rows = []
     for replica in replicas:
         for stage in replica.get("stages") or ():
@@ -102,8 +101,8 @@ def _stages_table(replicas: Sequence[dict[str, Any]]) -> str:
 
 
 def whole_replicas(replicas: Sequence[NodeStatus | SilentNode]) -> list[dict[str, Any]]:
-    """Return the replicas' statuses for JSON, all with the keys of the table, so that scripts can rely on them."""
-    # Of a replica that does not answer, the others have the address.
+    """Convert replica statuses to JSON. Every entry has all keys in `COLUMNS`, so scripts can rely on them."""
+    # Take the address of an unresponsive replica from its peers.
     known = [replica.peer_addresses for replica in replicas if isinstance(replica, NodeStatus)]
     addresses = {name: address for each in known for name, address in each.items()}
     return [
@@ -122,7 +121,7 @@ def _table(replicas: Sequence[dict[str, Any]]) -> list[str]:
         cells = {**replica, "state_root": replica["state_root"][:ROOT_DIGITS]}
         rows.append(["-" if cells[column] is None else printable(str(cells[column])) for column in SHOWN])
         if replica["waiting_for"]:
-            notes.append(f"{replica['id']} waits for {replica['waiting_for']}")
+            notes.append(f"{replica['id']} is waiting for {replica['waiting_for']}")
         if replica["change"]:
             notes.append(f"{replica['id']}, pending reconfiguration: {replica['change']}")
     return [*table(SHOWN, rows).splitlines(), *notes]
@@ -133,10 +132,9 @@ def _table(replicas: Sequence[dict[str, Any]]) -> list[str]:
 @timeout_option
 @json_option
 def explain(cluster: ClusterLocation, timeout: float, as_json: bool) -> int:
-    """Say in words why no command is committed: for the cluster as a whole, and for every replica.
+    """Explain why commands are not committing, for the cluster and for each replica.
 
-    If the cluster cannot decide, the exit code is 3. In a sharded cluster, that holds for any group, and the replicas
-    of healthy groups in which nothing waits are left out.
+    The exit code is 3 if any group cannot commit. In a sharded cluster, replicas of healthy, idle groups are omitted.
     """
     if cluster.group is None and groups_in(cluster.folder):
         return _report_groups(cluster, timeout, explains=True, as_json=as_json)
@@ -152,7 +150,7 @@ def _explained(answers: _Answers) -> list[dict[str, Any]]:
 
 
 def _report_groups(cluster: ClusterLocation, timeout: float, *, explains: bool, as_json: bool) -> int:
-    """Print the outcome of either verb for all groups, and return its exit code."""
+    """Print the result of `status` or `explain` for all groups, and return the exit code."""
     rows, answers = anyio.run(_ask_groups, cluster, _explain if explains else _status, timeout)
     can_decide, machines = all(row.can_decide for row in rows), machine_rows(rows)
     notes, groups, every = [], [], []
@@ -169,7 +167,7 @@ def _report_groups(cluster: ClusterLocation, timeout: float, *, explains: bool, 
         notes += [(row.group, printable(text)) for text in (*texts, *refused_connections(statuses))]
     lines = [overall(rows), *wrapped(by_groups(notes))]
     if not explains:
-        lines += ["`bftkit cluster explain` has all causes."] if notes else []
+        lines += ["Run `bftkit cluster explain` for details."] if notes else []
         trust = [(row.group, printable(line)) for row in rows if row.tolerance for line in row.tolerance.sentences()]
         lines += wrapped(by_groups(trust))
         lines += ["", _rows_table(rows, "group", "health", "engine", "epoch", "leader", "height", "members")]
@@ -195,7 +193,7 @@ def _rows_table(rows: Sequence[GroupRow], *columns: str) -> str:
 async def _ask_groups(
     cluster: ClusterLocation, ask: Callable[[ClusterLocation, float], Awaitable[_Answers]], timeout: float
 ) -> tuple[list[GroupRow], list[_Answers]]:
-    """Ask all groups at once. One that is not reached has the members that the client's files name, all silent."""
+    """Query all groups concurrently. For an unreachable group, report its last known members as silent."""
     results = await through_machine(
         cluster.address,
         groups_in(cluster.folder),

@@ -1,4 +1,4 @@
-"""`bftkit cluster upgrade`: let a running cluster use a later version of its application."""
+"""`bftkit cluster upgrade`: activate a new application version on a running cluster."""
 
 import rich_click as click
 
@@ -10,10 +10,10 @@ from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster
 @click.argument("version", type=Integer(2))
 @changes_the_cluster
 def upgrade(version: int) -> EpochChange:
-    """Let the cluster run VERSION of its application, as soon as every member can.
+    """Activate VERSION of the application once every member supports it.
 
-    Restart each node with the new program first. VERSION is usually the present one plus 1, and the schema of that
-    program comes into force with it. --dry-run says which members still run another program.
+    First restart each node with the new code. VERSION is usually the current version plus 1, and the new schema takes
+    effect with it. Use --dry-run to see which members still run different code.
     """
     from bftkit.client.reconfigure import with_application_version
 

@@ -1,4 +1,4 @@
-"""`bftkit engine`: list, write, test and change engines."""
+"""`bftkit engine`: list, create, test and swap engines. The table below locates each subcommand."""
 
 from collections.abc import Mapping
 from typing import ClassVar
@@ -10,7 +10,7 @@ from bftkit.cli.options import emit, json_option, table
 
 
 class Engine(LazyGroup):
-    """The verbs about engines."""
+    """Subcommands of `bftkit engine`."""
 
     verbs: ClassVar[Mapping[str, str]] = {
         "list": "engine:list_engines",
@@ -26,13 +26,13 @@ class Engine(LazyGroup):
 
 @click.group(cls=Engine)
 def engine() -> None:
-    """List, write and test engines, and change that of a running cluster."""
+    """List, create and test engines, or hot-swap the engine of a running cluster."""
 
 
 @click.command("list")
 @json_option
 def list_engines(as_json: bool) -> None:
-    """List the engines that are installed here."""
+    """List the installed engines."""
     from bftkit.plugins import load_engines
 
     engines = [

@@ -22,21 +22,25 @@ def _numbers(_: click.Context, __: click.Parameter, value: str | None) -> list[i
         first, colon, last = value.partition(":")
         numbers = range(int(first), int(last)) if colon else [int(part) for part in value.split(",")]
     except ValueError:
-        raise click.BadParameter("say whole numbers with commas between them, or A:B") from None
+        raise click.BadParameter(f"expected comma-separated integers or A:B, got {value!r}") from None
     if not numbers:
-        raise click.BadParameter("there is no number between these two")
+        raise click.BadParameter(f"the range {value} is empty")
     if numbers[MOST_NUMBERS:] or not all(0 <= number <= LARGEST_INTEGER for number in numbers):
-        raise click.BadParameter(f"say at most {MOST_NUMBERS:,} numbers, from 0 to {LARGEST_INTEGER}")
+        raise click.BadParameter(f"expected at most {MOST_NUMBERS:,} numbers, from 0 to {LARGEST_INTEGER}")
     return list(numbers)
 
 
 @click.command("test")
 @click.argument("name")
-@click.option("--property", "properties", multiple=True, metavar="NAME", help="Only this promise; may be repeated.")
-@click.option("--members", callback=_numbers, help="Sizes of groups: 4, or 4,7, or 4:8.")
+@click.option(
+    "--property", "properties", multiple=True, metavar="NAME", help="Test only this property. May be repeated."
+)
+@click.option("--members", callback=_numbers, help="Group sizes: 4, or 4,7, or 4:8.")
 @click.option("--seeds", callback=_numbers, help="Random seeds: 3, or 1,2, or 1:100.")
-@click.option("--bound-ms", type=Integer(1), help="How long a healed group may take.")
-@click.option("--python", "interpreters", multiple=True, metavar="PATH", help="Also under this one; may be repeated.")
+@click.option("--bound-ms", type=Integer(1), help="Time limit for a group to recover after faults end.")
+@click.option(
+    "--python", "interpreters", multiple=True, metavar="PATH", help="Also test with this interpreter. May be repeated."
+)
 @json_option
 def test_engine(
     *,

@@ -15,14 +15,14 @@ if TYPE_CHECKING:
 
 
 @click.command("history")
-@click.option("--export", "file", type=click.Path(path_type=Path), help="Write the chain for others.")
+@click.option("--export", "file", type=click.Path(path_type=Path), help="Write the epoch chain to this file.")
 @cluster_option
 @timeout_option
 @json_option
 def show_history(file: Path | None, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
-    """List the epochs of a cluster, with the height after which each began, and its signers.
+    """List a cluster's epochs with their starting heights and signers.
 
-    Every signature is verified. `bftkit verify` does that with an exported file, without the cluster.
+    Every signature is verified. Use `bftkit verify` to check an exported chain offline.
     """
     in_turn(cluster, partial(_history, cluster, file), as_json=as_json, open_timeout=timeout, persists=True)
 

@@ -1,4 +1,4 @@
-"""`bftkit engine new`: write the package of a new engine."""
+"""`bftkit engine new`: generate the package for a new engine."""
 
 from pathlib import Path
 
@@ -11,9 +11,9 @@ from bftkit.cli.options import emit, json_option
 @click.argument("name")
 @json_option
 def new_engine(name: str, as_json: bool) -> None:
-    """Write a package with a working engine and its tests into the new folder NAME.
+    """Write a package with a working engine and its tests into the new directory NAME.
 
-    In this engine, member 0 decides the order and the others agree. Change it into your own protocol.
+    In this engine, member 0 decides the order and the others agree. Use it as a starting point for your own protocol.
     """
     from bftkit.testing.template import write_engine_package
 

@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from bftkit.core.epoch import Genesis
     from bftkit.core.statement import PrivateKey
 
-TAKEN_BACK: Printed = {"cancelled": True}, "taken back: the cluster stays as it is"
-MAY_BE_TAKEN_BACK = "the change may still be taken back"
+TAKEN_BACK: Printed = {"cancelled": True}, "cancelled: the cluster is unchanged"
+MAY_BE_TAKEN_BACK = "the cancellation may still take effect"
 
 
 @click.command("sign")
@@ -41,15 +41,15 @@ MAY_BE_TAKEN_BACK = "the change may still be taken back"
     "key_files",
     multiple=True,
     type=EXISTING_FILE,
-    help="Private key of an operator; by default those in the cluster's folder.",
+    help="An operator's private key (default: the keys in the cluster directory).",
 )
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @cluster_option
 @json_option
 def sign_change(*, file: Path, key_files: tuple[Path, ...], yes: bool, cluster: ClusterLocation, as_json: bool) -> int:
     """Show what the request in FILE would change, and add an operator's signature to it.
 
-    The cluster is not needed: what is shown is read from the very bytes that are signed.
+    This works offline. The summary is decoded from the exact bytes that you sign.
     """
     from bftkit.admin.request_file import in_words, merged, read_request
 
@@ -73,7 +73,7 @@ def _request_of_group(file: Path, cluster: ClusterLocation) -> "RequestFile":
 
 
 def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Genesis") -> "Sequence[PrivateKey]":
-    """Return the operators' keys in these files, or else in the cluster's folder.
+    """Return the operators' keys in these files, or else in the cluster directory.
 
     Raises ConfigurationError if there is none.
     """
@@ -86,9 +86,7 @@ def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Gen
         return [read_private_key(path) for path in files]
     found = read_operator_keys(cluster.folder)
     if not found:
-        raise ConfigurationError(
-            f"there is no operator's key in {cluster.folder / OPERATOR_FOLDER}: name one with --key"
-        )
+        raise ConfigurationError(f"found no operator key in {cluster.folder / OPERATOR_FOLDER}: specify one with --key")
     return keys_of_operators(genesis, found)
 
 
@@ -98,9 +96,10 @@ def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Gen
 @cluster_option
 @json_option
 def submit_change(*, files: tuple[Path, ...], timeout: float, cluster: ClusterLocation, as_json: bool) -> int:
-    """Submit a request that enough operators have signed, in one of the FILES or in copies of the same request.
+    """Submit a reconfiguration request that enough operators have signed.
 
-    Requests for several groups of a sharded cluster are submitted in turn, each to its group.
+    Signatures from copies of the same request in FILES are merged. Requests for different groups of a sharded cluster
+    are submitted one at a time.
     """
     from bftkit.admin.request_file import merged, read_request
 
@@ -142,25 +141,27 @@ async def _submit(request: "RequestFile", cluster: ClusterLocation, timeout: flo
 
 
 @click.command("cancel")
-@click.option("--of", "requested", type=EXISTING_FILE, help="The file with the request, where several must sign.")
+@click.option(
+    "--of", "requested", type=EXISTING_FILE, help="The request file to cancel, if several operators must sign."
+)
 @click.option(
     "--out",
     type=click.Path(path_type=Path, dir_okay=False),
     callback=new_file,
-    help="Take nothing back: write what is to be taken back for other operators to sign.",
+    help="Write the cancellation to this file for other operators to sign, instead of submitting it.",
 )
 @cluster_option
 @json_option
 def cancel_change(*, requested: Path | None, out: Path | None, cluster: ClusterLocation, as_json: bool) -> int:
-    """Take back the change that is under way, such as one that a member is not ready for.
+    """Cancel the pending reconfiguration, for example when a member is not ready for it.
 
-    This takes as many operators as a change, with their keys in the cluster's folder. Where some keys are elsewhere,
-    `--of REQUEST --out FILE` begins a file for `engine sign` and `engine submit`.
+    This needs as many operator keys in the cluster directory as a reconfiguration does. If some keys are elsewhere, use
+    `--of REQUEST --out FILE` to create a file for `engine sign` and `engine submit`.
     """
     import msgspec
 
     if (requested is None) != (out is None):
-        raise click.UsageError("--of and --out belong together")
+        raise click.UsageError("--of and --out must be used together")
     if requested is None or out is None:
         with explain_interruption(MAY_BE_TAKEN_BACK):
             in_turn(cluster, partial(_take_back, cluster), as_json=as_json, persists=True)
@@ -177,8 +178,8 @@ async def _cancel(request: "RequestFile", cluster: ClusterLocation) -> Printed:
 
 
 async def _take_back(cluster: ClusterLocation, operator: "Operator") -> Printed:
-    """Take the pending change back with the keys in the cluster's folder."""
+    """Cancel the pending reconfiguration with the keys in the cluster directory."""
     if means_all_groups(cluster) and not await operator.is_changing(cancellable=True):
-        return {"cancelled": False}, "no change is under way"
+        return {"cancelled": False}, "no reconfiguration is pending"
     await operator.take_back()
     return TAKEN_BACK

@@ -1,4 +1,4 @@
-"""`bftkit engine swap`: change the engine of a running cluster."""
+"""`bftkit engine swap`: hot-swap the engine of a running cluster."""
 
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -26,7 +26,7 @@ def _moment(_: click.Context, __: click.Parameter, value: str | None) -> dict[st
         time = None
     if time is None or time.tzinfo is None:
         raise click.BadParameter(
-            "say a height, such as 1200, or +100 for so many from now, or a time with its zone, as 2030-01-31T12:00Z"
+            f"expected a height (1200), an offset (+100) or a time with a zone (2030-01-31T12:00Z), got {value!r}"
         )
     return {"at": time}
 
@@ -34,39 +34,45 @@ def _moment(_: click.Context, __: click.Parameter, value: str | None) -> dict[st
 @click.command("swap")
 @click.argument("engine")
 @click.option(
-    "--option", "options", multiple=True, callback=named_values, metavar="NAME=VALUE", help="Of the new engine."
+    "--option",
+    "options",
+    multiple=True,
+    callback=named_values,
+    metavar="NAME=VALUE",
+    help="Set an option of the new engine.",
 )
-@click.option("--at", "moment", callback=_moment, metavar="HEIGHT|+N|TIME", help="End the epoch there.")
-@click.option("--allow-downgrade", is_flag=True, help="Also to an engine that does not tolerate Byzantine faults.")
+@click.option("--at", "moment", callback=_moment, metavar="HEIGHT|+N|TIME", help="When to end the current epoch.")
+@click.option("--allow-downgrade", is_flag=True, help="Allow an engine that does not tolerate Byzantine faults.")
 @click.option(
     "--fall-back-after",
     default=0.0,
     type=Number(0),
     metavar="SECONDS",
-    help="Return to the present engine if the new one decides nothing for so long.",
+    help="Revert to the current engine if the new engine commits nothing for this long.",
 )
 @changes_the_cluster
 def swap_engine(
     engine: str, options: Pairs, moment: dict[str, Any], allow_downgrade: bool, fall_back_after: float
 ) -> EpochChange:
-    """Change the engine of the running cluster to ENGINE, or the options of the present one.
+    """Hot-swap the running cluster to ENGINE, or change the current engine's options.
 
-    The change is signed with the operator's key in the cluster's folder. The state, clients and pending commands are
-    kept. If several operators must sign, --out writes a request for `engine sign` and `engine submit`.
+    State, clients and pending commands are preserved. The request is signed with the operator key in the cluster
+    directory. If several operators must sign, use --out to write a request for `engine sign` and `engine submit`.
 
-    The groups of a sharded cluster change in turn, up to the first that fails; those that run ENGINE are skipped.
+    A sharded cluster swaps one group at a time and stops at the first failure. Groups that already run ENGINE are
+    skipped.
     """
     from bftkit.admin.operator import next_engine
     from bftkit.client.reconfigure import SwapRequest
     from bftkit.plugins import load_engine
 
-    load_engine(engine)  # A mistyped name is reported before the cluster is dialled.
+    load_engine(engine)  # Report a mistyped name before connecting.
     request = SwapRequest(engine=engine, options=dict(options), fall_back_after_s=fall_back_after)
     return _Swap(engine, next_engine(request), **moment, allow_downgrade=allow_downgrade)
 
 
 class _Swap(EpochChange):
-    """Another engine, or other options; the report also names the engine before."""
+    """Swaps the engine or its options. The report includes the previous engine."""
 
     async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
         import msgspec

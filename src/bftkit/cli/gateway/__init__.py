@@ -18,12 +18,12 @@ if TYPE_CHECKING:
     from bftkit.web import GatewaySettings, Tokens
 
 OPEN_FILES = 65_536
-"""The gateway raises its limit of open files to this, if it may."""
+"""Limit on open files that the gateway requests at startup."""
 
 _ALL_GROUPS = "does not apply: a token is valid in all groups"
 _FILE = click.Path(path_type=Path, dir_okay=False)
 _tokens_option = click.option(
-    "--tokens", "file", type=_FILE, show_default="tokens.json in the client's folder", help="The file of the tokens."
+    "--tokens", "file", type=_FILE, show_default="tokens.json in the client directory", help="Token file."
 )
 
 
@@ -35,21 +35,23 @@ def _tokens(cluster: ClusterLocation, file: Path | None) -> "Tokens":
 
 @click.group(cls=VerbGroup, invoke_without_command=True)
 @cluster_or_observer
-@click.option("--listen", default="127.0.0.1:8080", show_default=True, metavar="HOST:PORT", help="Where to listen.")
+@click.option("--listen", default="127.0.0.1:8080", show_default=True, metavar="HOST:PORT", help="Listen address.")
 @_tokens_option
-@click.option("--require-token", is_flag=True, help="Reading needs a token on loopback too, as behind a proxy.")
-@click.option("--host", "hosts", multiple=True, metavar="NAME", help="A name under which the gateway is reached.")
-@click.option("--origin", "origins", multiple=True, metavar="URL", help="Another site whose pages may call it.")
+@click.option("--require-token", is_flag=True, help="Require a token for reads even on loopback. Use behind a proxy.")
+@click.option("--host", "hosts", multiple=True, metavar="NAME", help="An allowed host name for the gateway.")
+@click.option("--origin", "origins", multiple=True, metavar="URL", help="An allowed cross-origin site.")
 @click.option("--certificate", type=_FILE, help="Serve HTTPS with this certificate chain.")
-@click.option("--key", type=_FILE, help="The key of the certificate.")
-@click.option("--rate", type=Number(0, min_open=True), help="Requests per second of one token, or one address.")
-@click.option("--max-body-bytes", type=Integer(1), help="Longest body of a request.")
-@click.option("--max-connections", type=Integer(1), help="Connections at a time.")
-@click.option("--calls", type=Integer(1), help="Requests under way at a time.")
-@click.option("--streams", type=Integer(1), help="Readers of streams at a time.")
-@click.option("--watches", type=Integer(1), help="Different watched queries at a time.")
-@click.option("--clients", type=Integer(1), help="Tokens with a client of their own at a time.")
-@click.option("--timeout", "timeout_s", type=SECONDS, help="Seconds for a body, for the cluster, and for a reader.")
+@click.option("--key", type=_FILE, help="Private key for --certificate.")
+@click.option("--rate", type=Number(0, min_open=True), help="Maximum requests per second per token or address.")
+@click.option("--max-body-bytes", type=Integer(1), help="Maximum size of a request body.")
+@click.option("--max-connections", type=Integer(1), help="Maximum number of open connections.")
+@click.option("--calls", type=Integer(1), help="Maximum number of requests in flight.")
+@click.option("--streams", type=Integer(1), help="Maximum number of open streams.")
+@click.option("--watches", type=Integer(1), help="Maximum number of distinct watched queries.")
+@click.option("--clients", type=Integer(1), help="Maximum number of open per-token clients.")
+@click.option(
+    "--timeout", "timeout_s", type=SECONDS, help="Seconds to wait for a request body, the cluster or a slow reader."
+)
 @click.pass_context
 def gateway(
     context: click.Context,
@@ -71,7 +73,9 @@ def gateway(
     if context.invoked_subcommand is not None:
         sources = map(context.get_parameter_source, (*context.params, "client", "group"))
         if ParameterSource.COMMANDLINE in sources:
-            raise click.UsageError("write the options behind the last verb, such as: gateway token list --cluster DIR")
+            raise click.UsageError(
+                "put options after the last subcommand, for example: gateway token list --cluster DIR"
+            )
         return FINE
     from bftkit.host.config.hosts import is_loopback
     from bftkit.host.log_lines import READABLE, log_to_stderr
@@ -80,7 +84,7 @@ def gateway(
     from bftkit.web.server import MAX_CONNECTIONS, split_address
 
     if (certificate is None) != (key is None):
-        raise click.UsageError("--certificate and --key belong together")
+        raise click.UsageError("--certificate and --key must be used together")
     is_public = not is_loopback(host := split_address(listen)[0])
     if is_public and certificate is None:
         print_progress("without --certificate, tokens and data cross the network in plain text")
@@ -93,7 +97,7 @@ def gateway(
     with log_to_stderr(READABLE), ignoring_sighup(), cluster.pointing_to_explain():
         try:
             anyio.run(_serve, cluster, _tokens(cluster, file), chosen, listen, options, backend_options=_fastest_loop())
-        except TemporaryProblem as error:  # such as a busy port: the exit code of invalid files would end the restarts
+        except TemporaryProblem as error:  # e.g. a busy port: supervisors do not restart after the USAGE exit code
             raise BftkitError(str(error)) from error
     return FINE
 
@@ -119,7 +123,7 @@ async def _serve(
 
 @gateway.group(cls=VerbGroup)
 def token() -> None:
-    """Add, list and withdraw tokens. A running gateway follows at once."""
+    """Add, list and withdraw tokens. Changes apply to a running gateway immediately."""
 
 
 @token.command()
@@ -131,13 +135,13 @@ def token() -> None:
     type=click.Choice(["read", "write", "events", "blocks"]),
     default=("read", "write", "events"),
     show_default=True,
-    help="What it allows; once for each. blocks includes proofs: both show the data of all clients.",
+    help="A permission to grant. May be repeated. `blocks` includes proofs, and exposes all clients' data.",
 )
 @cluster_option
 @_tokens_option
 @json_option
 def add(*, name: str, rights: tuple[str, ...], cluster: ClusterLocation, file: Path | None, as_json: bool) -> None:
-    """Make a token with a key of its own, and print it. It cannot be shown again."""
+    """Create a token with its own signing key, and print it. The token cannot be shown again."""
     from bftkit.web import Right
 
     refuse_options(("--group",), _ALL_GROUPS)
@@ -155,7 +159,7 @@ def list_all(*, cluster: ClusterLocation, file: Path | None, as_json: bool) -> N
     refuse_options(("--group",), _ALL_GROUPS)
     known = list(_documents(_tokens(cluster, file)).values())
     rows = [(each["name"], " ".join(each["rights"]), each["caller"]) for each in known]
-    emit({"tokens": known}, table(("name", "rights", "caller"), rows) if rows else "no token", as_json=as_json)
+    emit({"tokens": known}, table(("name", "rights", "caller"), rows) if rows else "no tokens", as_json=as_json)
 
 
 @token.command()
@@ -164,7 +168,7 @@ def list_all(*, cluster: ClusterLocation, file: Path | None, as_json: bool) -> N
 @_tokens_option
 @json_option
 def withdraw(*, name: str, cluster: ClusterLocation, file: Path | None, as_json: bool) -> None:
-    """Remove a token and its key for good, and end its streams."""
+    """Permanently delete a token and its key, and close its streams."""
     refuse_options(("--group",), _ALL_GROUPS)
     _tokens(cluster, file).withdraw(name)
     emit({"withdrawn": name}, f"the token {name} is withdrawn", as_json=as_json)

@@ -12,7 +12,7 @@ from bftkit.cli.options import authority_option, emit, json_option
 
 @click.group(cls=VerbGroup)
 def observer() -> None:
-    """Make nodes that follow the cluster and serve clients, without a vote."""
+    """Create non-voting nodes that follow the cluster and serve clients."""
 
 
 @observer.command()
@@ -21,21 +21,21 @@ def observer() -> None:
 @click.option(
     "--seed", "seeds", multiple=True, required=True, metavar="HOST:PORT", help="A member or another observer."
 )
-@click.option("--seeds-only", is_flag=True, help="Let it dial no other node than the seeds.")
+@click.option("--seeds-only", is_flag=True, help="Connect only to the seeds.")
 @click.option(
     "--address",
     default="",
     metavar="HOST:PORT",
     show_default="a free port of 127.0.0.1",
-    help="Where clients and other observers reach it.",
+    help="Address for connections from clients and other observers.",
 )
-@click.option("--metrics", default="", metavar="HOST:PORT", help="Where it serves /livez, /readyz and /metrics.")
+@click.option("--metrics", default="", metavar="HOST:PORT", help="Address for /livez, /readyz and /metrics.")
 @authority_option
 @json_option
 def new(*, folder: Path, cluster: ClusterLocation, as_json: bool, **options: Any) -> None:
-    """Write the folder DIR of an observer with that name; `bftkit node run DIR` starts it.
+    """Create an observer in DIR, named after the directory. Start it with `bftkit node run DIR`.
 
-    Its certificate lets it read all data of the cluster. The cluster does not change, and need not run.
+    Its certificate grants read access to all data. The cluster is not changed and does not need to be running.
     """
     from bftkit.admin.observers import new_observer
 

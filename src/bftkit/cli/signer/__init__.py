@@ -20,21 +20,22 @@ def signer() -> None:
 
 @signer.command()
 @click.argument("folder", metavar="DIR", type=_NEW)
-@click.option("--node", type=_EXISTING, required=True, help="The folder of the node, which must not run.")
+@click.option("--node", type=_EXISTING, required=True, help="The node directory. The node must be stopped.")
 @click.option(
     "--address",
     default="unix:socket",
     show_default=True,
-    help="Where the node reaches the signer: unix:PATH, relative to DIR, or HOST:PORT with mutual TLS.",
+    help="The signer's address: unix:PATH, relative to DIR, or HOST:PORT with mutual TLS.",
 )
 @json_option
 def init(folder: Path, node: Path, address: str, as_json: bool) -> None:
-    """Move the keys of a node into the new folder DIR of a signer, which takes over its votes so far."""
+    """Create a signer in DIR, and move a node's keys and voting history to it."""
     from bftkit.admin.signers import new_signer
 
     address = new_signer(folder, node, address)
     text = (
-        f"the keys of {node} are now in {folder}; it expects its signer at {address}\nnext: bftkit signer run {folder}"
+        f"the keys of {node} are now in {folder}; the node expects its signer at {address}\nnext: bftkit signer "
+        f"run {folder}"
     )
     emit({"folder": str(folder), "address": address}, text, as_json=as_json)
 
@@ -45,7 +46,7 @@ def init(folder: Path, node: Path, address: str, as_json: bool) -> None:
 @click.option(
     "--forget-checkpoints",
     is_flag=True,
-    help="Allow other votes for checkpoints than before: for one start, after the members have got different states.",
+    help="Allow checkpoint votes that conflict with earlier ones. Use once, after the members' states diverged.",
 )
 def run(folder: Path, log_format: str, forget_checkpoints: bool) -> None:
     """Run the signer in DIR until SIGTERM or Ctrl-C."""
@@ -61,14 +62,14 @@ def run(folder: Path, log_format: str, forget_checkpoints: bool) -> None:
 @signer.command()
 @click.argument("folder", metavar="DIR", type=_EXISTING)
 @click.option(
-    "--out", type=_NEW, required=True, help="Where to write the node's files: they belong in its keys/signer."
+    "--out", type=_NEW, required=True, help="Output directory for the node's files. Copy them to its keys/signer."
 )
 @json_option
 def certs(folder: Path, out: Path, as_json: bool) -> None:
-    """Make new certificates for the signer in DIR and its node; from its next start it refuses the old ones."""
+    """Issue new certificates for the signer in DIR and its node. After a restart, the signer rejects the old ones."""
     from bftkit.admin.signers import write_certificates
     from bftkit.host.config.signer_file import load_signer_file
 
     load_signer_file(folder)
     write_certificates(folder, out)
-    emit({"out": str(out)}, f"{out} has the node's files\nnext: restart the signer", as_json=as_json)
+    emit({"out": str(out)}, f"{out} contains the node's files\nnext: restart the signer", as_json=as_json)

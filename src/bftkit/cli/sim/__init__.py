@@ -9,7 +9,7 @@ from bftkit.cli.main import LazyGroup
 
 
 class Sim(LazyGroup):
-    """The verbs of `bftkit sim`."""
+    """The commands of `bftkit sim`."""
 
     verbs: ClassVar[Mapping[str, str]] = {
         "run": "sim.run:run",

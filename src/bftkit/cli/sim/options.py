@@ -1,4 +1,4 @@
-"""Options and output that the simulator's verbs share."""
+"""Options and output that the simulator's commands share."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -20,19 +20,19 @@ if TYPE_CHECKING:
 
 USUAL_ENGINE = "pbft"
 USUAL_PROFILE = "all"
-USUAL_SIZE = "4, or what the engine takes"
+USUAL_SIZE = "4, or the engine's minimum"
 
 
 def number_range(_: click.Context, __: click.Parameter, value: str | None) -> range | None:
-    """Parse A:B, a range without B; a callback for click."""
+    """Parse the half-open range A:B; a callback for click."""
     if value is None:
         return None
     first, colon, beyond = value.partition(":")
     if not (colon and first.isdecimal() and beyond.isdecimal() and int(first) < int(beyond)):
-        raise click.BadParameter("give A:B, two integers with A below B; B itself is not run")
+        raise click.BadParameter(f"expected integers A:B with A below B (B is excluded), got {value!r}")
     if int(beyond) > LARGEST_INTEGER or int(beyond) - int(first) > LARGEST:
         raise click.BadParameter(
-            f"a range has at most {LARGEST:,} numbers, and ends at {LARGEST_INTEGER} at the latest"
+            f"a range may contain at most {LARGEST:,} numbers and must not extend beyond {LARGEST_INTEGER}"
         )
     return range(int(first), int(beyond))
 
@@ -43,7 +43,7 @@ def profile_option(default: str | None) -> Callable[[F], F]:
         "--profile",
         default=default,
         show_default=USUAL_PROFILE,
-        help="The faults: calm, network, crash, disk, clock, byzantine, changes, clocks, governed, signer or all.",
+        help="Fault profile: calm, network, crash, disk, clock, byzantine, changes, clocks, governed, signer or all.",
     )
 
 
@@ -67,7 +67,7 @@ def settings_option(function: F) -> F:
 
 
 def _scheduler(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
-    """Check the address of a scheduler on a network; a callback for click."""
+    """Validate a Dask scheduler address; a callback for click."""
     from bftkit.host.config.schema import address_rule
 
     if value is not None and not value.startswith("inproc://") and (problem := address_rule(value.split("://")[-1])):
@@ -103,7 +103,7 @@ def findings_text(findings: "Sequence[Finding]") -> str:
 
 
 def counts(found: Mapping[str, int]) -> str:
-    """Return names with their counts, the largest first."""
+    """Format names and counts, largest count first."""
     return ", ".join(f"{name} {found[name]:,}" for name in sorted(found, key=lambda each: (-found[each], each)))
 
 
@@ -120,9 +120,9 @@ def case_options(function: F) -> F:
 def case_of(
     seed: int, engine: str, replicas: int | None, profile: str, settings: tuple[tuple[str, str], ...], file: Path | None
 ) -> "RecordedCase":
-    """Return the case of a seed with all its random decisions, or read it from a file of `sim shrink`.
+    """Record the random decisions for a seed, or read them from a `sim shrink` file.
 
-    ConfigurationError if the file contradicts the command line.
+    Raises ConfigurationError if the file contradicts the command line.
     """
     from bftkit.testing.campaign.campaign import usual_size
     from bftkit.testing.campaign.shrink import RecordedCase, record_case

@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 @click.option(
     "--decisions",
     type=EXISTING_FILE,
-    help="Use the random decisions in this file, as written by `sim shrink`, not those of the seed.",
+    help="Take the random decisions from this `sim shrink` file instead of the seed.",
 )
-@click.option("--trace", type=click.Path(path_type=Path), help="Write every event to this file, as lines of JSON.")
+@click.option("--trace", type=click.Path(path_type=Path), help="Write every event to this file as JSON Lines.")
 @click.option("--chart", type=click.Path(path_type=Path), help="Write a chart of all messages to this HTML file.")
-@click.option("--last", default=0, show_default=True, type=Integer(0), help="Print so many of the last events.")
+@click.option("--last", default=0, show_default=True, type=Integer(0), help="Number of final events to print.")
 @json_option
 def replay(
     seed: int,

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from bftkit.testing.campaign.campaign import CampaignProgress, CampaignResult
 
 SHOWN_FINDINGS = 20
-"""The most violations in the text; `--json` contains more."""
+"""Maximum number of violations in text output. `--json` contains more."""
 
 
 def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[int, int] | None:
@@ -35,7 +35,7 @@ def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[in
         return None
     part, slash, parts = value.partition("/")
     if not (slash and part.isdecimal() and parts.isdecimal() and 1 <= int(part) <= int(parts)):
-        raise click.BadParameter("give I/N, two integers with I from 1 to N")
+        raise click.BadParameter(f"expected integers I/N with I from 1 to N, got {value!r}")
     return int(part), int(parts)
 
 
@@ -46,7 +46,7 @@ def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[in
     default="0:100",
     show_default=True,
     callback=number_range,
-    help="The range A:B of seeds, without B itself.",
+    help="Seed range A:B, excluding B.",
 )
 @profile_option(USUAL_PROFILE)
 @settings_option
@@ -54,7 +54,7 @@ def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[in
     "--replicas",
     show_default=USUAL_SIZE,
     callback=whole_numbers,
-    help="Number of replicas. Several numbers, separated by commas, take turns.",
+    help="Number of replicas. Schedules cycle through a comma-separated list.",
 )
 @click.option("--jobs", show_default="all cores", type=click.IntRange(1, 1024), help="Number of processes.")
 @dask_option
@@ -62,7 +62,7 @@ def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[in
 @click.option(
     "--resume",
     type=click.Path(path_type=Path),
-    help="File with the progress of the campaign. It is created, or continued if it exists.",
+    help="Save progress to this file, and resume from it if it exists.",
 )
 @json_option
 def run(
@@ -138,7 +138,7 @@ def _text(result: "CampaignResult") -> str:
     verdict = f"{figures.violated:,} with violations" if figures.violated else "no violation"
     lines = [
         f"{figures.schedules:,} schedules of {plan.engine}, {sizes} replicas, profile {plan.profile}: {verdict}",
-        f"{figures.events:,} events, {result.events_per_s:,.0f} per second and core; {figures.commits:,} commits, "
+        f"{figures.events:,} events, {result.events_per_s:,.0f} per second per core; {figures.commits:,} commits, "
         f"{figures.acknowledged:,} commands acknowledged; {result.elapsed_s:.1f} s",
     ]
     if figures.faults_hit:
@@ -147,7 +147,7 @@ def _text(result: "CampaignResult") -> str:
         lines.append(f"failpoints never hit: {', '.join(result.failpoints_not_hit) or 'none'}")
     if result.behaviours_hit:
         lines.append(f"Byzantine behaviours never used: {', '.join(result.behaviours_not_hit) or 'none'}")
-    # Not the findings: a command that replays one stays on one line, to be copied.
+    # Findings are not wrapped, so that their replay commands can be copied.
     lines = wrapped(lines)
     if figures.findings:
         lines.append(findings_text(figures.findings[:SHOWN_FINDINGS]))

@@ -11,13 +11,13 @@ from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import case_of, case_options
 
 SHOWN_DECISIONS = 40
-"""The most decisions in the text; the file contains all."""
+"""Maximum number of decisions in text output. The file contains all of them."""
 
 
 @click.command()
 @case_options
-@click.option("--runs", default=600, show_default=True, type=Integer(1), help="The most schedules to try.")
-@click.option("--out", type=click.Path(path_type=Path), help="File for the result. By default SEED.case.json.")
+@click.option("--runs", default=600, show_default=True, type=Integer(1), help="Maximum number of schedules to try.")
+@click.option("--out", type=click.Path(path_type=Path), help="Output file (default: SEED.case.json).")
 @json_option
 def shrink(
     seed: int,
@@ -30,7 +30,7 @@ def shrink(
     out: Path | None,
     as_json: bool,
 ) -> int:
-    """Remove random decisions from the schedule of SEED as long as its violation remains."""
+    """Minimize the schedule of SEED while preserving its violation."""
     from bftkit.testing.campaign.journal import Journal
     from bftkit.testing.campaign.shrink import shrink_case
 

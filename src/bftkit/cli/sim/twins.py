@@ -18,20 +18,20 @@ if TYPE_CHECKING:
     from bftkit.testing.engines.twins import TwinsResult
 
 MOST_AT_ONCE = 10_000_000
-"""More scenarios than this need an explicit `--range`."""
+"""Maximum number of scenarios to run without an explicit `--range`."""
 
 FOR_NUMBERED = ("--views", "--members", "--twins", "--lose", "--aimed", "--restarts", "--seed", "--range")
 """The options that select numbered scenarios."""
 
 SHOWN = 10
-"""The most violations in the text; `--json` contains all."""
+"""Maximum number of violations in text output. `--json` contains all of them."""
 
 PROGRESS_EVERY_S = 2.0
 """How often progress is printed."""
 
 
 @click.command()
-@click.option("--engine", default="pbft", show_default=True, help="The engine.")
+@click.option("--engine", default="pbft", show_default=True, help="The engine to test.")
 @click.option("--views", default=3, show_default=True, type=click.IntRange(1, 100), help="Views per scenario.")
 @click.option("--members", default=4, show_default=True, type=click.IntRange(1, 31), help="Number of members.")
 @click.option("--twins", type=Integer(0), help="Number of faulty members. By default as many as the engine tolerates.")
@@ -41,13 +41,11 @@ PROGRESS_EVERY_S = 2.0
     type=click.Choice(["votes", "proposals", "view changes"]),
     help="Messages that may be lost in a view. May be repeated.",
 )
-@click.option("--aimed", is_flag=True, help="Also lose them for a single instance.")
+@click.option("--aimed", is_flag=True, help="Also drop these messages for a single instance only.")
 @click.option("--restarts", is_flag=True, help="Also restart an instance in each view; faulty ones lose their state.")
 @click.option("--change", is_flag=True, help="Also reconfigure the group, with whole replicas instead of bare engines.")
 @click.option("--seed", type=Integer(0), help="Shuffle the scenarios with this seed.")
-@click.option(
-    "--range", "places", metavar="A:B", callback=number_range, help="Run only the scenarios from A to B, without B."
-)
+@click.option("--range", "places", metavar="A:B", callback=number_range, help="Run only scenarios A to B, excluding B.")
 @click.option("--jobs", type=click.IntRange(1, 1024), help="Number of processes. By default one per core.")
 @dask_option
 @click.option(
@@ -58,7 +56,7 @@ PROGRESS_EVERY_S = 2.0
     help="Run the scenario in this file, not the numbered ones. May be repeated.",
 )
 @settings_option
-@click.option("--trace", is_flag=True, help="Print the events of the scenarios in files.")
+@click.option("--trace", is_flag=True, help="Print the events of each --scenario.")
 @json_option
 def twins(
     *,
@@ -82,7 +80,7 @@ def twins(
     """Run an engine through all small scenarios of partitions and leaders, with Byzantine members made of twins.
 
     Twins are two correct instances with the same key, which together behave like one faulty member. Scenarios are
-    numbered: `--range` selects some of them, and continues a search that was stopped.
+    numbered: `--range` selects some of them, for example to resume an interrupted search.
     """
     from bftkit.testing.engines.twins import TwinsPlan
 
@@ -90,7 +88,7 @@ def twins(
     if files:
         refuse_options((*FOR_NUMBERED, "--jobs", "--dask"), "does not apply with --scenario")
         if change and trace:
-            raise click.UsageError("--trace does not work with --change: leave out one of them")
+            raise click.UsageError("--trace cannot be combined with --change")
         return _play_files(engine, files, options, change=change, trace=trace, as_json=as_json)
     refuse_options(("--trace",), "needs --scenario")
     if twins is None:
@@ -104,7 +102,7 @@ def twins(
     if places is None and size > MOST_AT_ONCE:
         raise click.UsageError(f"{size:,} scenarios are too many for one run: select some of them with --range")
     if places is not None and places.stop > size:
-        raise click.UsageError(f"there are only {size:,} scenarios, and the range ends at {places.stop:,}")
+        raise click.UsageError(f"there are only {size:,} scenarios, but the range ends at {places.stop:,}")
     return _play_numbered(plan, places or range(size), jobs, scheduler, settings, as_json=as_json)
 
 
@@ -145,7 +143,7 @@ def _play_numbered(
     # A process takes a whole chunk at a time, so more processes than chunks would have no work.
     workers = min(jobs or cores(), -(-len(places) // CHUNK))
     began = time.monotonic()
-    # One process needs no pool: then the scenarios run in this one.
+    # With a single worker, run the scenarios in this process.
     needs_pool = scheduler is None and workers > 1
     pool = worker_pool(workers, partial(load_engine, plan.engine)) if needs_pool else nullcontext()
     with ends_on_signals(), cluster_at(scheduler) as cluster, pool as processes:
@@ -179,7 +177,7 @@ def _play_numbered(
 
 
 def _finding(plan: Any, settings: tuple[tuple[str, str], ...], violation: Any) -> dict[str, Any]:
-    """Return a violation with the command that repeats it."""
+    """Describe a violation, including the command that reproduces it."""
     words = ["bftkit sim twins", f"--engine {plan.engine} --views {plan.views}"]
     words.append(f"--members {plan.members} --twins {plan.twins}")
     words += [f"--lose '{kind}'" for kind in plan.losses if kind]
@@ -246,7 +244,7 @@ class ProgressLog:
             return
         self._printed = now
         speed = done / max(now - self._began, 0.001)
-        text = f"{done:,} of {total:,} scenarios, {len(result.violations)} violations, {speed:,.0f} a second"
+        text = f"{done:,} of {total:,} scenarios, {len(result.violations)} violations, {speed:,.0f} per second"
         if done < total:
             text += f"; continue with --range {self._places[done]}:{self._places.stop}"
         print_progress(text)

@@ -9,7 +9,7 @@ from bftkit.cli.main import LazyGroup
 
 
 class SnapshotVerbs(LazyGroup):
-    """The verbs of `bftkit snapshot`."""
+    """The commands of `bftkit snapshot`."""
 
     verbs: ClassVar[Mapping[str, str]] = {"save": "snapshot.save:save", "restore": "snapshot.restore:restore"}
 

@@ -1,4 +1,4 @@
-"""`bftkit snapshot restore`: put a backup into a new cluster."""
+"""`bftkit snapshot restore`: restore a backup into a new cluster."""
 
 from pathlib import Path
 
@@ -12,14 +12,14 @@ from bftkit.cli.options import Integer, emit, json_option, refuse_options
 @click.argument("file", type=click.Path(path_type=Path, exists=True))
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
 @click.option("--allow-uncertified", is_flag=True, help="Accept a backup that was made with --replay.")
-@click.option("--allow-mixed", is_flag=True, help="Accept files of groups that were copied from another backup.")
+@click.option("--allow-mixed", is_flag=True, help="Accept group files that come from different backups.")
 @click.option(
     "--generation",
     type=Integer(1),
     show_default="the backup's plus one",
     help="Generation of the new cluster. It must exceed that of every earlier restore.",
 )
-@click.option("--reset-time", is_flag=True, help="Set an agreed time that is ahead back to when the backup was saved.")
+@click.option("--reset-time", is_flag=True, help="If the agreed time is ahead, reset it to when the backup was saved.")
 @json_option
 def restore(
     *,
@@ -31,10 +31,10 @@ def restore(
     reset_time: bool,
     as_json: bool,
 ) -> None:
-    """Let the new cluster in DIRECTORY start from the backup FILE.
+    """Restore the backup FILE into the new cluster in DIRECTORY.
 
-    Write DIRECTORY with `cluster new` or `testnet new` first, and start none of its members before this.
-    The backup of a sharded cluster is a folder, and the new cluster needs the same number of groups.
+    First create DIRECTORY with `cluster new` or `testnet new`, but do not start any member. The backup of a sharded
+    cluster is a directory, and the new cluster must have the same number of groups.
     """
     from bftkit.admin.backup.restore import restore_backup, restore_groups
 
@@ -54,11 +54,11 @@ def restore(
             for group, each in enumerate(groups)
         ]
         lines.append(f"The new cluster has generation {groups[0].generation}.")
-        lines.append(f"next: copy the folders to their machines, or `bftkit up {directory}`")
+        lines.append(f"next: copy the directories to their machines, or `bftkit up {directory}`")
         documents = [{"group": group, **msgspec.to_builtins(each)} for group, each in enumerate(groups)]
         emit({"groups": documents}, "\n".join(lines), as_json=as_json)
         return
-    refuse_options(("--allow-mixed",), "is for the backup of a sharded cluster, which is a directory")
+    refuse_options(("--allow-mixed",), "applies only to the backup of a sharded cluster, which is a directory")
     restored = restore_backup(
         file, directory, allow_uncertified=allow_uncertified, generation=generation, reset_time=reset_time
     )
@@ -67,8 +67,8 @@ def restore(
         f"{directory} starts from height {restored.backup_height} of the cluster {restored.origin} (genesis "
         f"{restored.origin_genesis[:16]}), with {restored.sessions} client sessions",
         f"The new cluster has generation {restored.generation}, and continues after height {restored.height}.",
-        *(["A reconfiguration that was pending there does not take place."] if restored.has_dropped_change else []),
-        f"next: copy the folders of {', '.join(restored.members)} to their machines, or `bftkit up {directory}`",
+        *(["The reconfiguration that was pending in the backup was discarded."] if restored.has_dropped_change else []),
+        f"next: copy the directories of {', '.join(restored.members)} to their machines, or `bftkit up {directory}`",
     ]
     emit(msgspec.to_builtins(restored), "\n".join(lines), as_json=as_json)
 
@@ -77,6 +77,6 @@ def _warn_of_time(ahead_ms: int) -> None:
     if ahead_ms:
         click.echo(
             f"warning: the agreed time of the backup is {ahead_ms // 1_000:,} s ahead of this machine's clock, so "
-            "timers and leases will stand still. To correct it, write a new cluster and restore with --reset-time.",
+            "timers and leases will stall. To correct it, create a new cluster and restore with --reset-time.",
             err=True,
         )

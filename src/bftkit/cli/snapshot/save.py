@@ -1,4 +1,4 @@
-"""`bftkit snapshot save`: write a backup, and say up to which height it goes."""
+"""`bftkit snapshot save`: write a backup and report the height that it covers."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
@@ -33,17 +33,17 @@ if TYPE_CHECKING:
 
 @click.command()
 @click.argument("file", type=click.Path(path_type=Path), callback=in_a_folder)
-@click.option("--from", "member", metavar="MEMBER", help="Without a quorum: the newest snapshot of a running member.")
+@click.option("--from", "member", metavar="MEMBER", help="Save this running member's latest snapshot. Needs no quorum.")
 @click.option(
     "--from-folder",
     "folder",
     type=click.Path(path_type=Path, exists=True, file_okay=False),
-    help="Without a quorum: the newest snapshot in the folder of a node, or in its data folder.",
+    help="Save the latest snapshot in this node or data directory. Needs no quorum.",
 )
-@click.option("--replay", is_flag=True, help="With --from-folder: execute the log behind the snapshot, too.")
-@click.option("--application", default="", help="package.module:Class, where the genesis file names none.")
+@click.option("--replay", is_flag=True, help="With --from-folder: also replay the log after the snapshot.")
+@click.option("--application", default="", help="The package.module:Class to use if the genesis file has none.")
 @click.option(
-    "--wait", default=600.0, show_default=True, type=SECONDS, help="Seconds that the members may take for a snapshot."
+    "--wait", default=600.0, show_default=True, type=SECONDS, help="Seconds to wait for the members to take a snapshot."
 )
 @cluster_option
 @timeout_option
@@ -60,12 +60,11 @@ def save(
     timeout: float,
     as_json: bool,
 ) -> int:
-    """Write a certified snapshot of the cluster to FILE, with every command that was acknowledged before.
+    """Write a certified snapshot to FILE, including every command acknowledged so far.
 
-    The folder of the cluster must hold an operator's key.
-
-    For a sharded cluster FILE is a new folder, with a backup of each group; they are of no common instant. --group,
-    --from and --from-folder add the groups that such a folder lacks.
+    The cluster directory must contain an operator key. For a sharded cluster, FILE is a new directory with one backup
+    per group. The groups are not saved at the same instant. Use --group, --from or --from-folder to add missing groups
+    to that directory.
     """
     from bftkit.admin.backup.backup_set import BackupSet
     from bftkit.admin.backup.from_folder import first_genesis_in, replay_folder, save_from_folder
@@ -74,7 +73,7 @@ def save(
     from bftkit.client.config import client_parts
 
     if member is not None and folder is not None:
-        raise click.UsageError("--from and --from-folder exclude each other")
+        raise click.UsageError("--from and --from-folder are mutually exclusive")
     if replay and folder is None:
         raise click.UsageError("--replay needs --from-folder")
     if folder is not None:
@@ -83,7 +82,7 @@ def save(
 
     async def save_one(path: Path, group: int | None, address: str) -> "SavedBackup":
         if folder is not None:
-            # Not in a thread, so one group after the other: a replay takes the memory of a node.
+            # Block the event loop to save one group at a time: each replay needs as much memory as a node.
             return (replay_folder if replay else save_from_folder)(folder, path, application, group)[0]
         of_group = msgspec.structs.replace(options, group=group, address=address)
         if member is not None:
@@ -103,7 +102,7 @@ def save(
         backups = BackupSet(file, first)
         wanted = [each for each in backups.missing if each in groups and cluster.group in (None, each)]
         if not wanted or (backups.saved and not is_of_one and cluster.group is None):
-            raise click.UsageError(f"{file} has such backups already, and they are not replaced: choose another name")
+            raise click.UsageError(f"{file} already contains these backups: choose another name")
         return _save_groups(backups, wanted, save_one, record_in, cluster.address, as_json=as_json)
     saved = anyio.run(save_one, file, group, cluster.address)
     _record(record_in, saved.at, saved.height, file)
@@ -120,7 +119,7 @@ def _save_groups(
     *,
     as_json: bool,
 ) -> int:
-    """Save the groups concurrently, and describe the whole folder; return the exit code of the first failure."""
+    """Save the groups concurrently, and describe the whole directory; return the exit code of the first failure."""
     from bftkit.admin.each_group import by_groups, named_groups, through_machine
 
     async def add(group: int, address: str) -> None:
@@ -135,7 +134,9 @@ def _save_groups(
     if missing:
         lines.append(f"{backups.folder} cannot be restored without {named_groups(missing)}: add each with --group.")
     elif saved:
-        lines.append(f"{backups.folder} has all groups. Each is consistent by itself; they are of no common instant.")
+        lines.append(
+            f"{backups.folder} has all groups. Each is consistent, but they were not saved at the same instant."
+        )
         _record(record_in, min(each.at for each in saved.values()), None, backups.folder)
     document = {
         "folder": str(backups.folder.absolute()),
@@ -154,7 +155,7 @@ def _is_folder_of(first: "Genesis", cluster: ClusterLocation) -> bool:
         parts = client_parts(cluster.folder, group=first.config.group)
         return bool(parts["settings"].genesis.cluster_digest() == first.cluster_digest())
     except ConfigurationError:
-        return False  # a surviving machine has the folder of its node alone
+        return False  # a surviving machine may have only its node directory
 
 
 def _record(where: Path | None, at: datetime, height: int | None, file: Path) -> None:
@@ -164,7 +165,7 @@ def _record(where: Path | None, at: datetime, height: int | None, file: Path) ->
         if where is not None:
             record_backup(where, at, height, str(file.absolute()))
     except ConfigurationError as error:
-        print_progress(f"the backup is written, but `bftkit doctor` will not know of it: {error}")
+        print_progress(f"the backup was written, but could not be recorded for `bftkit doctor`: {error}")
 
 
 def _described(file: Path, saved: "SavedBackup") -> str:
@@ -178,9 +179,9 @@ def _promises(saved: "SavedBackup", height: str, moment: str) -> list[str]:
     if saved.is_complete:
         lines.append(f"It holds every command that was acknowledged before {moment}.")
     else:
-        lines.append(f"Commands behind {height} are not in it, even if they were acknowledged.")
+        lines.append(f"Commands after {height} are not included, even if they were acknowledged.")
     if not saved.is_certified:
-        lines.append("It rests on the log of one member: restore it with --allow-uncertified.")
+        lines.append("It relies on a single member's log: restore it with --allow-uncertified.")
     if saved.checked_by == "none":
         lines.append("The application could not check the state here (see --application); restored members will do so.")
     return lines
