@@ -18,7 +18,7 @@ import pytest
 
 import bftkit
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.cli.main import USAGE, VerbGroup, cli, run
+from bftkit.cli.main import USAGE, CommandGroup, cli, run
 from bftkit.client.client import Client
 from bftkit.errors import NotReady
 from bftkit.testing.sim.world import World
@@ -188,7 +188,7 @@ def test_no_argument_gives_a_traceback(verb):
 
 
 def test_every_group_suggests_verbs():
-    assert all(isinstance(command, VerbGroup) for command in VERBS.values() if isinstance(command, click.Group))
+    assert all(isinstance(command, CommandGroup) for command in VERBS.values() if isinstance(command, click.Group))
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, chosen_group, optional_cluster
-from bftkit.cli.main import CHECK_FAILED, FINE, VerbGroup
+from bftkit.cli.main import CHECK_FAILED, FINE, CommandGroup
 from bftkit.cli.options import EXISTING_FILE, Decorator, emit, group_option, json_option, wrapped
 from bftkit.errors import ConfigurationError
 from bftkit.node.audit.entry import AuditAction
@@ -24,7 +24,7 @@ KEY_DIGITS = 16
 """How many digits of a public key `audit show` prints."""
 
 
-@click.group(cls=VerbGroup)
+@click.group(cls=CommandGroup)
 def audit() -> None:
     """Show and verify the audit logs of nodes."""
 

@@ -46,7 +46,7 @@ def call(words: tuple[str, ...], cluster: ClusterLocation, timeout: float, as_js
         return
     with (
         explain_interruption("the command may have been executed: check its effect before retrying"),
-        cluster.pointing_to_explain(),
+        cluster.with_explain_hint(),
     ):
         receipt = anyio.run(submit_once, cluster, data, timeout)
     emit(*shown(receipt.result, receipt.height), as_json=as_json)

@@ -7,11 +7,11 @@ import msgspec
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.main import FINE, VerbGroup
+from bftkit.cli.main import FINE, CommandGroup
 from bftkit.cli.options import authority_option, emit, json_option
 
 
-@click.group(cls=VerbGroup)
+@click.group(cls=CommandGroup)
 def certs() -> None:
     """Renew TLS certificates."""
 

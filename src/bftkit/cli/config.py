@@ -6,11 +6,11 @@ from typing import Any
 import msgspec
 import rich_click as click
 
-from bftkit.cli.main import FINE, USAGE, VerbGroup
+from bftkit.cli.main import FINE, USAGE, CommandGroup
 from bftkit.cli.options import emit, json_option
 
 
-@click.group(cls=VerbGroup)
+@click.group(cls=CommandGroup)
 def config() -> None:
     """Validate configuration files, or generate files for Prometheus and Grafana."""
 

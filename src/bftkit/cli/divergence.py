@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 import rich_click as click
 
-from bftkit.cli.main import CHECK_FAILED, FINE, VerbGroup
+from bftkit.cli.main import CHECK_FAILED, FINE, CommandGroup
 from bftkit.cli.options import emit, json_option
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ ROOT_DIGITS = 12
 KEYS_SHOWN = 10
 
 
-@click.group(cls=VerbGroup)
+@click.group(cls=CommandGroup)
 def divergence() -> None:
     """Examine nodes that froze because their state differs from the one that a quorum certified."""
 

@@ -9,7 +9,7 @@ import rich_click as click
 from bftkit.cli.cluster.members import public_key_of
 from bftkit.cli.main import FINE, LazyGroup
 from bftkit.cli.options import emit, json_option, print_progress
-from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster, reported, tell_problems
+from bftkit.cli.reconfiguration import EpochChange, print_problems, reconfiguration_command, reported
 
 if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
@@ -39,7 +39,7 @@ def keys() -> None:
     metavar="HEX",
     help="The output of `keys new` on the node's machine. Omit it if the node directory is local.",
 )
-@changes_the_cluster
+@reconfiguration_command
 def rotate(name: str, public_key: bytes) -> EpochChange:
     """Rotate the key that the member NAME signs votes with.
 
@@ -135,6 +135,6 @@ class _Rotation(EpochChange):
         from bftkit.admin.member_changes import member_of, rotate as rotate_key
 
         record = await rotate_key(operator, self.folder, self.name, self.public_key, conditions, timeout)
-        tell_problems(self.folder)
+        print_problems(self.folder)
         key = self.public_key = member_of(operator.genesis.config, self.name).public_key
         return {"member": self.name, "public_key": key.hex(), **await reported(operator, record)}

@@ -63,7 +63,7 @@ _POSIX_ONLY = {
 _LITERAL_HINT = "Write -- before arguments that begin with a hyphen."
 
 
-class VerbGroup(click.RichGroup):
+class CommandGroup(click.RichGroup):
     """A command group that validates arguments strictly and suggests corrections for unknown commands."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -84,7 +84,7 @@ class VerbGroup(click.RichGroup):
             return word, verb, _checked_arguments(verb.context_class(verb, parent=ctx, info_name=word), args[1:])
         root = ctx.find_root()
         own = [(name, f"{ctx.command_path} {name}") for name in self.list_commands(ctx)]
-        every = list(_verbs_below(root.command, root, root.command_path))
+        every = list(_subcommands(root.command, root, root.command_path))
         # Prefer an exact match in another group to a poor match in this group.
         found = _nearest(word, own, 0.8) or _nearest(word, every, 0.9) or _nearest(word, own, 0.6)
         found = found or _nearest(word, every, 0.7)
@@ -155,11 +155,11 @@ def _takes_value(parameter: click.Parameter) -> bool:
     return isinstance(parameter, click.Option) and not parameter.is_flag
 
 
-def _verbs_below(command: Any, ctx: click.Context, line: str) -> Iterator[tuple[str, str]]:
+def _subcommands(command: Any, ctx: click.Context, line: str) -> Iterator[tuple[str, str]]:
     """Recursively yield the name and full command line of each subcommand."""
-    for name in command.list_commands(ctx) if isinstance(command, VerbGroup) else ():
+    for name in command.list_commands(ctx) if isinstance(command, CommandGroup) else ():
         yield name, f"{line} {name}"
-        yield from _verbs_below(command.get_command(ctx, name), ctx, f"{line} {name}")
+        yield from _subcommands(command.get_command(ctx, name), ctx, f"{line} {name}")
 
 
 def _nearest(word: str, verbs: Sequence[tuple[str, str]], cutoff: float) -> list[str]:
@@ -167,7 +167,7 @@ def _nearest(word: str, verbs: Sequence[tuple[str, str]], cutoff: float) -> list
     return [line for name, line in verbs if name in near]
 
 
-class LazyGroup(VerbGroup):
+class LazyGroup(CommandGroup):
     """A command group that imports subcommands on demand, to keep startup fast."""
 
     verbs: ClassVar[Mapping[str, str]] = {}

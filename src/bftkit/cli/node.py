@@ -5,11 +5,11 @@ from pathlib import Path
 
 import rich_click as click
 
-from bftkit.cli.main import VerbGroup
+from bftkit.cli.main import CommandGroup
 from bftkit.errors import ConfigurationError
 
 
-@click.group(cls=VerbGroup)
+@click.group(cls=CommandGroup)
 def node() -> None:
     """Run nodes."""
 

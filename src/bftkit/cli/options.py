@@ -36,7 +36,7 @@ Pairs = tuple[tuple[str, str], ...]
 DEFAULT_CLUSTER = "net"
 PLAIN_WIDTH = 80
 """The width of tables that are not printed to a terminal."""
-NARROWEST = 40
+MIN_WIDTH = 40
 """Minimum output width. Narrower terminals wrap lines themselves."""
 PROGRESS_EVERY_S = 2.0
 """How often progress is printed if standard error is not a terminal."""
@@ -44,7 +44,7 @@ LARGEST = 1_000_000_000
 """Upper bound for durations in seconds, and for the size of a seed range."""
 LARGEST_INTEGER = 2**63 - 1
 """Maximum seed, height or weight. Files and messages store 64-bit integers."""
-MOST_NUMBERED = 1_000_000
+MAX_EXPANDED_COMMANDS = 1_000_000
 """Maximum number of commands that lines containing {n} may expand to."""
 
 _GAP = 2
@@ -229,7 +229,7 @@ def wrapped(lines: Iterable[str], indent: int = 2) -> list[str]:
 
 
 def _width() -> int:
-    return max(NARROWEST, shutil.get_terminal_size().columns) if sys.stdout.isatty() else PLAIN_WIDTH
+    return max(MIN_WIDTH, shutil.get_terminal_size().columns) if sys.stdout.isatty() else PLAIN_WIDTH
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]], *, keys: int = 1) -> str:
@@ -245,7 +245,7 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]], *, keys: int = 
         if len(parts[-1]) > keys and _table_width(map(_longest_word, [*parts[-1], column])) > width:
             parts.append(every[:keys])
         parts[-1].append(column)
-    return "\n\n".join(_drawn(part, width) for part in parts)
+    return "\n\n".join(_render_table(part, width) for part in parts)
 
 
 def _longest_word(cells: Sequence[str]) -> int:
@@ -274,7 +274,7 @@ def _column_widths(columns: Sequence[Sequence[str]], width: int) -> list[int]:
     return widths
 
 
-def _drawn(columns: Sequence[Sequence[str]], width: int) -> str:
+def _render_table(columns: Sequence[Sequence[str]], width: int) -> str:
     from rich.console import Console
     from rich.table import Table
 
@@ -376,9 +376,9 @@ def encode_lines(application: Any, lines: Sequence[tuple[str, str]], numbers: in
     ConfigurationError for an invalid line.
     """
     rounds = numbers if any("{n}" in line for _, line in lines) else 1
-    if rounds > 1 and rounds * len(lines) > MOST_NUMBERED:
+    if rounds > 1 and rounds * len(lines) > MAX_EXPANDED_COMMANDS:
         raise ConfigurationError(
-            f"{len(lines):,} lines with {rounds:,} numbers expand to more than {MOST_NUMBERED:,} commands"
+            f"{len(lines):,} lines with {rounds:,} numbers expand to more than {MAX_EXPANDED_COMMANDS:,} commands"
         )
     commands = []
     for number, (place, line) in product(range(rounds), lines):

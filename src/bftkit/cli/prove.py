@@ -95,7 +95,7 @@ def _write_row_proof(
     typed_key, groups = key_from_words(get_args(field.annotation)[0], key), cluster.each_group()
     named = "" if cluster.group is None else f" --group {cluster.group}"
     cluster = groups[group_of(typed_key, len(groups))]
-    with cluster.pointing_to_explain():
+    with cluster.with_explain_hint():
         proof = anyio.run(_prove_row, cluster, field, typed_key, timeout)
     proof.save(file)
     document = {"file": str(file), "table": table, "key": as_plain(proof.key), "height": proof.height}

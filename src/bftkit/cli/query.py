@@ -56,7 +56,7 @@ def print_answers(
             )
             return await in_all(client.groups, lambda group: group.read(request, timeout=timeout, stale_ok=stale_ok))
 
-    with cluster.pointing_to_explain():
+    with cluster.with_explain_hint():
         documents, texts = zip(*map(shown, anyio.run(read)), strict=True)
     if len(documents) == 1:
         emit(documents[0] | cluster.in_json(), texts[0], as_json=as_json)

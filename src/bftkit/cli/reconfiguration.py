@@ -12,10 +12,10 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.cluster.status import whole_replicas
+from bftkit.cli.cluster.status import replica_documents
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import SECONDS, Decorator, add_options, emit, json_option, new_file, print_progress
-from bftkit.cli.signals import CHANGE_MAY_COME, explain_interruption
+from bftkit.cli.signals import CHANGE_INTERRUPTED, explain_interruption
 from bftkit.errors import ConfigurationError
 from bftkit.protocol.wire.sanitize import printable
 
@@ -76,13 +76,13 @@ class EpochChange:
     def run(self, options: ChangeOptions) -> int:
         """Run the reconfiguration in each selected group, print the outcome, and return the exit code."""
         changes, turns = not options.dry_run and options.out is None, dict[str, Any]()
-        if means_all_groups(options.cluster):
+        if selects_all_groups(options.cluster):
             if isinstance(options.conditions.at, int) and options.conditions.at:
                 raise click.UsageError("each group has its own heights: select one with --group, or use +N or a time")
             turns = {"next_config": self.next_config, "member": self.member, "persists": self.persists}
             turns["timeout"] = options.timeout if changes else 0
-        with explain_interruption(CHANGE_MAY_COME) if changes else nullcontext():
-            report = in_turn(options.cluster, partial(self._in_group, options), as_json=options.as_json, **turns)
+        with explain_interruption(CHANGE_INTERRUPTED) if changes else nullcontext():
+            report = for_each_group(options.cluster, partial(self._in_group, options), as_json=options.as_json, **turns)
         return FINE if report.get("possible", True) else CHECK_FAILED
 
     async def _in_group(self, options: ChangeOptions, operator: "Operator") -> Printed:
@@ -145,7 +145,7 @@ _OPTIONS = (
 """Options shared by all reconfiguration commands."""
 
 
-def changes_the_cluster(function: Callable[..., EpochChange]) -> Callable[..., int]:
+def reconfiguration_command(function: Callable[..., EpochChange]) -> Callable[..., int]:
     """Turn a function that returns an `EpochChange` into a command.
 
     The command has `--dry-run`, `--allow-missing`, `--timeout`, `--lasts`, `--out`, `--cluster` and `--json` besides
@@ -176,17 +176,17 @@ def changes_the_cluster(function: Callable[..., EpochChange]) -> Callable[..., i
     return add_options(verb, _OPTIONS)
 
 
-def means_all_groups(cluster: ClusterLocation) -> bool:
+def selects_all_groups(cluster: ClusterLocation) -> bool:
     """Return whether the cluster is sharded and `--group` was not given."""
     return cluster.each_group() != [cluster]
 
 
 def file_of_group(file: Path, cluster: ClusterLocation, operator: "Operator") -> Path:
     """Return the output path for an operator's group. With several groups, this is NAME.group-N.json."""
-    return file.with_stem(f"{file.stem}.group-{operator.first.config.group}") if means_all_groups(cluster) else file
+    return file.with_stem(f"{file.stem}.group-{operator.first.config.group}") if selects_all_groups(cluster) else file
 
 
-def in_turn(
+def for_each_group(
     cluster: ClusterLocation,
     work: Callable[["Operator"], Awaitable[Printed]],
     *,
@@ -205,7 +205,7 @@ def in_turn(
         click.echo(indent(text, f"group {group}: "), err=as_json)
         return {"group": group, **document}
 
-    if not means_all_groups(cluster):
+    if not selects_all_groups(cluster):
         document, text = anyio.run(alone)
         emit(document, text, as_json=as_json)
         return document
@@ -226,7 +226,7 @@ async def reported(operator: "Operator", record: "EpochRecord") -> dict[str, Any
     import msgspec
 
     report: dict[str, Any] = msgspec.to_builtins(await operator.with_pause(record))
-    return {**report, "replicas": whole_replicas(await operator.status())}
+    return {**report, "replicas": replica_documents(await operator.status())}
 
 
 async def with_tolerance(operator: "Operator", where: Path, report: dict[str, Any], text: str) -> Printed:
@@ -253,7 +253,7 @@ async def with_tolerance(operator: "Operator", where: Path, report: dict[str, An
     return report, "\n".join([text, *map(printable, lines)]) if is_news else text
 
 
-def tell_problems(folder: "ClusterFolder") -> None:
+def print_problems(folder: "ClusterFolder") -> None:
     """Print to standard error any failures to update the cluster directory after a reconfiguration."""
     for problem in folder.problems:
         print_progress(problem)

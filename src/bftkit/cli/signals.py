@@ -8,7 +8,7 @@ from types import FrameType
 from bftkit.errors import BftkitError
 from bftkit.host.platform import STOP_SIGNALS
 
-CHANGE_MAY_COME = "the cluster may still make the requested change; `bftkit engine cancel` cancels it"
+CHANGE_INTERRUPTED = "the cluster may still make the requested change; `bftkit engine cancel` cancels it"
 """Message shown when a reconfiguration command is interrupted."""
 
 

@@ -28,7 +28,7 @@ def submit(command: tuple[str, ...], cluster: ClusterLocation, timeout: float, a
         explain_interruption(
             "the command may have been executed: check with `bftkit query` before you submit it again"
         ),
-        cluster.pointing_to_explain(),
+        cluster.with_explain_hint(),
     ):
         receipt = anyio.run(submit_once, cluster, encoded, timeout)
     (session_height, session_index), sequence = receipt.command_id

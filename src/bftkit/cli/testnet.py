@@ -6,10 +6,10 @@ from typing import Any
 import rich_click as click
 
 from bftkit.cli.cluster.new import new_cluster_options, print_cluster
-from bftkit.cli.main import VerbGroup
+from bftkit.cli.main import CommandGroup
 
 
-@click.group(cls=VerbGroup)
+@click.group(cls=CommandGroup)
 def testnet() -> None:
     """Create the files of a new cluster on this machine."""
 

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 import rich_click as click
 
-from bftkit.cli.main import CHECK_FAILED, FINE, VerbGroup
+from bftkit.cli.main import CHECK_FAILED, FINE, CommandGroup
 from bftkit.cli.options import emit, group_option, json_option, wrapped
 from bftkit.errors import BftkitError, ConfigurationError
 
@@ -16,7 +16,7 @@ SHOWN = 10
 """Maximum number of damaged records in text output. `--json` contains all of them."""
 
 
-@click.group(cls=VerbGroup)
+@click.group(cls=CommandGroup)
 def wal() -> None:
     """Inspect the write-ahead log of a node."""
 

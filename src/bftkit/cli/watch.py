@@ -48,7 +48,7 @@ def watch(
                     else:
                         click.echo(text)
 
-    with ends_on_signals() if seconds or events else until_signal(), cluster.pointing_to_explain():
+    with ends_on_signals() if seconds or events else until_signal(), cluster.with_explain_hint():
         anyio.run(follow)
     if as_json:
         emit({"answers": answers}, "", as_json=True)

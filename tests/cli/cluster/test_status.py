@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from bftkit.cli.cluster.status import COLUMNS, SHOWN, _table, whole_replicas
+from bftkit.cli.cluster.status import COLUMNS, SHOWN, _table, replica_documents
 from bftkit.cli.main import FINE, UNREACHABLE, USAGE, run
 from bftkit.client.client import Client
 from bftkit.client.status.node_status import Versions
@@ -129,4 +129,4 @@ def test_a_missing_cluster_folder_is_a_configuration_error(tmp_path, capsys, mon
 
 def test_the_address_of_a_silent_replica_comes_from_the_others():
     statuses = [replica("n0", address="a:1", peer_addresses={"n1": "b:1"}), silent("n1"), silent("n2")]
-    assert [each["address"] for each in whole_replicas(statuses)] == ["a:1", "b:1", None]
+    assert [each["address"] for each in replica_documents(statuses)] == ["a:1", "b:1", None]

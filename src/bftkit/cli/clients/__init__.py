@@ -8,9 +8,9 @@ import msgspec
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.main import FINE, VerbGroup
+from bftkit.cli.main import FINE, CommandGroup
 from bftkit.cli.options import authority_option, emit, json_option
-from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster, tell_problems
+from bftkit.cli.reconfiguration import EpochChange, print_problems, reconfiguration_command
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from bftkit.core.epoch import EpochConfig
 
 
-@click.group(cls=VerbGroup)
+@click.group(cls=CommandGroup)
 def clients() -> None:
     """Add, list and revoke clients."""
 
@@ -144,7 +144,7 @@ class _Revoking(EpochChange):
         """Revoke the certificates, and record the revocation in the cluster directory for `certs renew`."""
         report = await super().make(operator, conditions, timeout)
         self.folder.update_if_possible(operator)
-        tell_problems(self.folder)
+        print_problems(self.folder)
         return {"name": self._name, "certificates": [each.certificate for each in self._certificates()], **report}
 
 
@@ -158,7 +158,7 @@ class _Revoking(EpochChange):
     help="Revoke only the certificate in this file.",
 )
 @authority_option
-@changes_the_cluster
+@reconfiguration_command
 def revoke(name: str, files: tuple[Path, ...], authority: Path | None) -> EpochChange:
     """Revoke all certificates of the client NAME, and close its connections and sessions.
 

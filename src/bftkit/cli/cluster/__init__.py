@@ -8,7 +8,7 @@ import rich_click as click
 from bftkit.cli.main import LazyGroup
 
 
-class ClusterVerbs(LazyGroup):
+class ClusterCommands(LazyGroup):
     """Subcommands of `bftkit cluster`."""
 
     verbs: ClassVar[Mapping[str, str]] = {
@@ -28,6 +28,6 @@ class ClusterVerbs(LazyGroup):
     }
 
 
-@click.group(cls=ClusterVerbs)
+@click.group(cls=ClusterCommands)
 def cluster() -> None:
     """Create or inspect a cluster, or change its members, limits or application version."""

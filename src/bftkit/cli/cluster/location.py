@@ -127,7 +127,7 @@ class ClusterLocation:
         return load_application(cluster_of(self.folder).cluster.application)
 
     @contextmanager
-    def pointing_to_explain(self) -> Iterator[None]:
+    def with_explain_hint(self) -> Iterator[None]:
         """Add a note that suggests `bftkit cluster explain` to connection errors and timeouts."""
         try:
             yield

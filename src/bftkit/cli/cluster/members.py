@@ -13,10 +13,10 @@ from bftkit.cli.options import Integer, add_options, emit, json_option, print_pr
 from bftkit.cli.reconfiguration import (
     ChangeOptions,
     EpochChange,
-    changes_the_cluster,
     live_text,
+    print_problems,
+    reconfiguration_command,
     reported,
-    tell_problems,
 )
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ def _new_member_options(function: F) -> F:
 @click.command("add")
 @click.argument("name")
 @_new_member_options
-@changes_the_cluster
+@reconfiguration_command
 def add(name: str, peer_address: str, client_address: str, public_key: bytes, failure_domain: str) -> EpochChange:
     """Add NAME to the cluster as a learner, and create its node directory.
 
@@ -122,7 +122,7 @@ def prepare(name: str, peer_address: str, cluster: ClusterLocation, as_json: boo
 @click.argument("old")
 @click.argument("new")
 @_new_member_options
-@changes_the_cluster
+@reconfiguration_command
 def replace(
     old: str, new: str, peer_address: str, client_address: str, public_key: bytes, failure_domain: str
 ) -> EpochChange:
@@ -132,7 +132,7 @@ def replace(
 
 @click.command("remove")
 @click.argument("name")
-@changes_the_cluster
+@reconfiguration_command
 def remove(name: str) -> EpochChange:
     """Remove the member NAME, which stops its node. In a sharded cluster, its groups move to other machines."""
     return _Leaving(name)
@@ -141,7 +141,7 @@ def remove(name: str) -> EpochChange:
 @click.command("weigh")
 @click.argument("name")
 @click.argument("weight", type=Integer(0))
-@changes_the_cluster
+@reconfiguration_command
 def weigh(name: str, weight: int) -> EpochChange:
     """Make the member NAME lead WEIGHT times as often as a member of weight 1. Quorums ignore weights."""
     from bftkit.admin.member_changes import with_weight
@@ -160,7 +160,7 @@ def _public_keys(context: click.Context, parameter: click.Parameter, values: tup
 @click.option(
     "--threshold", default=0, type=Integer(0), help="Number of signatures required.", show_default="all of them"
 )
-@changes_the_cluster
+@reconfiguration_command
 def operators(keys: tuple[bytes, ...], threshold: int) -> EpochChange:
     """Replace the cluster's operators with the given public KEYS.
 
@@ -309,7 +309,7 @@ class _Leaving(EpochChange):
 
         answered = self.name in await operator.refresh(by_all=True)
         record = await leave(operator, self.folder, self.name, conditions, timeout)
-        tell_problems(self.folder)
+        print_problems(self.folder)
         return {"member": self.name, "answered": answered, **await reported(operator, record)}
 
     def words(self, report: dict[str, Any]) -> str:

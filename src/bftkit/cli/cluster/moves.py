@@ -9,7 +9,7 @@ import rich_click as click
 
 from bftkit.cli.main import FINE
 from bftkit.cli.options import Integer, emit, print_progress
-from bftkit.cli.reconfiguration import ChangeOptions, EpochChange, changes_the_cluster, write_draft
+from bftkit.cli.reconfiguration import ChangeOptions, EpochChange, reconfiguration_command, write_draft
 from bftkit.cli.signals import explain_interruption
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @click.command("rebalance")
 @click.option("--replication", type=Integer(1), help="New number of members per group.")
-@changes_the_cluster
+@reconfiguration_command
 def rebalance(replication: int | None) -> EpochChange:
     """Spread the groups and leaders of a sharded cluster evenly, for example after restarts."""
     return _Rebalancing(replication or 0)

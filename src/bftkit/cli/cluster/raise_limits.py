@@ -5,12 +5,12 @@ import re
 import rich_click as click
 
 from bftkit.cli.options import Pairs, named_values
-from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster
+from bftkit.cli.reconfiguration import EpochChange, reconfiguration_command
 
 
 @click.command("raise-limits")
 @click.argument("settings", nargs=-1, required=True, metavar="NAME=VALUE...", callback=named_values)
-@changes_the_cluster
+@reconfiguration_command
 def raise_limits(settings: Pairs) -> EpochChange:
     """Raise cluster limits, for example: max_answer_bytes=33554432.
 

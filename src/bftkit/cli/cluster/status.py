@@ -48,7 +48,7 @@ def status(cluster: ClusterLocation, timeout: float, stages: bool, as_json: bool
             raise click.UsageError("in a sharded cluster, --stages needs --group")
         return _report_groups(cluster, timeout, explains=False, as_json=as_json)
     replicas, _ = anyio.run(_status, cluster, timeout)
-    whole, diagnosis = whole_replicas(replicas), diagnose(replicas)
+    whole, diagnosis = replica_documents(replicas), diagnose(replicas)
     tolerance = tolerance_in(replicas)
     lines = [
         *_table(whole),
@@ -100,7 +100,7 @@ def _stages_table(replicas: Sequence[dict[str, Any]]) -> str:
     return table(("id", "stage", "depth", "items", "waits us", "takes us"), rows, keys=2)
 
 
-def whole_replicas(replicas: Sequence[NodeStatus | SilentNode]) -> list[dict[str, Any]]:
+def replica_documents(replicas: Sequence[NodeStatus | SilentNode]) -> list[dict[str, Any]]:
     """Convert replica statuses to JSON. Every entry has all keys in `COLUMNS`, so scripts can rely on them."""
     # Take the address of an unresponsive replica from its peers.
     known = [replica.peer_addresses for replica in replicas if isinstance(replica, NodeStatus)]
@@ -146,7 +146,7 @@ def explain(cluster: ClusterLocation, timeout: float, as_json: bool) -> int:
 
 
 def _explained(answers: _Answers) -> list[dict[str, Any]]:
-    return [{**replica, "explanation": answers[1].get(replica["id"], [])} for replica in whole_replicas(answers[0])]
+    return [{**replica, "explanation": answers[1].get(replica["id"], [])} for replica in replica_documents(answers[0])]
 
 
 def _report_groups(cluster: ClusterLocation, timeout: float, *, explains: bool, as_json: bool) -> int:
@@ -155,7 +155,7 @@ def _report_groups(cluster: ClusterLocation, timeout: float, *, explains: bool, 
     can_decide, machines = all(row.can_decide for row in rows), machine_rows(rows)
     notes, groups, every = [], [], []
     for row, (statuses, explanations) in zip(rows, answers, strict=True):
-        replicas = _explained((statuses, explanations)) if explains else whole_replicas(statuses)
+        replicas = _explained((statuses, explanations)) if explains else replica_documents(statuses)
         groups.append({**msgspec.to_builtins(row), "replicas": replicas})
         every += [replica | {"group": row.group} for replica in replicas]
         is_notable = row.health != "healthy" or any(replica["change"] for replica in replicas)

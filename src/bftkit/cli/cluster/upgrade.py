@@ -3,12 +3,12 @@
 import rich_click as click
 
 from bftkit.cli.options import Integer
-from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster
+from bftkit.cli.reconfiguration import EpochChange, reconfiguration_command
 
 
 @click.command("upgrade")
 @click.argument("version", type=Integer(2))
-@changes_the_cluster
+@reconfiguration_command
 def upgrade(version: int) -> EpochChange:
     """Activate VERSION of the application once every member supports it.
 

@@ -11,7 +11,7 @@ from bftkit.errors import ConfigurationError
 if TYPE_CHECKING:
     from bftkit.testing.conformance.report import ConformanceReport
 
-MOST_NUMBERS = 100_000
+MAX_NUMBERS = 100_000
 
 
 def _numbers(_: click.Context, __: click.Parameter, value: str | None) -> list[int] | None:
@@ -25,8 +25,8 @@ def _numbers(_: click.Context, __: click.Parameter, value: str | None) -> list[i
         raise click.BadParameter(f"expected comma-separated integers or A:B, got {value!r}") from None
     if not numbers:
         raise click.BadParameter(f"the range {value} is empty")
-    if numbers[MOST_NUMBERS:] or not all(0 <= number <= LARGEST_INTEGER for number in numbers):
-        raise click.BadParameter(f"expected at most {MOST_NUMBERS:,} numbers, from 0 to {LARGEST_INTEGER}")
+    if numbers[MAX_NUMBERS:] or not all(0 <= number <= LARGEST_INTEGER for number in numbers):
+        raise click.BadParameter(f"expected at most {MAX_NUMBERS:,} numbers, from 0 to {LARGEST_INTEGER}")
     return list(numbers)
 
 

@@ -8,7 +8,7 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.options import json_option, timeout_option, wrapped
-from bftkit.cli.reconfiguration import Printed, file_of_group, in_turn
+from bftkit.cli.reconfiguration import Printed, file_of_group, for_each_group
 
 if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
@@ -24,7 +24,7 @@ def show_history(file: Path | None, cluster: ClusterLocation, timeout: float, as
 
     Every signature is verified. Use `bftkit verify` to check an exported chain offline.
     """
-    in_turn(cluster, partial(_history, cluster, file), as_json=as_json, open_timeout=timeout, persists=True)
+    for_each_group(cluster, partial(_history, cluster, file), as_json=as_json, open_timeout=timeout, persists=True)
 
 
 def _line(epoch: dict[str, Any]) -> str:

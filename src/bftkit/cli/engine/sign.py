@@ -15,14 +15,14 @@ from bftkit.cli.options import EXISTING_FILE, emit, json_option, new_file, print
 from bftkit.cli.reconfiguration import (
     Printed,
     change_timeout_option,
-    in_turn,
-    means_all_groups,
+    for_each_group,
+    print_problems,
+    selects_all_groups,
     swap_text,
-    tell_problems,
     with_tolerance,
     write_draft,
 )
-from bftkit.cli.signals import CHANGE_MAY_COME, explain_interruption
+from bftkit.cli.signals import CHANGE_INTERRUPTED, explain_interruption
 
 if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from bftkit.core.epoch import Genesis
     from bftkit.core.statement import PrivateKey
 
-TAKEN_BACK: Printed = {"cancelled": True}, "cancelled: the cluster is unchanged"
-MAY_BE_TAKEN_BACK = "the cancellation may still take effect"
+CANCELLED: Printed = {"cancelled": True}, "cancelled: the cluster is unchanged"
+CANCEL_INTERRUPTED = "the cancellation may still take effect"
 
 
 @click.command("sign")
@@ -111,10 +111,10 @@ def submit_change(*, files: tuple[Path, ...], timeout: float, cluster: ClusterLo
     requests, reports = {group: merged(copies[group]) for group in sorted(copies)}, []
     for group, request in requests.items():
         if request.cancels:
-            with explain_interruption(MAY_BE_TAKEN_BACK):
+            with explain_interruption(CANCEL_INTERRUPTED):
                 report, text = anyio.run(_cancel, request, replace(cluster, group=group))
         else:
-            with explain_interruption(CHANGE_MAY_COME):
+            with explain_interruption(CHANGE_INTERRUPTED):
                 report, text = anyio.run(_submit, request, replace(cluster, group=group), timeout)
         if len(requests) == 1:
             emit(report, text, as_json=as_json)
@@ -136,7 +136,7 @@ async def _submit(request: "RequestFile", cluster: ClusterLocation, timeout: flo
         report = {"from": request.genesis.config.engine, **msgspec.to_builtins(record)}
         printed = await with_tolerance(operator, cluster.folder, report, swap_text(report))
     folder.update_if_possible(operator)
-    tell_problems(folder)
+    print_problems(folder)
     return printed
 
 
@@ -163,8 +163,8 @@ def cancel_change(*, requested: Path | None, out: Path | None, cluster: ClusterL
     if (requested is None) != (out is None):
         raise click.UsageError("--of and --out must be used together")
     if requested is None or out is None:
-        with explain_interruption(MAY_BE_TAKEN_BACK):
-            in_turn(cluster, partial(_take_back, cluster), as_json=as_json, persists=True)
+        with explain_interruption(CANCEL_INTERRUPTED):
+            for_each_group(cluster, partial(_cancel_pending, cluster), as_json=as_json, persists=True)
         return FINE
     request = msgspec.structs.replace(_request_of_group(requested, cluster), cancels=True, signatures={})
     return write_draft(out, request.signed(operator_keys(cluster, (), request.genesis)), as_json=as_json)
@@ -174,12 +174,12 @@ async def _cancel(request: "RequestFile", cluster: ClusterLocation) -> Printed:
     command = request.cancellation()
     async with cluster.operator() as operator:
         await operator.take_back(command)
-    return TAKEN_BACK
+    return CANCELLED
 
 
-async def _take_back(cluster: ClusterLocation, operator: "Operator") -> Printed:
+async def _cancel_pending(cluster: ClusterLocation, operator: "Operator") -> Printed:
     """Cancel the pending reconfiguration with the keys in the cluster directory."""
-    if means_all_groups(cluster) and not await operator.is_changing(cancellable=True):
+    if selects_all_groups(cluster) and not await operator.is_changing(cancellable=True):
         return {"cancelled": False}, "no reconfiguration is pending"
     await operator.take_back()
-    return TAKEN_BACK
+    return CANCELLED

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 import rich_click as click
 
 from bftkit.cli.options import LARGEST_INTEGER, Number, Pairs, named_values
-from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster, swap_text
+from bftkit.cli.reconfiguration import EpochChange, reconfiguration_command, swap_text
 
 if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
@@ -50,7 +50,7 @@ def _moment(_: click.Context, __: click.Parameter, value: str | None) -> dict[st
     metavar="SECONDS",
     help="Revert to the current engine if the new engine commits nothing for this long.",
 )
-@changes_the_cluster
+@reconfiguration_command
 def swap_engine(
     engine: str, options: Pairs, moment: dict[str, Any], allow_downgrade: bool, fall_back_after: float
 ) -> EpochChange:

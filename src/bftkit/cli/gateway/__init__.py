@@ -9,7 +9,7 @@ import rich_click as click
 from click.core import ParameterSource
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option, cluster_or_observer
-from bftkit.cli.main import FINE, VerbGroup
+from bftkit.cli.main import FINE, CommandGroup
 from bftkit.cli.options import SECONDS, Integer, Number, emit, json_option, print_progress, refuse_options, table
 from bftkit.errors import BftkitError, TemporaryProblem
 from bftkit.host.platform import raise_open_file_limit
@@ -33,7 +33,7 @@ def _tokens(cluster: ClusterLocation, file: Path | None) -> "Tokens":
     return Tokens.of_client(cluster.folder) if file is None else Tokens(file)
 
 
-@click.group(cls=VerbGroup, invoke_without_command=True)
+@click.group(cls=CommandGroup, invoke_without_command=True)
 @cluster_or_observer
 @click.option("--listen", default="127.0.0.1:8080", show_default=True, metavar="HOST:PORT", help="Listen address.")
 @_tokens_option
@@ -94,7 +94,7 @@ def gateway(
     chosen = GatewaySettings(require_token=require_token or is_public, **given)
     raise_open_file_limit(OPEN_FILES)
     options = {"tls": certificate and key and (certificate, key), "max_connections": max_connections or MAX_CONNECTIONS}
-    with log_to_stderr(READABLE), ignoring_sighup(), cluster.pointing_to_explain():
+    with log_to_stderr(READABLE), ignoring_sighup(), cluster.with_explain_hint():
         try:
             anyio.run(_serve, cluster, _tokens(cluster, file), chosen, listen, options, backend_options=_fastest_loop())
         except TemporaryProblem as error:  # e.g. a busy port: supervisors do not restart after the USAGE exit code
@@ -121,7 +121,7 @@ async def _serve(
             await anext(signals)
 
 
-@gateway.group(cls=VerbGroup)
+@gateway.group(cls=CommandGroup)
 def token() -> None:
     """Add, list and withdraw tokens. Changes apply to a running gateway immediately."""
 

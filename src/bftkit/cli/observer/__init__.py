@@ -6,11 +6,11 @@ from typing import Any
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.main import VerbGroup
+from bftkit.cli.main import CommandGroup
 from bftkit.cli.options import authority_option, emit, json_option
 
 
-@click.group(cls=VerbGroup)
+@click.group(cls=CommandGroup)
 def observer() -> None:
     """Create non-voting nodes that follow the cluster and serve clients."""
 

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import rich_click as click
 
-from bftkit.cli.main import VerbGroup
+from bftkit.cli.main import CommandGroup
 from bftkit.cli.options import emit, json_option
 
 _EXISTING = click.Path(path_type=Path, exists=True, file_okay=False)
 _NEW = click.Path(path_type=Path, file_okay=False)
 
 
-@click.group(cls=VerbGroup)
+@click.group(cls=CommandGroup)
 def signer() -> None:
     """Keep a member's key outside its node."""
 

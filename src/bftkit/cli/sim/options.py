@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from bftkit.testing.campaign.state import Finding
 
 
-USUAL_ENGINE = "pbft"
-USUAL_PROFILE = "all"
-USUAL_SIZE = "4, or the engine's minimum"
+DEFAULT_ENGINE = "pbft"
+DEFAULT_PROFILE = "all"
+DEFAULT_SIZE = "4, or the engine's minimum"
 
 
 def number_range(_: click.Context, __: click.Parameter, value: str | None) -> range | None:
@@ -42,7 +42,7 @@ def profile_option(default: str | None) -> Callable[[F], F]:
     return click.option(
         "--profile",
         default=default,
-        show_default=USUAL_PROFILE,
+        show_default=DEFAULT_PROFILE,
         help="Fault profile: calm, network, crash, disk, clock, byzantine, changes, clocks, governed, signer or all.",
     )
 
@@ -50,7 +50,7 @@ def profile_option(default: str | None) -> Callable[[F], F]:
 def engine_option(default: str | None) -> Callable[[F], F]:
     """Add `--engine`."""
     return click.option(
-        "--engine", default=default, show_default=USUAL_ENGINE, help="The consensus engine; see `engine list`."
+        "--engine", default=default, show_default=DEFAULT_ENGINE, help="The consensus engine; see `engine list`."
     )
 
 
@@ -109,11 +109,11 @@ def counts(found: Mapping[str, int]) -> str:
 
 def case_options(function: F) -> F:
     """Add the options that determine a schedule: SEED, `--engine`, `--replicas`, `--profile` and `--option`."""
-    function = settings_option(profile_option(USUAL_PROFILE)(function))
+    function = settings_option(profile_option(DEFAULT_PROFILE)(function))
     function = click.option(
-        "--replicas", show_default=USUAL_SIZE, type=click.IntRange(1, 31), help="Number of replicas."
+        "--replicas", show_default=DEFAULT_SIZE, type=click.IntRange(1, 31), help="Number of replicas."
     )(function)
-    function = engine_option(USUAL_ENGINE)(function)
+    function = engine_option(DEFAULT_ENGINE)(function)
     return click.argument("seed", type=Integer(0))(function)
 
 

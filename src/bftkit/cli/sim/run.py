@@ -10,9 +10,9 @@ from bftkit.cli.main import FINE, UNSAFE
 from bftkit.cli.options import emit, json_option, progress_of, whole_numbers, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import (
-    USUAL_ENGINE,
-    USUAL_PROFILE,
-    USUAL_SIZE,
+    DEFAULT_ENGINE,
+    DEFAULT_PROFILE,
+    DEFAULT_SIZE,
     cluster_at,
     counts,
     dask_option,
@@ -40,7 +40,7 @@ def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[in
 
 
 @click.command("run")
-@engine_option(USUAL_ENGINE)
+@engine_option(DEFAULT_ENGINE)
 @click.option(
     "--seeds",
     default="0:100",
@@ -48,11 +48,11 @@ def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[in
     callback=number_range,
     help="Seed range A:B, excluding B.",
 )
-@profile_option(USUAL_PROFILE)
+@profile_option(DEFAULT_PROFILE)
 @settings_option
 @click.option(
     "--replicas",
-    show_default=USUAL_SIZE,
+    show_default=DEFAULT_SIZE,
     callback=whole_numbers,
     help="Number of replicas. Schedules cycle through a comma-separated list.",
 )

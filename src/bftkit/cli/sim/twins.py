@@ -17,7 +17,7 @@ from bftkit.cli.sim.options import cluster_at, dask_option, number_range, settin
 if TYPE_CHECKING:
     from bftkit.testing.engines.twins import TwinsResult
 
-MOST_AT_ONCE = 10_000_000
+MAX_SCENARIOS = 10_000_000
 """Maximum number of scenarios to run without an explicit `--range`."""
 
 FOR_NUMBERED = ("--views", "--members", "--twins", "--lose", "--aimed", "--restarts", "--seed", "--range")
@@ -92,14 +92,14 @@ def twins(
         return _play_files(engine, files, options, change=change, trace=trace, as_json=as_json)
     refuse_options(("--trace",), "needs --scenario")
     if twins is None:
-        twins = _most_twins(engine, members)
+        twins = _max_twins(engine, members)
     losses = ("", *dict.fromkeys(lose))
     plan = TwinsPlan(engine, members, twins, views, losses, aimed, restarts, seed, options, change=change)
     problem = plan.problem()
     if problem is not None:
         raise click.UsageError(problem)
     size = plan.space().size
-    if places is None and size > MOST_AT_ONCE:
+    if places is None and size > MAX_SCENARIOS:
         raise click.UsageError(f"{size:,} scenarios are too many for one run: select some of them with --range")
     if places is not None and places.stop > size:
         raise click.UsageError(f"there are only {size:,} scenarios, but the range ends at {places.stop:,}")
@@ -114,7 +114,7 @@ def _options(engine: str, settings: tuple[tuple[str, str], ...]) -> Any:
     return scripted_options(load_engine(engine), settings) if settings else None
 
 
-def _most_twins(engine: str, members: int) -> int:
+def _max_twins(engine: str, members: int) -> int:
     """Return how many Byzantine members an engine tolerates."""
     from bftkit.core.quorum import FaultModel, Quorum
     from bftkit.plugins import load_engine

@@ -8,12 +8,12 @@ import rich_click as click
 from bftkit.cli.main import LazyGroup
 
 
-class SnapshotVerbs(LazyGroup):
+class SnapshotCommands(LazyGroup):
     """The commands of `bftkit snapshot`."""
 
     verbs: ClassVar[Mapping[str, str]] = {"save": "snapshot.save:save", "restore": "snapshot.restore:restore"}
 
 
-@click.group(cls=SnapshotVerbs)
+@click.group(cls=SnapshotCommands)
 def snapshot() -> None:
     """Back up a cluster, and restore a backup into a new one."""
