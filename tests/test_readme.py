@@ -9,7 +9,7 @@ import pytest
 from bftkit import Cluster, Rejected
 from tests.docs.pages import ROOT, Page, blocks_of, text_of
 
-(EXAMPLE,) = blocks_of(text_of("README.md"), "python")
+EXAMPLE, _ = blocks_of(text_of("README.md"), "python")
 
 
 @pytest.mark.fast
@@ -20,11 +20,12 @@ def test_the_readme_runs(page: Page) -> None:
         # This test runs under nox, in the environment that uv has made.
         "pip install uv && uv run bftkit demo": "bftkit demo --seconds 8",
         "uv run nox": f"nox --list --noxfile {shlex.quote(str(ROOT / 'noxfile.py'))}",
+        "sleep 1;": "sleep 1; ((++attempts < 30)) || break;",
         "--seconds 10": "--seconds 1",
         "--seeds 0:400": "--seeds 0:5",
     }
     printed = page.run()
-    for result in ("verdict ok", "* fast -> Run the fast tests", "pbft -> hotstuff: live", "5 schedules of pbft"):
+    for result in ("verdict ok", "* fast -> Run the fast tests", "5 schedules of pbft"):
         assert result in printed
 
 

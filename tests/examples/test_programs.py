@@ -218,6 +218,11 @@ def test_the_hash_chain_has_the_documents_in_order(tmp_path: Path) -> None:
     assert run(tmp_path, "python", example("hash_chain.py", tmp_path).name).endswith(f"head {head.hex()}\n")
 
 
+def test_every_shard_of_a_node_with_workers_receives_messages(tmp_path: Path) -> None:
+    printed = run(tmp_path, "python", example("workers.py", tmp_path).name)
+    assert re.findall(r"shard (\d): [1-9]\d* messages", printed) == ["0", "1", "2"]
+
+
 def test_the_poll_counts_votes_from_many_threads(tmp_path: Path) -> None:
     example("poll.py", tmp_path)
     run(tmp_path, "bftkit", "testnet", "new", "net", "--base-port", base_port(), "--application", "poll:Poll")

@@ -104,6 +104,11 @@ def _of_stages(name: str, kind: Literal["counter", "gauge"], text: str, field: s
     return NodeMetric(name, kind, text, read, ("stage",))
 
 
+def _shard_messages(node: NodeView) -> Series:
+    pipeline = node.member.pipeline
+    return {} if pipeline is None else {(str(shard),): count for shard, count in enumerate(pipeline.routed)}
+
+
 def _of_links(
     name: str, kind: Literal["counter", "gauge"], text: str, value: Callable[[LinkStatistics], int]
 ) -> NodeMetric:
@@ -319,6 +324,13 @@ _WORK = (
     _counted("steps", "Inputs that the replica has handled."),
     _counted("signatures", "Statements signed."),
     _counted("verified", "Signatures checked in messages of peers, also those found in the cache."),
+    NodeMetric(
+        "bftkit_shard_messages_total",
+        "counter",
+        "Messages and client signatures routed to a shard of the worker pipeline; absent without workers.",
+        _shard_messages,
+        ("shard",),
+    ),
     _of_stages("bftkit_stage_depth", "gauge", "Items that wait at a stage.", "depth"),
     _of_stages("bftkit_stage_items_total", "counter", "Items that a stage has taken.", "items"),
     _of_stages("bftkit_stage_lists_total", "counter", "Lists in which a stage has taken its items.", "lists"),
