@@ -313,8 +313,8 @@ def _of_a_non_member(net: Net) -> list[tuple[Any, str]]:
         (PrePrepareCopy(outsider, PrePrepare(0, 1, (ref,), bytes(64))), copy),
         (StableCheckpoint(CheckpointCertificate(checkpoint, signed)), "a signer is not a member"),
         # What a member did not sign is not its word either.
-        (ViewChangeCopy(1, ViewChange(1, genesis, (), bytes(64))), "a signature of n1 is not valid"),
-        (Prepare(0, 1, bytes(32), bytes(64)), "a signature of n3 is not valid"),
+        (ViewChangeCopy(1, ViewChange(1, genesis, (), bytes(64))), "invalid signature from n1"),
+        (Prepare(0, 1, bytes(32), bytes(64)), "invalid signature from n3"),
     ]
 
 

@@ -89,7 +89,7 @@ async def test_members_and_keys_change_under_load(tmp_path: Path, capsys: pytest
             while cluster.exit_codes()["n0"] is None:
                 await anyio.sleep(0.05)
             assert cluster.exit_codes()["n0"] == 5
-            assert "it is no member of epoch 3" in cluster.log("n0")
+            assert "this replica is not a member of epoch 3" in cluster.log("n0")
             await load.progress()
 
             refused = await shell("cluster", "remove", "n1", code=CHECK_FAILED)

@@ -264,7 +264,7 @@ async def upgrade_with_latecomers(directory: Path):
             await calls.call(LockedRooms.book, 0, "early")
         async with ObserverNode.open(directory / "o1", LockedRooms()) as observer:
             with anyio.fail_after(WAIT_S):
-                while "another schema" not in observer._running().why_not_ready():
+                while "schema differs" not in observer._running().why_not_ready():
                     await anyio.sleep(0.01)
         await operator.change(
             lambda config: with_application_version(config, 2), ChangeConditions(allow_missing=True), timeout=WAIT_S
@@ -299,7 +299,7 @@ async def test_an_upgrade_needs_its_schema_on_every_member():
                 await node.ready()
             change = await operator.plan(lambda config: with_application_version(config, 2), ChangeConditions())
             problems = [node.runtime.replica.settings.upgrade_problem(change) for node in net.nodes.values()]
-    assert problems == [None, "n1 does not run version 2 of rooms: its program has another schema"]
+    assert problems == [None, "n1 does not run version 2 of rooms: its program has a different schema"]
 
 
 class CountedRooms(Replicated, name="rooms"):
@@ -319,7 +319,7 @@ async def observe_with_other_schemas(directory: Path, caplog):
         call = net.nodes["n0"].within(WAIT_S).call
         await call(Rooms.book, 0)
         async with ObserverNode.open(directory / "newer", newer := LockedRooms()):
-            await until(lambda: "another schema than the group, so it waits" in caplog.text)
+            await until(lambda: "schema differs from the group's, so it is waiting" in caplog.text)
             await save_backup(net.folder, directory / "backup", PATIENT)
             await call(Rooms.book, 1)
             await until(lambda: 1 in newer.rows)

@@ -165,4 +165,4 @@ async def test_clients_outside_get_the_reason(tmp_path):
                     await client.within(1).call(Clock.tick)
                 except (OutcomeUnknown, NotReady) as error:
                     reason = str(error)
-        assert any("It takes no commands" in line for line in (await client.admin.explain())["n1"])
+        assert any("The replica is refusing commands" in line for line in (await client.admin.explain())["n1"])

@@ -108,7 +108,7 @@ def test_a_refusal_is_reported_and_holds_up_nothing():
     (report,) = only(SignerRefusedReport, driven.turn(driven.answer()))
     status = driven.queue.status()
     assert (report.statement.position, driven.voted(), status.refusals, status.waiting) == (1, [2], 1, 0)
-    assert "another content was signed" in driven.queue.explain()[0]
+    assert "conflicting statement" in driven.queue.explain()[0]
     driven.wait(EXPLAINED_MS)
     driven.turn()
     assert driven.queue.explain() == []

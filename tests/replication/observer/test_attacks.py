@@ -35,7 +35,9 @@ def announces(observer, line: Scripted, *haves: Have) -> None:
 def test_it_takes_more_than_f_boasting_members_to_make_an_observer_unready():
     overlay = started("pbft", think_ms=700)
     observer = overlay.add("n00", discovers=False)
-    for member, problem in zip(overlay.world.settings.membership.members[1:], ("", "it catches up"), strict=False):
+    for member, problem in zip(
+        overlay.world.settings.membership.members[1:], ("", "the observer is catching up"), strict=False
+    ):
         announces(observer, Scripted(member.public_key, member.name.encode()), BOAST)
         run(overlay, 2_500)
         assert observer.machine.problem == problem
@@ -105,4 +107,4 @@ def test_a_flood_of_one_observer_leaves_room_for_the_requests_of_another():
 
 def test_a_run_that_would_be_too_long_to_pass_on_is_refused():
     entries = tuple(CommitEntry(at, (), CommitProof(None, bytes(MAX_COMMITS_BYTES // 2))) for at in (1, 2))
-    assert chain_of(BYZANTINE).take(Supply(runs=(CommitRun(0, entries),))) == "a run is too long"
+    assert chain_of(BYZANTINE).take(Supply(runs=(CommitRun(0, entries),))) == "commit run is too long"

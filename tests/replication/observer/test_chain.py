@@ -140,4 +140,4 @@ def test_an_engine_that_is_not_installed_stops_the_observer():
     chain, (bodies, link) = chain_of(BYZANTINE, SPECS | {"other": SPECS["trusting"]}), ending(BYZANTINE)
     chain.take_links((link,))
     chain.take(supply_of([TRUE], bodies))
-    assert chain.halted.startswith("it cannot follow epoch 1")
+    assert chain.halted.startswith("the observer cannot follow epoch 1")

@@ -23,7 +23,7 @@ def fresh(connected: tuple[int, ...] = (1, 2, 3), **tuning) -> Host:
 
 def test_at_rest_nothing_is_pending():
     assert fresh().replica.explain() == [
-        "It is in view 0 (normal), led by n0; position 0 is decided.",
+        "The replica is in view 0 (normal), led by n0; position 0 is decided.",
         "Nothing is pending.",
     ]
 
@@ -32,16 +32,16 @@ def test_what_the_engine_waits_for_and_from_whom():
     host = fresh()
     host.engine.status_now = EngineStatus(3, None, 0, "view change", "a new view", (1, 2))
     lines = host.replica.explain()
-    assert lines[0] == "It is in view 3 (view change), without a leader; position 0 is decided."
-    assert "The engine waits for a new view from n1, n2." in lines
+    assert lines[0] == "The replica is in view 3 (view change), without a leader; position 0 is decided."
+    assert "The engine is waiting for a new view from n1, n2." in lines
     host.engine.status_now = EngineStatus(3, 1, 0, "normal", "nothing in particular")
-    assert "The engine waits for nothing in particular." in host.replica.explain()
+    assert "The engine is waiting for nothing in particular." in host.replica.explain()
 
 
 def test_bodies_that_are_missing():
     host = fresh()
     host.do(FetchBatches((body_of("a").ref, body_of("b").ref), (1,)))
-    assert "It is fetching 2 missing batch bodies." in host.replica.explain()
+    assert "The replica is fetching 2 missing batch bodies." in host.replica.explain()
 
 
 def test_positions_that_wait_to_be_executed():
@@ -62,7 +62,7 @@ def test_a_full_window_waits_for_those_whose_votes_are_missing():
     host = fresh()
     full = "a stable checkpoint above 0: the window is full"
     host.engine.status_now = EngineStatus(0, 0, 4, "normal", full)
-    assert f"The engine waits for {full}." in host.replica.explain()
+    assert f"The engine is waiting for {full}." in host.replica.explain()
     host.executing = False
     for _ in range(4):
         host.commit()
@@ -75,7 +75,7 @@ def test_a_full_window_waits_for_those_whose_votes_are_missing():
     assert own is not None
     host.hear(2, CheckpointVote(own, SIGNATURE))
     assert host.replica.status().waiting_on == (1, 3)
-    assert f"The engine waits for {full} from n1, n3." in host.replica.explain()
+    assert f"The engine is waiting for {full} from n1, n3." in host.replica.explain()
     host.engine.status_now = EngineStatus(0, 0, 4, "normal", "something else", (2,))
     assert host.replica.status().waiting_on == (2,)
     host.engine.status_now = EngineStatus(0, 0, 4, "normal")
@@ -98,10 +98,10 @@ def test_members_that_have_come_to_another_state():
 def test_a_state_on_its_way():
     host = fresh()
     host.hear(2, offered(host))
-    assert "It is fetching a snapshot from n2: 0 of 1 chunks." in host.replica.explain()
+    assert "The replica is fetching a snapshot from n2: 0 of 1 chunks." in host.replica.explain()
     transfer = host.replica.state_transfer
     transfer.installing, transfer.download = transfer.download, None
-    assert "It is installing a snapshot that it fetched." in host.replica.explain()
+    assert "The replica is installing a downloaded snapshot." in host.replica.explain()
 
 
 def test_peers_that_are_further():
@@ -122,7 +122,7 @@ def test_commands_that_wait():
     host = fresh(batches_in_flight=0)
     host.submit(Submission(1, b"k", b"x", 5))
     lines = host.replica.explain()
-    assert "5 commands wait for a batch." in lines
+    assert "5 commands are waiting to be batched." in lines
     assert "Nothing is pending." not in lines
 
 
@@ -132,4 +132,4 @@ def test_a_replica_that_has_stopped_says_only_that():
         host.commit()
     host.hear(1, StableCheckpoint(certified(checkpoint_at(4))))
     (line,) = host.replica.explain()
-    assert line.startswith("It has stopped for good: the state at position 4 differs")
+    assert line.startswith("The replica has stopped permanently: the state at position 4 differs")

@@ -100,7 +100,7 @@ REFUSED = {
     "a state of an earlier epoch than the chain leads to": (offer(FIRST, CHAIN[:1]), "do not lead"),
     "a state behind a broken chain": (offer(LATER, (CHAIN[0], CHAIN[0])), "does not follow"),
     "a later state that too few certify": (offer(LATER, CHAIN[:2], range(2)), "2 signatures where 3"),
-    "a later state certified in this epoch": (offer(FIRST, CHAIN[:2], epoch=2), "is not valid"),
+    "a later state certified in this epoch": (offer(FIRST, CHAIN[:2], epoch=2), "invalid signature"),
 }
 
 
@@ -165,20 +165,20 @@ FORGED = replace(GOOD, request=replace(GOOD.request, authority=AUTHORITY))
 
 
 INVALID = {
-    "unsigned": (make_batch(0, 1, [b"\xc0"], 1), "signature of its origin"),
-    "in another member's name": (made(origin=2), "signature of its origin"),
-    "with another number": (relabelled(made(), number=2), "signature of its origin"),
-    "with another count": (relabelled(made(), count=2), "signature of its origin"),
-    "with other requests": (parse_body(made().header, b"\x91\x01"), "signature of its origin"),
-    "of another epoch": (relabelled(made(settings=THERE), epoch=0), "signature of its origin"),
-    "no longer a control batch": (relabelled(control(GOOD), control=False), "signature of its origin"),
+    "unsigned": (make_batch(0, 1, [b"\xc0"], 1), "signature from its origin"),
+    "in another member's name": (made(origin=2), "signature from its origin"),
+    "with another number": (relabelled(made(), number=2), "signature from its origin"),
+    "with another count": (relabelled(made(), count=2), "signature from its origin"),
+    "with other requests": (parse_body(made().header, b"\x91\x01"), "signature from its origin"),
+    "of another epoch": (relabelled(made(settings=THERE), epoch=0), "signature from its origin"),
+    "no longer a control batch": (relabelled(control(GOOD), control=False), "signature from its origin"),
     "of no member": (made(origin=4, by=4), "no member"),
     "too long": (made([bytes(HERE.limits.max_batch_bytes)]), "too large"),
-    "too many requests": (made([b"\xc0"] * 200), "costs more"),
-    "too many commands": (made(count=1_000_000), "costs more"),
-    "a forged command": (control(FORGED), "signature in a control command"),
-    "two commands": (control(GOOD, 2), "one command of its epoch"),
-    "no command": (made(control=True), "one command of its epoch"),
+    "too many requests": (made([b"\xc0"] * 200), "processing cost"),
+    "too many commands": (made(count=1_000_000), "processing cost"),
+    "a forged command": (control(FORGED), "control command has an invalid signature"),
+    "two commands": (control(GOOD, 2), "one command for its epoch"),
+    "no command": (made(control=True), "one command for its epoch"),
     "an unwanted change": (control(prepare(FIRST, change_of(FIRST, FIRST.config), [OPERATOR])), "the next one is 1"),
 }
 
@@ -212,7 +212,7 @@ def test_a_batch_of_a_later_epoch_waits_and_one_of_an_earlier_epoch_is_left_to_i
 
 
 def test_a_command_of_an_earlier_epoch_is_refused_in_a_batch_of_this_one():
-    with pytest.raises(MalformedMessage, match="one command of its epoch"):
+    with pytest.raises(MalformedMessage, match="one command for its epoch"):
         validate_body(THERE, verify, 1, control(GOOD, settings=THERE))
 
 

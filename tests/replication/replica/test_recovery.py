@@ -337,7 +337,7 @@ def test_no_batch_waits_after_a_restart_behind_the_end_of_its_epoch():
 
 
 def test_records_of_an_epoch_to_which_nothing_leads_are_corruption():
-    with pytest.raises(CorruptLog, match="record 1 is of epoch 7"):
+    with pytest.raises(CorruptLog, match="record 1 is from epoch 7"):
         Host(settings_of(), records=[LoggedRecord(1, RecordKind.COMMIT, 7, b"junk")])
 
 

@@ -102,7 +102,7 @@ def test_a_chain_with_a_gap_is_refused():
 def test_an_engine_of_another_epoch_than_the_chain_leads_to_is_refused():
     replica, executor = parts()
     replica.context.transitions = LINKS[:1]
-    assert problem_of(FIRST, replica, executor) == "the epoch transitions lead to epoch 1, but the engine is of epoch 2"
+    assert problem_of(FIRST, replica, executor) == "the epoch transitions lead to epoch 1, but the engine is in epoch 2"
 
 
 def test_a_log_that_ends_before_its_epoch_is_refused():
@@ -113,7 +113,7 @@ def test_a_log_that_ends_before_its_epoch_is_refused():
 def test_a_log_that_ends_before_its_snapshot_is_refused():
     replica, executor = parts()
     replica.serving.snapshot = certified(checkpoint_at(28, 18)), 100
-    assert problem_of(FIRST, replica, executor) == "the snapshot is of position 28, but the log ends at 24"
+    assert problem_of(FIRST, replica, executor) == "the snapshot is at position 28, but the log ends at 24"
 
 
 def test_an_engine_that_knows_of_more_than_the_log_is_refused():
@@ -126,14 +126,14 @@ def test_an_engine_that_knows_of_more_than_the_log_is_refused():
 def test_a_state_of_another_epoch_is_refused(epoch):
     replica, executor = parts()
     executor.changes = ChangeStateMachine(ChangeState(epoch))
-    assert problem_of(FIRST, replica, executor) == f"the state is of epoch {epoch}, but in the log it is of epoch 2"
+    assert problem_of(FIRST, replica, executor) == f"the state is in epoch {epoch}, but the log places it in epoch 2"
 
 
 @pytest.mark.parametrize("height", [0, 17, 19])
 def test_a_state_of_another_height_is_refused(height):
     replica, executor = parts()
     executor.height = height
-    problem = f"the state is of height {height}, but the log continues after height 18"
+    problem = f"the state is at height {height}, but the log continues after height 18"
     assert problem_of(FIRST, replica, executor) == problem
 
 
@@ -142,4 +142,4 @@ def test_a_replica_that_waits_for_a_snapshot_may_be_behind_the_log_but_not_ahead
     replica.commits.skip_to_checkpoint(checkpoint_at(32, 25))
     assert problem_of(FIRST, replica, executor) is None
     executor.height = 26
-    assert problem_of(FIRST, replica, executor) == "the state is of height 26, but the log continues after height 25"
+    assert problem_of(FIRST, replica, executor) == "the state is at height 26, but the log continues after height 25"

@@ -26,7 +26,7 @@ def test_one_content_for_a_slot():
     assert guard.admit(Statement("vote", 1, 5, A)) is None
     assert guard.admit(Statement("vote", 1, 5, A)) is None
     problem = guard.admit(Statement("vote", 1, 5, B))
-    assert problem is not None and "another content" in problem
+    assert problem is not None and "conflicting statement" in problem
     for other in (Statement("vote", 2, 5, B), Statement("vote", 1, 6, B), Statement("lead", 1, 5, B)):
         assert guard.admit(other) is None
 
@@ -154,7 +154,7 @@ def test_once_the_end_of_an_epoch_is_signed_nothing_else_is_in_any_later_life():
         for statement in (Statement("vote", 1, 51, A), Statement("lead", 9, 0, A), ready_statement(3, A)):
             assert "after the end of the epoch" in str(each.admit(statement))
         assert each.admit(end) is None
-        assert "another content" in str(each.admit(transition_statement(B)))
+        assert "conflicting statement" in str(each.admit(transition_statement(B)))
 
 
 def test_being_ready_for_one_change_contradicts_no_other_word_and_needs_no_record():

@@ -188,7 +188,7 @@ def test_a_member_that_joins_late_or_has_a_new_key_signs_with_the_key_of_the_epo
     larger = next_config(FIRST, members=(*FIRST.config.members, Member("n4", KEYS[4].public_key)))
     joined = link_from(FIRST, change_of(FIRST, larger))
     signer, vote, second = Signer(name="n4"), Statement("vote", 0, 30, A), joined.genesis()
-    assert signer.ask(vote).problem == "n4 is no member of epoch 0"
+    assert signer.ask(vote).problem == "n4 is not a member of epoch 0"
     assert signer.ask(vote, at=second, links=[joined]).results[0].startswith(KEYS[4].public_key)
     rekeyed = next_config(second, members=(*FIRST.config.members, Member("n4", KEYS[5].public_key)))
     link = link_from(second, change_of(second, rekeyed))
@@ -200,7 +200,7 @@ def test_a_member_that_joins_late_or_has_a_new_key_signs_with_the_key_of_the_epo
 
 def test_it_says_why_it_can_sign_nothing_and_goes_on_once_the_engine_is_installed():
     signer, vote = Signer(), Statement("vote", 0, 11, A)
-    assert "another genesis" in signer.ask(vote, at=governed(5)).problem
+    assert "disagree on the genesis" in signer.ask(vote, at=governed(5)).problem
     assert decoding_problem(SignRequest(0, 1, 0, A, (vote,) * (MOST_STATEMENTS + 1)))
     spec = signer.engines.pop("other")
     assert signer.ask(vote, at=EPOCHS[1], links=CHAIN[:1]).problem == "other is not installed"

@@ -122,7 +122,7 @@ def test_a_failure_says_what_was_promised_and_found(failure):
     assert text.startswith(
         "broken breaks the promise 'restarts' with 4 members, seed 1.\nPromise: A member that crashes"
     )
-    assert "another content was signed" in failure.problem
+    assert "conflicting statement" in failure.problem
     assert "Repeat it with: check_engine(spec, properties=['restarts'], members=[4], seeds=[1])" in text
 
 
@@ -132,7 +132,7 @@ def test_the_case_in_a_failure_is_small_and_can_be_played_by_itself(failure):
     whole = conformance_cases(forgetting(), properties=["restarts"])[0]
     assert len(commands.splitlines()) <= 8 < len(whole.property.plan(_trial(whole)))
     assert "restarts" in trace
-    with pytest.raises(Violation, match="another content was signed"):
+    with pytest.raises(Violation, match="conflicting statement"):
         replay_scenario(commands + "----\n", forgetting(), LIES)
 
 

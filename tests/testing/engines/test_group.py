@@ -256,8 +256,8 @@ def about_nothing(commit: Commit) -> Commit:
 
 
 BREAKS: list[tuple[str, str, Any]] = [
-    ("contradiction", "another content", lambda group: [Broadcast(vote(1)), Broadcast(vote(1, b"b"))]),
-    ("old view", "after view 3", lambda group: [Broadcast(vote(1, view=3)), Broadcast(vote(2, view=2))]),
+    ("contradiction", "conflicting statement", lambda group: [Broadcast(vote(1)), Broadcast(vote(1, b"b"))]),
+    ("old view", "after joining view 3", lambda group: [Broadcast(vote(1, view=3)), Broadcast(vote(2, view=2))]),
     ("gap", "position 2 after 0", lambda group: [decision(group, 2, group.batch("a"))]),
     ("no proof", "without votes", lambda group: [Commit(1, (group.batch("a"),), CommitProof())]),
     ("wrong proof", "other batches", lambda group: [about_nothing(decision(group, 1, group.batch("a")))]),

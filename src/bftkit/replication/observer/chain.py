@@ -122,7 +122,7 @@ class ObservedChain:
                     self.checkpoints.recover(certificate)
                     self.commits.certified_height = max(self.commits.certified_height, certificate.checkpoint.height)
             case _:
-                raise ConfigurationError("a member has written this data folder, and not an observer")
+                raise ConfigurationError("this data directory belongs to a member; give the observer its own directory")
 
     def _begin_at(
         self, certificate: CheckpointCertificate, head: MerkleRoot | None, changes: ChangeState | None
@@ -152,7 +152,7 @@ class ObservedChain:
         try:
             self.settings: ReplicaSettings = self._settings_in(genesis)
         except (ValueError, BftkitError) as error:
-            self._stop(reports.HaltedReport(f"it cannot follow epoch {epoch}: {error}"))
+            self._stop(reports.HaltedReport(f"the observer cannot follow epoch {epoch}: {error}"))
 
     def _follow_handoff(self, epoch: int) -> None:
         later = self.transitions[epoch:]
@@ -284,7 +284,7 @@ class ObservedChain:
                 run, problem = whole, self.epochs.signature_problem(whole)
             else:
                 run = _part(whole, self.commits.position, whole.entries[-1].position)
-                problem = None if self._continues(run) else "entries with a gap"
+                problem = None if self._continues(run) else "commit positions have a gap"
             if problem := problem or self.epochs.proofs_problem(self.settings, run):
                 return problem
             self._add_run(run, self._append(RecordKind.RUN, canonical(run)))

@@ -19,7 +19,7 @@ from bftkit.replication.replica.messages import (
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.replication.replica.sync.serving import fit_one_message
 
-FORGED = "a signature is not valid"
+FORGED = "invalid signature"
 
 
 class KnownEpochs:
@@ -51,7 +51,7 @@ class KnownEpochs:
         """Return why a certificate is neither a valid checkpoint nor the start of a known epoch, or None."""
         if certificate.certificate is None:
             is_start = any(genesis.start == certificate.checkpoint for genesis in self.geneses)
-            return None if is_start else "a checkpoint without its certificate"
+            return None if is_start else "checkpoint lacks a matching certificate"
         epoch = epoch_at(self.links, certificate.position)
         problem = checkpoint_problem(self._signers[epoch][0], certificate)
         return problem or self._claims_problem(epoch, certificate.certificate.claims())
@@ -59,7 +59,7 @@ class KnownEpochs:
     def proofs_problem(self, settings: ReplicaSettings, run: CommitRun) -> str | None:
         """Return why a commit run is malformed or has an invalid proof, or None. Members apply the same checks."""
         if len(fit_one_message(run.entries)) < len(run.entries):
-            return "a run is too long"  # with its bodies it might not fit into an answer to the next observer
+            return "commit run is too long"  # with its bodies it might not fit into an answer to the next observer
         message = Commits(run.entries, 0, run.epoch)
         problem = message_problem(settings.context, settings.spec, message)
         return problem or self._claims_problem(run.epoch, message_claims(settings.spec, 0, message))
@@ -68,7 +68,7 @@ class KnownEpochs:
         """Return why a commit run from a crash-tolerant epoch lacks a valid member signature, or None."""
         members, domain = self._signers[run.epoch]
         if run.signer >= len(members):
-            return "a run is not signed by a member"
+            return "commit run is not signed by a member"
         return None if self._verify(members.public_key(run.signer), run.statement(domain), run.signature) else FORGED
 
     def has_correct_signer(self, certificate: CheckpointCertificate) -> bool:

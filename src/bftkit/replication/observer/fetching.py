@@ -20,7 +20,7 @@ HEDGE_MS = 250
 """Minimum delay before an unanswered request is also sent to a second source."""
 
 
-NOT_SUPPLIED = "it does not supply what it has announced"
+NOT_SUPPLIED = "the source did not supply the data that it announced"
 
 
 @dataclass
@@ -101,11 +101,11 @@ class Fetcher:
     def _offer_problem(self, certificate: CheckpointCertificate, head: MerkleRoot) -> str | None:
         settings = self._chain.settings
         if head.size < 1 or head.chunk_bytes != settings.tuning.snapshot_chunk_bytes:
-            return "a snapshot of impossible size"
+            return "snapshot offer has an invalid size or chunk size"
         if settings.is_typed != is_stream_of(certificate.checkpoint, head):
-            return "a snapshot of another kind of application"
+            return "snapshot offer is for a different kind of application"
         if certificate.checkpoint.snapshot_root not in (b"", head.root):
-            return "a snapshot other than the certified one"
+            return "snapshot offer does not match its certificate"
         return self._chain.epochs.certificate_problem(certificate)
 
     def _is_proven(self, certificate: CheckpointCertificate, head: MerkleRoot) -> bool:
@@ -174,7 +174,7 @@ class Fetcher:
             return None
         if len(offering) > 1 and self._context.now > download.began_at + self._turn_ms:
             self._turn_ms *= 2
-            self._sources.drop(download.source, "its snapshot takes too long", is_fault=True)
+            self._sources.drop(download.source, "the snapshot download timed out", is_fault=True)
             offering.remove(download.source)
             return None
         return download
@@ -199,7 +199,7 @@ class Fetcher:
         if download is None or (request.head, request.number) != (download.head, download.stored):
             return None
         if isinstance(chunk, Supply):
-            return "it does not have the snapshot that it has offered"
+            return "the source does not have the snapshot that it offered"
         certificate, head = download.certificate, download.head
         if not verify_chunk(certificate.checkpoint, head, request.number, chunk.data, chunk.path):
             return WRONG_CHUNK
@@ -229,4 +229,4 @@ class Fetcher:
             for other in self._sources.placed:
                 other.offer = None
         elif source is not None:
-            self._sources.drop(source, f"a snapshot: {event.problem}", is_fault=True)
+            self._sources.drop(source, f"invalid snapshot: {event.problem}", is_fault=True)

@@ -62,23 +62,25 @@ class ObserverMachine:
 
     def why_unavailable(self) -> str:
         """Return why the state cannot be served to clients, or an empty string if it can."""
-        return self.chain.why_unavailable() or ("it installs a snapshot" if self._fetcher.installing else "")
+        return self.chain.why_unavailable() or (
+            "the observer is installing a snapshot" if self._fetcher.installing else ""
+        )
 
     @property
     def problem(self) -> str:
         """Return why the observer is out of sync with the group, or an empty string if no problem is known."""
         sources = self.sources
         if all(each.have is None for each in sources.neighbours.values()):
-            return self.why_unavailable() or "it reaches no member and no observer"
+            return self.why_unavailable() or "the observer cannot reach any member or other observer"
         if not self.lease.is_valid:
             return self.why_unavailable() or NO_LEASE
         if self.lease.has_other_schema:
             return (
-                "its program has another schema than the group, so it waits for the group's first snapshot or for "
-                "`bftkit cluster upgrade`; `bftkit check-app --cluster` names the difference"
+                "the observer's schema differs from the group's, so it is waiting for the first snapshot or for "
+                "`bftkit cluster upgrade`; `bftkit check-app --cluster` shows the difference"
             )
         is_behind = sources.is_behind or self._is_busy or not sources.was_in_step
-        return self.why_unavailable() or ("it catches up" if is_behind else "")
+        return self.why_unavailable() or ("the observer is catching up" if is_behind else "")
 
     @property
     def _is_busy(self) -> bool:
@@ -165,4 +167,4 @@ class ObserverMachine:
             case GossipChunkRead():
                 self.observers.on_chunk_read(result)
             case _:
-                raise TypeError(f"an observer has no effect whose result is {type(result).__name__}")
+                raise TypeError(f"unexpected effect result for an observer: {type(result).__name__}")

@@ -77,9 +77,9 @@ class RelayedRequests(ClientRequests):
 
     def _problem(self, client: ConnectedClient, request: AnyRequest) -> Reason | None:
         if isinstance(request, ReadRequest) and request.request is not None:
-            return Reason.invalid("an observer answers queries from its own state, and has none ordered")
+            return Reason.invalid("an observer cannot serve ordered reads; send this query to a member")
         if problem := self._chain.why_unavailable() or (
-            "" if self._sources.neighbours else "it reaches no member and no observer"
+            "" if self._sources.neighbours else "the observer cannot reach any member or other observer"
         ):
             return Reason.unavailable(problem)
         return super()._problem(client, request)

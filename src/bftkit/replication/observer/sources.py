@@ -289,7 +289,7 @@ class Sources:
             try:
                 self._take(neighbour, TO_OBSERVER.decode(payload))
             except MalformedMessage as error:
-                self.drop(neighbour, f"a malformed message: {error}", is_fault=True)
+                self.drop(neighbour, f"malformed message: {error}", is_fault=True)
 
     def _take(self, neighbour: Neighbour, message: object) -> None:
         match message:
@@ -304,7 +304,7 @@ class Sources:
             case Supply() | SnapshotChunk() if neighbour.request is not None and neighbour.answer is None:
                 neighbour.answer = message
             case _:
-                self.drop(neighbour, "an answer without a request", is_fault=True)
+                self.drop(neighbour, "unsolicited response", is_fault=True)
 
     def _on_referral(self, neighbour: Neighbour, records: Sequence[bytes]) -> None:
         neighbour.owes_referral, valid = False, {}
@@ -333,7 +333,7 @@ class Sources:
             neighbour.has_place, neighbour.useful_at = True, self._context.now
             if rivals or len(others) >= SOURCES:
                 worst = min(rivals or others, key=lambda each: (self.is_member(each), each.useful_at))
-                self.drop(worst, "another source has taken its place")
+                self.drop(worst, "replaced by another source")
         elif have.place is PlaceState.FREE and have.reached.position >= self._settled:
             has_room = len(others) < SOURCES if rivals is None else not rivals
             if has_room:
@@ -368,11 +368,11 @@ class Sources:
             neighbour.heard_at = now
         is_awaited = neighbour.request is not None and neighbour.answer is None
         if now - (neighbour.requested_at if is_awaited else neighbour.heard_at) > SILENCE_MS:
-            self.drop(neighbour, "it does not answer", is_fault=True)
+            self.drop(neighbour, "the neighbour is not responding", is_fault=True)
         elif have is None:
             return
         elif neighbour.has_place and have.reached.position < self._settled and not have.reached.exceeds(reached):
-            self.drop(neighbour, "it lags, or withholds blocks")
+            self.drop(neighbour, "the source is lagging or withholding blocks")
         elif not neighbour.promised.exceeds(reached):
             neighbour.is_ahead = now - neighbour.promised_at > PATIENCE_MS
             self.was_in_step |= neighbour.promised.position > 0 or self.distance(neighbour) < MAX_HOPS

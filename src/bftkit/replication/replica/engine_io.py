@@ -169,7 +169,7 @@ class EngineHost:
             self._context.emit(RejectedReport(finding.reason, finding.sender))
         else:
             evidence = finding.evidence
-            self._context.emit(AccusedReport(f"member {evidence.signer} signed two statements", evidence))
+            self._context.emit(AccusedReport(f"member {evidence.signer} signed conflicting statements", evidence))
 
     def _perform(self, outputs: list[EngineOutput]) -> None:
         """Turn the outputs of one engine step into outputs of the replica, in the same order.

@@ -38,19 +38,19 @@ def explain(context: ReplicaContext, status: EngineStatus, parts: ExplainedParts
     """Return human-readable lines that describe what the replica is waiting for, and from which members."""
     settings, names = context.settings, context.settings.membership
     if context.halted:
-        return [f"It has stopped for good: {context.halted}."]
+        return [f"The replica has stopped permanently: {context.halted}."]
     leader = f"led by {names.name(status.leader)}" if status.leader is not None else "without a leader"
-    lines = [f"It is in view {status.view} ({status.mode}), {leader}; position {status.position} is decided."]
+    lines = [f"The replica is in view {status.view} ({status.mode}), {leader}; position {status.position} is decided."]
     if status.waiting_for:
-        lines.append(f"The engine waits for {status.waiting_for}{_from(names, status.waiting_on)}.")
+        lines.append(f"The engine is waiting for {status.waiting_for}{_from(names, status.waiting_on)}.")
     if lack := lack_of_witnesses(settings, parts.incarnations):
-        lines.append(f"It casts no vote yet: {lack}.")
+        lines.append(f"The replica cannot vote yet: {lack}.")
     if parts.held:
         lines.append(f"{parts.held.capitalize()}.")
     if parts.bodies.missing:
-        lines.append(f"It is fetching {len(parts.bodies.missing)} missing batch bodies.")
+        lines.append(f"The replica is fetching {len(parts.bodies.missing)} missing batch bodies.")
     if parts.checkpoints.divergence:
-        lines.append(f"It takes no commands: {parts.checkpoints.divergence}.")
+        lines.append(f"The replica is refusing commands: {parts.checkpoints.divergence}.")
     commits = parts.commits
     if commits.waiting:
         lines.append(f"{commits.waiting} decided positions have not been executed yet.")
@@ -62,11 +62,11 @@ def explain(context: ReplicaContext, status: EngineStatus, parts: ExplainedParts
             lines.append(f"The state at that position differs from the state of {_list(names, others)}.")
     peers, transfer = parts.peers, parts.state_transfer
     if transfer.installing is not None:
-        lines.append("It is installing a snapshot that it fetched.")
+        lines.append("The replica is installing a downloaded snapshot.")
     elif transfer.download is not None:
         download = transfer.download
         lines.append(
-            f"It is fetching a snapshot from {names.name(download.source)}: {download.received} of "
+            f"The replica is fetching a snapshot from {names.name(download.source)}: {download.received} of "
             f"{download.head.chunks} chunks."
         )
     # Peers do not prove these positions, so this is only a hint for the operator.
@@ -80,9 +80,9 @@ def explain(context: ReplicaContext, status: EngineStatus, parts: ExplainedParts
             lines.append(f"{lack.capitalize()}.")
     waiting = parts.mempool.waiting_commands
     if waiting:
-        lines.append(f"{waiting} commands wait for a batch.")
+        lines.append(f"{waiting} commands are waiting to be batched.")
     if parts.silent_clocks:
-        lines.append(f"That batch waits for clock readings{_from(names, parts.silent_clocks)}.")
+        lines.append(f"The next batch is waiting for clock readings{_from(names, parts.silent_clocks)}.")
     if not parts.tracks.pending and len(lines) == 1:
         lines.append("Nothing is pending.")
     return lines
@@ -104,8 +104,8 @@ def lack_of_witnesses(settings: ReplicaSettings, incarnations: IncarnationTracke
         return ""
     needed = settings.membership.quorum.witnesses(is_member=settings.has_vote)
     return (
-        f"it has started without a log, so {needed} of the {len(settings.other_members)} other members must be up and "
-        f"confirm that it had none before; {needed - incarnations.missing(settings)} did"
+        f"it started without a log, so {needed} of the {len(settings.other_members)} other members must be up and "
+        f"confirm that it never had one; {needed - incarnations.missing(settings)} did"
     )
 
 

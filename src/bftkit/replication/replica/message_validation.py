@@ -104,7 +104,7 @@ def validate_message(
         return None
     if kind is EpochConfirmation:
         if message.epoch != settings.epoch or not message.is_signed(settings.membership, settings.domain, verify):
-            raise MalformedMessage("the signature of an epoch confirmation is not valid")
+            raise MalformedMessage("epoch confirmation has an invalid signature")
         return message
     if kind is SnapshotAvailable:
         return _validate_snapshot_offer(settings, verify, message)
@@ -160,7 +160,7 @@ def _verify_claims(
         if not 0 <= signer < len(membership) and signer != sender:
             raise MalformedMessage("a signer is not a member")
         if not verify(membership.public_key(signer), statement_bytes(domain, statement), signature):
-            raise MalformedMessage(f"a signature of {membership.name(signer)} is not valid")
+            raise MalformedMessage(f"invalid signature from {membership.name(signer)}")
 
 
 def _verify_links(genesis: Genesis, links: Sequence[EpochTransition], verify: VerifySignature) -> Genesis:
@@ -183,7 +183,7 @@ def _validate_snapshot_offer(settings: ReplicaSettings, verify: VerifySignature,
         return None
     genesis = _verify_links(known, message.links, verify)
     if genesis.config.epoch != message.epoch:
-        raise MalformedMessage("the epoch transitions do not lead to the epoch of a certificate")
+        raise MalformedMessage(f"the transitions in a snapshot offer do not lead to its epoch {message.epoch}")
     # No checkpoint certifies the start of an epoch. The transition to that epoch does, and `_verify_links` has verified
     # it.
     if message.certificate == CheckpointCertificate(genesis.start, None):
@@ -234,12 +234,12 @@ def validate_body(
 def _origin_problem(settings: ReplicaSettings, verify: VerifySignature, body: BatchBody) -> str | None:
     ref, header = body.ref, decode_header(body.header)
     if price_us(request_count(body.blob), ref.count, ref.size) > full_us(settings.limits.max_batch_bytes):
-        return "a batch costs more than a full one"
+        return "batch exceeds the maximum processing cost"
     # Verify the signature even if the sender is the origin. Otherwise the origin could make a correct leader propose a
     # batch that no other member accepts.
     statement = batch_statement(settings.domain, header, sha256(body.blob).digest())
     if not verify(settings.membership.public_key(ref.origin), statement, header.signature):
-        return "a batch without the signature of its origin"
+        return "batch lacks a valid signature from its origin"
     return None
 
 
@@ -251,25 +251,25 @@ def _readings_problem(settings: ReplicaSettings, verify: VerifySignature, body: 
     readings, membership = decode_header(body.header).readings, settings.membership
     signers = [reading.signer for reading in readings]
     if len(signers) != membership.quorum.clocks or signers != sorted(set(signers)):
-        return "a batch with a time lacks the clock readings of f + 1 members"
+        return "timestamped batch needs clock readings from exactly f + 1 members, sorted by signer"
     if signers[-1] >= len(membership):
-        return "a clock reading in a batch is not that of a member"
+        return "batch contains a clock reading from a non-member"
     for signer, time_ms, signature in map(msgspec.structs.astuple, readings):
         statement = statement_bytes(settings.domain, reading_statement(time_ms))
         if not verify(membership.public_key(signer), statement, signature):
-            return f"the clock reading of {membership.name(signer)} in a batch has no valid signature"
+            return f"batch contains a clock reading from {membership.name(signer)} with an invalid signature"
     return None
 
 
 def _control_problem(settings: ReplicaSettings, verify: VerifySignature, body: BatchBody) -> str | None:
     genesis, command = settings.genesis, decode_control(body.blob)
     if command is None or body.ref.count != 1 or command.epoch != body.ref.epoch:
-        return "a control batch does not hold one command of its epoch"
+        return "control batch must contain exactly one command for its epoch"
     if isinstance(command, CommitChange) and body.ref.time_ms < command.change.not_before_ms:
-        return "a batch ends the epoch before the time of its change"
+        return "batch ends the epoch before the scheduled time of the reconfiguration"
     problem = control_problem(genesis, command)
     if problem is None and isinstance(command, ReportEvidence):
         problem = evidence_problem(command.evidence, settings.spec.signing)
     if problem is None and not all(verify(*claim) for claim in control_claims(genesis, command)):
-        return "a signature in a control command is not valid"
+        return "control command has an invalid signature"
     return problem

@@ -383,7 +383,7 @@ def checkpoint_problem(membership: Membership, proof: CheckpointCertificate) -> 
     The caller verifies signatures.
     """
     if proof.certificate is None or not proof.is_about_its_checkpoint():
-        return "a checkpoint without its certificate"
+        return "checkpoint lacks a matching certificate"
     return certificate_problem(proof.certificate, membership, membership.quorum.quorum)
 
 
@@ -391,7 +391,7 @@ def _commits_problem(context: EngineContext, spec: EngineSpec, message: Commits)
     # The receiver appends entries in order and would ignore every entry after a gap.
     for earlier, later in zip(message.entries, message.entries[1:], strict=False):
         if later.position != earlier.position + 1:
-            return "entries with a gap"
+            return "commit positions have a gap"
     for entry in message.entries:
         for ref in entry.refs:
             problem = ref_problem(ref, len(context.membership), context.limits.max_batch_bytes)
@@ -418,7 +418,7 @@ def message_problem(context: EngineContext, spec: EngineSpec, message: Any) -> s
             # `Checkpoints` opens a tally for each position that is voted for. Votes between two checkpoints would
             # multiply them.
             if message.checkpoint.position < 1 or message.checkpoint.position % interval:
-                return "a checkpoint off the interval"
+                return f"checkpoint position {message.checkpoint.position} is not a positive multiple of {interval}"
         case StableCheckpoint() | SnapshotAvailable():
             return checkpoint_problem(context.membership, message.certificate)
         case Commits():

@@ -104,7 +104,7 @@ def split_body(payload: bytes) -> tuple[bytes, memoryview]:
         elif end:
             end = _skip_scalar(payload, end)
         else:
-            raise ValueError("a stored body does not start with a header")
+            raise ValueError("stored batch body does not start with a header")
         left -= 1
     return payload[:end], memoryview(payload)[end:]
 
@@ -112,7 +112,7 @@ def split_body(payload: bytes) -> tuple[bytes, memoryview]:
 def _skip_scalar(payload: bytes, at: int) -> int:
     """Return the offset after the msgpack integer, boolean or short byte string that starts at `at`."""
     if at + 1 >= len(payload):
-        raise ValueError("a stored body is cut short")
+        raise ValueError("stored batch body is truncated")
     first = payload[at]
     # The msgpack formats uint 8 to uint 64, and bin 8: a type byte, then the value, or its length and the value.
     widths = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8, 0xC4: 1 + payload[at + 1]}
@@ -121,4 +121,4 @@ def _skip_scalar(payload: bytes, at: int) -> int:
         return at + 1
     if first in widths:
         return at + 1 + widths[first]
-    raise ValueError("a stored body does not start with a header")
+    raise ValueError("stored batch body does not start with a header")

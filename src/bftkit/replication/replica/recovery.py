@@ -179,7 +179,7 @@ class _History:
     def take(self, record: LoggedRecord) -> None:
         """Apply one record. Records from earlier epochs are ignored unless their kind is in `_CROSS_EPOCH_KINDS`."""
         if record.epoch > self._epoch:
-            raise CorruptLog(f"record {record.index} is of epoch {record.epoch}, but the log has no transition to it")
+            raise CorruptLog(f"record {record.index} is from epoch {record.epoch}, but the log has no transition to it")
         try:
             if record.epoch == self._epoch or record.kind in _CROSS_EPOCH_KINDS:
                 self._take(record)
@@ -282,7 +282,7 @@ class _History:
             try:
                 records.extend(decoder.decode(data) for data in step.records)
             except DECODE_ERRORS as error:
-                raise CorruptLog(f"record {index} of the log is not a record of {spec.name}: {error}") from error
+                raise CorruptLog(f"record {index} of the log is not a valid {spec.name} record: {error}") from error
         return records
 
     def guard(self, spec: EngineSpec) -> SigningGuard:

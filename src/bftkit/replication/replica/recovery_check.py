@@ -61,7 +61,7 @@ def _chain_problem(first: Genesis, context: ReplicaContext) -> str | None:
             return f"the transition to epoch {epoch} does not follow the one to epoch {before.config.epoch}"
     last = links[-1].genesis() if links else first
     if last.digest() != settings.genesis.digest():
-        return f"the epoch transitions lead to epoch {last.config.epoch}, but the engine is of epoch {settings.epoch}"
+        return f"the epoch transitions lead to epoch {last.config.epoch}, but the engine is in epoch {settings.epoch}"
     return None
 
 
@@ -70,7 +70,7 @@ def _log_problem(settings: ReplicaSettings, commits: CommitLog, snapshot: Checkp
     if commits.position < settings.start:
         return f"epoch {settings.epoch} begins after position {settings.start}, but the log ends at {commits.position}"
     if snapshot is not None and commits.position < snapshot.position:
-        return f"the snapshot is of position {snapshot.position}, but the log ends at {commits.position}"
+        return f"the snapshot is at position {snapshot.position}, but the log ends at {commits.position}"
     return None
 
 
@@ -98,8 +98,8 @@ def _executor_problem(
         )
         epoch = epoch_at(context.transitions, snapshot.position) + follows_transition
     if executor.changes.state.epoch != epoch:
-        return f"the state is of epoch {executor.changes.state.epoch}, but in the log it is of epoch {epoch}"
+        return f"the state is in epoch {executor.changes.state.epoch}, but the log places it in epoch {epoch}"
     expected = commits.next_height - 1
     if executor.height > expected or (executor.height < expected and not commits.lacks_state):
-        return f"the state is of height {executor.height}, but the log continues after height {expected}"
+        return f"the state is at height {executor.height}, but the log continues after height {expected}"
     return None

@@ -82,8 +82,8 @@ class InstalledApplication(NamedTuple):
 def declare_name(name: str) -> str:
     """Return a hint for fixing an application that is rejected because its class was renamed."""
     return (
-        f'If its class was only renamed, declare name="{name}" after its base Replicated, or the class attribute '
-        f'application_name = "{name}" in a state machine of bytes'
+        f'If its class was only renamed, declare name="{name}" after the Replicated base class, or the class attribute '
+        f'application_name = "{name}" in a bytes state machine'
     )
 
 
@@ -191,7 +191,7 @@ class ReplicaSettings:
         if installed is None or (wanted := change.config.application_version) == present:
             return None
         if change.schema and unpack_schema(change.schema) != (installed.schema or None):
-            return f"{self.name} does not run version {wanted} of {installed.name}: its program has another schema"
+            return f"{self.name} does not run version {wanted} of {installed.name}: its program has a different schema"
         # A program with a new schema is the next version, even if it declares none.
         version = max(installed.version, present + bool(change.schema))
         return f"{self.name} runs version {version} of {installed.name}, not {wanted}" if version < wanted else None
@@ -242,7 +242,7 @@ class ReplicaSettings:
             raise ValueError(problem)
         own = genesis.config.membership().index(name)
         if own is None:
-            raise ValueError(f"{name} is no member of epoch {genesis.config.epoch}")
+            raise ValueError(f"{name} is not a member of epoch {genesis.config.epoch}")
         options = msgspec.msgpack.decode(genesis.config.options, type=spec.options_type)
         return cls(own, spec, genesis, options, tuning, application)
 
@@ -252,7 +252,7 @@ def engine_problem(config: EpochConfig, spec: EngineSpec) -> str | None:
     if (spec.name, spec.version) != (config.engine, config.engine_version):
         return f"{spec.name} {spec.version} is installed here, not {config.engine} {config.engine_version}"
     if spec.fault_model is not config.fault_model:
-        return f"{spec.name} survives {spec.fault_model.value} faults, not {config.fault_model.value} ones"
+        return f"{spec.name} tolerates {spec.fault_model.value} faults, not {config.fault_model.value} faults"
     if len(config.members) < spec.min_members:
         return f"{spec.name} needs at least {spec.min_members} members, not {len(config.members)}"
     return None

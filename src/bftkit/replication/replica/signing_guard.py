@@ -61,12 +61,14 @@ class SigningGuard:
         slot = statement.slot
         ends_epoch = statement.kind == HANDOFF_KIND
         if self.epoch_closed and not ends_epoch:
-            return f"{statement.kind} after the end of the epoch"
+            return f"cannot sign {statement.kind} after the end of the epoch"
         earlier = self._slots.get(slot)
         # Check this before the limits below: repeating a signed statement is never equivocation, and peers may have
         # lost the first copy.
         if earlier is not None:
-            return None if earlier == statement.content else f"another content was signed for {slot}"
+            return (
+                None if earlier == statement.content else f"a conflicting statement was already signed for slot {slot}"
+            )
         if ends_epoch:
             self.epoch_closed = True
             self._slots[slot] = statement.content
@@ -77,17 +79,17 @@ class SigningGuard:
         # abandoned view.
         rule = self._rules.get(statement.kind, _UNKNOWN_KIND)
         if 0 < statement.position <= self.low_watermark:
-            return f"{statement.kind} at {statement.position} is below the stable checkpoint {self.low_watermark}"
+            return f"cannot sign {statement.kind} at {statement.position}: checkpoint {self.low_watermark} is stable"
         if statement.view < self.min_view and (rule.guarded or statement.position == 0):
             # `stable` deletes slots without a position once their view is abandoned, so no such statement is safe
             # there.
-            return f"{statement.kind} in view {statement.view} after view {self.min_view} was joined"
+            return f"cannot sign {statement.kind} in view {statement.view} after joining view {self.min_view}"
         # Such a statement moves this replica to a later view, as PBFT's VIEW-CHANGE does (§4.4). It must not vote below
         # that view again.
         if rule.raises_floor is not None:
             min_view = statement.view + rule.raises_floor
             if min_view < self.min_view:
-                return f"{statement.kind} for view {statement.view} after view {self.min_view} was joined"
+                return f"cannot sign {statement.kind} for view {statement.view} after joining view {self.min_view}"
             self.min_view = min_view
         self._slots[slot] = statement.content
         return None

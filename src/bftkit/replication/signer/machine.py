@@ -180,13 +180,13 @@ class SignerMachine:
         """Return why the whole request must be refused, or an empty string."""
         epoch = self.genesis.config.epoch
         if request.epoch != epoch:
-            return f"it is in epoch {epoch}, and the node in epoch {request.epoch}"
+            return f"the signer is in epoch {epoch}, but the node is in epoch {request.epoch}"
         if request.genesis != self._digest:
-            return f"it has another genesis of epoch {epoch} than the node"
+            return f"the signer and the node disagree on the genesis of epoch {epoch}"
         if self.public_key is None:
-            return f"{self._name} is no member of epoch {epoch}"
+            return f"{self._name} is not a member of epoch {epoch}"
         if self.public_key not in self._keys:
-            return f"it lacks the key of {self._name} in epoch {epoch}, {self.public_key.hex()}"
+            return f"the signer lacks the key of {self._name} in epoch {epoch}: {self.public_key.hex()}"
         if self._engine_problem is not None:
             self._load([self.snapshot()])  # the engine may have been installed since
         return self._engine_problem or ""
@@ -199,15 +199,15 @@ class SignerMachine:
         kind, view, position = statement.slot
         # An operator's signature and a clock reading are statements too.
         if kind not in self._rules and kind not in (CHECKPOINT_KIND, HANDOFF_KIND, *UNGUARDED_KINDS):
-            return f"members of this epoch sign no {kind[:32]!r}"
+            return f"statement kind {kind[:32]!r} is not allowed in this epoch"
         if (kind == HANDOFF_KIND and (view or position)) or (kind == CHECKPOINT_KIND and view):
-            return f"a malformed {kind}"
+            return f"malformed {kind} statement: unexpected view or position"
         if kind == HANDOFF_KIND:
             is_false = statement.content == self._fallback and self._may_have_decided
-            return "the epoch is not empty: a vote that decides was signed in it" if is_false else None
+            return "cannot abandon the epoch: a deciding vote was already signed in it" if is_false else None
         # A full guard still lets the epoch end.
         if self._guard.is_new(statement) and len(self._guard) >= SLOTS_PER_POSITION * self._kept_positions:
-            return "too many statements are open"
+            return "the signing guard is full: too many signed statements"
         return None
 
     def _decides(self, signed: Statement | SignedSlot) -> bool:

@@ -100,7 +100,7 @@ def test_a_request_in_progress_is_not_added_twice():
 def test_requests_that_are_too_large_or_too_many_are_refused():
     mempool = pool()
     assert mempool.admit(submission(1, size=101)).text.startswith(
-        "a batch of this request alone has 106 bytes, and the limit is 105"
+        "a batch containing only this request has 106 bytes, and the limit is 105"
     )
     for number in range(5):
         assert mempool.admit(submission(number, size=100)) is None

@@ -91,5 +91,5 @@ def test_members_refuse_the_end_of_an_epoch_in_a_batch_before_its_time():
 
     assert take(NOON_MS, NOON_MS + 5)
     for times_ms in ((), (NOON_MS - 1, NOON_MS + 5)):
-        with pytest.raises(MalformedMessage, match="before the time of its change"):
+        with pytest.raises(MalformedMessage, match="before the scheduled time"):
             take(*times_ms)

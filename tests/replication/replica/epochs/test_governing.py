@@ -49,7 +49,7 @@ def test_only_a_quorum_of_a_governed_group_stands_for_the_operators():
     assert "something else" in problem_of(ProposeChange(0, replace(request, change=change_of(GENESIS, expires=5))))
     assert control_problem(GENESIS, CancelChange(0, request.change.digest(), request.authority))
     forged = replace(request.authority, signatures=request.authority.signatures[::-1])
-    assert "not valid" in problem_of(ProposeChange(0, replace(request, authority=forged)))
+    assert "invalid signature" in problem_of(ProposeChange(0, replace(request, authority=forged)))
     by_members = signed(GENESIS, GENESIS.config, cancel_statement(request.change.digest()))
     assert problem_of(CancelChange(0, request.change.digest(), by_members))
 
@@ -80,9 +80,11 @@ def test_evidence_is_only_what_no_correct_member_signs():
     for other in (replace(later, second=proof.first, second_signature=proof.first_signature), later):
         innocent = replace(proof, second=other.second, second_signature=other.second_signature)
         assert "do not contradict" in problem_of(replace(report, evidence=innocent))
-    assert "not valid" in problem_of(replace(report, evidence=replace(proof, second_signature=proof.first_signature)))
-    assert "not valid" in problem_of(evidence_of(genesis_of(5), 2)), "of another group or epoch"
-    assert "does not hold one command" in problem_of(replace(report, evidence=replace(proof, signer=-3)))
+    assert "invalid signature" in problem_of(
+        replace(report, evidence=replace(proof, second_signature=proof.first_signature))
+    )
+    assert "invalid signature" in problem_of(evidence_of(genesis_of(5), 2)), "of another group or epoch"
+    assert "exactly one command" in problem_of(replace(report, evidence=replace(proof, signer=-3)))
     for signer in (1, 5):
         assert "not about a member" in problem_of(replace(report, evidence=replace(proof, signer=signer)))
     assert "not about a member" in problem_of(replace(report, public_key=KEYS[1].public_key))

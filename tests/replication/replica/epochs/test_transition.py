@@ -170,7 +170,7 @@ def test_a_removed_member_sends_nothing_more():
     config = next_config(net.genesis)
     net.change(config=replace(config, members=config.members[1:]))
     assert [host.epoch for host in net.travellers] == [0, 1, 1, 1, 1]
-    assert "is no member of epoch 1" in net[0].replica.halted
+    assert "is not a member of epoch 1" in net[0].replica.halted
     said = len(net[0].sent)
     net.tick(12)
     assert len(net[0].sent) == said

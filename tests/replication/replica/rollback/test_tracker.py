@@ -276,7 +276,7 @@ def test_a_replica_that_was_set_back_falls_silent_for_good():
     later.hear(2, shows(mark))
     (report,) = later.of(ForgotReport)
     assert report.mark == mark
-    assert "n2 has shown" in report.detail
+    assert "n2 proved" in report.detail
     later.hear(3, shows())
     assert not later.sent
     last = again(later, run=3)

@@ -47,7 +47,7 @@ def test_a_batch_waits_for_the_readings_of_a_quorum():
     net.submit()
     net.run()
     assert not net.undecided()
-    assert "That batch waits for clock readings from n2, n3." in net[0].replica.explain()
+    assert "The next batch is waiting for clock readings from n2, n3." in net[0].replica.explain()
     net.lose = lambda sender, to, message: sender > 2
     net.wait(PERIOD)
     assert [ref.time_ms for ref in net.undecided()] == [NOON_MS + PERIOD]

@@ -38,7 +38,7 @@ FETCH_TIMER = "replica/fetch"
 REQUEST_TICKS = 64
 """Number of `FETCH_TIMER` ticks after which an engine's batch request expires. The engine repeats it if necessary."""
 
-NO_VOTE = Reason.unavailable("this replica is a learner: members take commands")
+NO_VOTE = Reason.unavailable("this replica is a learner: send commands to a voting member")
 """The reason that a learner gives when it refuses a request."""
 
 

@@ -79,7 +79,7 @@ class Mempool:
     def _length_problem(self, submission: Submission) -> Reason:
         """Return the refusal reason for a request that is too large for a batch."""
         limits, size = self._settings.limits, len(submission.data) + _ARRAY_HEADER_BYTES
-        return Reason.too_long("a batch of this request alone", size, limits, "max_batch_bytes")
+        return Reason.too_long("a batch containing only this request", size, limits, "max_batch_bytes")
 
     def _fits(self, requests: int, commands: int, size: int) -> bool:
         """Return whether one batch can hold requests of `size` bytes."""

@@ -40,7 +40,7 @@ A crash-tolerant engine trusts its leader, so a Byzantine member could otherwise
 member that has missed the handoff.
 """
 
-NO_LEASE = "it waits for a quorum of the members to confirm its epoch"
+NO_LEASE = "the node is waiting for a quorum of members to confirm its epoch"
 
 
 @dataclass(eq=False)
@@ -77,7 +77,7 @@ class CommitGate:
     def problem(self) -> str:
         """Return why commits or reads are held; an empty string if none are."""
         if self.certified is not None:
-            return "it fetches the certified end of its epoch"
+            return "the node is fetching the certified end of its epoch"
         return NO_LEASE if self.is_holding else ""
 
     def on_transitions(self, later: Sequence[EpochTransition]) -> None:

@@ -91,13 +91,13 @@ class EpochEnd:
     def _end(self, position: int, height: int, change: OpenChange | None) -> None:
         """End the epoch at `height`. Batches that the engine committed after that height have no effect."""
         if change is None:
-            raise ValueError("an epoch ends only because of a change")
+            raise ValueError(f"cannot end the epoch at height {height} without a pending reconfiguration")
         settings = self._context.settings
         self._bodies.forget_commits(self._commits.truncate_at_epoch_end(position, height))
         self.request, self.position = change.request, position
         self._commits.keep_state_at_end(keeps_final_state(settings.genesis.config, change.change.config))
         # From here on this replica signs nothing in the old epoch but the transition.
         self._host.close_epoch()
-        self._context.emit(ChangeReport(f"epoch {settings.epoch} has ended with height {height}"))
+        self._context.emit(ChangeReport(f"epoch {settings.epoch} ended at height {height}"))
         self._serving.send_last_commits()
         arm_epoch_timer(self._context)

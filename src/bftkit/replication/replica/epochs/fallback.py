@@ -116,7 +116,7 @@ class EpochFallback:
         self.has_signed = True
         self._stall.reset()
         epoch, engine = self._context.settings.epoch, genesis.config.engine
-        reason = f"epoch {epoch} commits nothing: this replica votes to continue with {engine}"
+        reason = f"epoch {epoch} has committed nothing: this replica votes to continue with {engine}"
         self._context.emit(ChangeReport(reason))
         # Close the epoch before signing. The guard then refuses every vote of the engine, so this member cannot help to
         # commit a batch in an epoch that it has signed as empty.

@@ -79,13 +79,13 @@ class Readiness:
         change = self._changes.open
         self.problem = ""
         if change is None:
-            self._context.emit(ChangeReport("the reconfiguration was cancelled, or has expired"))
+            self._context.emit(ChangeReport("the reconfiguration was cancelled or has expired"))
             return
         config = change.change.config
         # The end of the epoch is ordered for a later height, so no more votes are needed.
         if change.ends_at:
             epoch = self._context.settings.epoch
-            self._context.emit(ChangeReport(f"epoch {epoch} ends with height {change.ends_at}"))
+            self._context.emit(ChangeReport(f"epoch {epoch} ends at height {change.ends_at}"))
             return
         self._context.emit(ChangeReport(f"preparing epoch {config.epoch} with {config.engine}"))
         missing = [name for name in engines_of(config) if name not in self.engines]

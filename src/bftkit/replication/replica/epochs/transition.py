@@ -165,7 +165,7 @@ class NextEpoch:
         """Build and sign the genesis of the next epoch, from the roots after the last height of this one."""
         request = self._epoch_end.request
         if request is None:
-            raise ValueError("the epoch has not ended")
+            raise ValueError("cannot build the next genesis: the epoch has not ended")
         self.genesis = Genesis(request.change.config, start, self._context.settings.genesis.digest())
         self._vote(self.genesis)
         self.try_enter()
@@ -247,7 +247,7 @@ class NextEpoch:
             return
         epoch = context.settings.epoch
         if link.fell_back and self._commits.position > context.settings.start:
-            context.stop(HaltedReport(f"epoch {epoch} was abandoned as empty, but this replica holds a commit of it"))
+            context.stop(HaltedReport(f"epoch {epoch} was abandoned as empty, but this replica has a commit from it"))
             return
         if own is not None and not link.fell_back and link.genesis() != own:
             reason = f"the state at the end of epoch {epoch} differs from the one that a quorum certified"
@@ -275,7 +275,7 @@ class NextEpoch:
         try:
             return self._context.settings.after(link.genesis(), spec)
         except ValueError as error:
-            self._context.stop(HaltedReport(f"it cannot run epoch {link.config.epoch}: {error}"))
+            self._context.stop(HaltedReport(f"this replica cannot run epoch {link.config.epoch}: {error}"))
             return None
 
     def _enter(self, settings: ReplicaSettings, link: EpochTransition) -> None:
@@ -297,7 +297,7 @@ class NextEpoch:
     def rejects_fork(self, sender: ReplicaIndex, later: Sequence[EpochTransition]) -> bool:
         """Return whether `later` forks from the known chain, and report the sender if so. Old keys can sign a fork."""
         if (epoch := first_fork(later, self.known)) is not None:
-            self._context.emit(RejectedReport(f"a transition to another epoch {epoch} than the known one", sender))
+            self._context.emit(RejectedReport(f"the transition to epoch {epoch} forks from the known chain", sender))
         return epoch is not None
 
     def learn(self, sender: ReplicaIndex, later: tuple[EpochTransition, ...]) -> bool:
@@ -380,7 +380,7 @@ class NextEpoch:
         is_late = self._announced_by and context.now - self._removed_since >= LEAVE_TIMEOUT_MS
         if is_late or self._announced_by.bit_count() >= context.settings.membership.quorum.weak:
             if not context.halted:
-                context.stop(LeftReport(f"it is no member of epoch {context.settings.epoch + 1}"))
+                context.stop(LeftReport(f"this replica is not a member of epoch {context.settings.epoch + 1}"))
             return
         if again:
             context.emit(Broadcast(EpochTransitions(first_links(self.proven))))

@@ -46,7 +46,7 @@ class RollbackDetector:
                 # Log why this replica stops: any vote, even after a restart, could contradict a lost one.
                 incarnations.stop_voting(message.receiver_mark)
                 self._context.append_incarnations(barrier=True)
-                self._stop(f"{name} has shown", message.receiver_mark)
+                self._stop(f"{name} proved", message.receiver_mark)
                 return
             incarnations.confirm(name, message.receiver_mark)
         if message.mark is not None:
@@ -73,7 +73,7 @@ class RollbackDetector:
     def resume(self) -> None:
         """Stop again if a previous run detected a rollback; otherwise persist the identity of a new log."""
         if self._incarnations.lost_mark is not None:
-            self._stop("an earlier start has found", self._incarnations.lost_mark)
+            self._stop("a previous run found", self._incarnations.lost_mark)
         elif self._incarnations.awaits_witnesses:
             # Peers must not store the identity of a log that a crash could lose.
             self._context.append_incarnations(barrier=True)
@@ -100,7 +100,7 @@ class RollbackDetector:
     def _stop(self, witness: str, mark: ProgressMark) -> None:
         if mark.log != self._incarnations.log:
             reason = (
-                f"{witness} that this replica has run before with another log, so its data folder was emptied or is "
+                f"{witness} that this replica has run before with another log, so its data directory was emptied or is "
                 "not mounted, or another process uses its identity"
             )
         else:

@@ -22,7 +22,7 @@ from bftkit.replication.replica.outputs import Execute
 POSITION_BYTES = 16_384
 """Fixed cost of replaying one position, expressed as the number of snapshot bytes that load in the same time."""
 
-NO_STATE = "it waits for a certified state"
+NO_STATE = "the node is waiting for a certified state"
 """The reason given for refusing requests while `CommitLog.lacks_state` is true."""
 
 _is_reads = attrgetter("reads")

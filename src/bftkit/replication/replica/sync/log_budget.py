@@ -113,7 +113,9 @@ class LogBudget:
         if affordable < wanted and not self._is_reported:
             self._is_reported = True
             missing_bytes = _RESERVE * (wanted - affordable)
-            self._context.emit(DiskScarceReport("the log must stay smaller", event.free_bytes, missing_bytes))
+            self._context.emit(
+                DiskScarceReport("low disk space has reduced the log size limit", event.free_bytes, missing_bytes)
+            )
         elif affordable > 1.1 * wanted:  # a disk near the threshold is reported once
             self._is_reported = False
 

@@ -47,7 +47,7 @@ NEW_SNAPSHOT_TICKS = 16
 MAX_IDLE_TICKS = 4
 """Consecutive ticks without a new chunk before another source is tried. A tick lasts `2 * sync_grace_ms`."""
 
-WRONG_CHUNK = "a chunk that does not belong to the requested snapshot"
+WRONG_CHUNK = "chunk does not belong to the requested snapshot"
 """The reason that is reported when a chunk fails verification."""
 
 
@@ -141,13 +141,13 @@ class StateTransfer:
             return
         head = message.head
         if head.size < 1 or head.chunk_bytes != self._context.settings.tuning.snapshot_chunk_bytes:
-            self._context.emit(RejectedReport("a snapshot of impossible size", sender))
+            self._context.emit(RejectedReport("snapshot offer has an invalid size or chunk size", sender))
             return
         if self._context.settings.is_typed != is_stream_of(checkpoint, head):
-            self._context.emit(RejectedReport("a snapshot of another kind of application", sender))
+            self._context.emit(RejectedReport("snapshot offer is for a different kind of application", sender))
             return
         if checkpoint.snapshot_root not in (b"", head.root):
-            self._context.emit(RejectedReport("a snapshot other than the certified one", sender))
+            self._context.emit(RejectedReport("snapshot offer does not match its certificate", sender))
             return
         if message.epoch < self._context.settings.epoch and not self._commits.passes_through(checkpoint):
             return  # it may be of a log that was discarded at the end of a crash-tolerant epoch
@@ -253,7 +253,7 @@ class StateTransfer:
         """Download what a member offers; `idle` carries over the idle ticks of the download that it replaces."""
         offer, begun = self.offers[source], self.partial
         if offer is None:
-            raise ValueError(f"member {source} has offered no state")
+            raise ValueError(f"member {source} has not offered a snapshot")
         certificate, head = offer.certificate, offer.head
         file = certificate.checkpoint.height, head.root
         # Fetch at least one chunk, even if all are on the disk: the installation starts when the last chunk arrives.
@@ -434,7 +434,7 @@ class StateTransfer:
             self._record_failure(download.source)
         # The log may overtake a snapshot that waits to be installed: no member is to blame for that.
         if not event.is_outdated:
-            self._context.emit(RejectedReport(f"a snapshot: {event.problem}"))
+            self._context.emit(RejectedReport(f"invalid snapshot: {event.problem}"))
         arm(self._context, SYNC_TIMER, self._context.settings.tuning.sync_grace_ms)
 
 
