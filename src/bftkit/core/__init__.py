@@ -1,6 +1,7 @@
-"""Define the data types of consensus, and the contract between an engine and its replica.
+"""The engine contract, the sharded message router, the channel, the worker pipeline, and the consensus data types.
 
-Everything in this package is pure: no I/O, no clock, no randomness, no logging.
+Start with `engine.py`, which defines `ConsensusEngine`. `pipeline.py` shows how the router and the channel work
+together. Everything in this package is pure: no I/O, no clock, no randomness, no logging.
 """
 
 from bftkit.core.batch import BatchRef, CommittedBatch, Refs

@@ -1,8 +1,8 @@
-"""Batches of client commands, the references by which engines order them, and their prices.
+"""Batches of client commands, the references that engines order, and the cost model for batches.
 
-A batch body is a header followed by a blob. The header says which member made the batch in which epoch, gives it a
-number, and has that member's signature. The blob is a msgpack array of client requests, which is not decoded before
-execution.
+A batch body is a header followed by a blob. The header contains the epoch, the member that created the batch (its
+*origin*), a sequence number, and the origin's signature. The blob is a msgpack array of client requests, which is not
+decoded before execution.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,41 +21,40 @@ REF_BYTES = 111
 """Upper limit for the encoded size of a reference that `ref_problem` accepts."""
 
 BATCH_US = 150
-"""Microseconds to store, to order and to execute a batch, without its requests. Estimated from a profile of a flood of
-batches with one request."""
+"""Fixed cost of storing, ordering and executing a batch, in microseconds. Profiled with single-request batches."""
 
 REQUEST_US = 80
-"""Microseconds to verify, execute and answer one request, without its commands. Measured with reads that fail."""
+"""Fixed cost of verifying, executing and answering a request, in microseconds. Measured with failing reads."""
 
 STORED_BYTES_PER_US = 64
-"""Bytes of a batch that are received, logged, decoded, executed and later deleted in one microsecond."""
+"""Number of batch bytes that a member can receive, log, decode, execute and delete per microsecond."""
 
 COMMAND_BYTES = 128
-"""A shorter command costs as much as one of this length: about what the simplest state machine needs for it."""
+"""Minimum size charged for a command, in bytes. It approximates the execution cost in a trivial state machine."""
 
 FULL_US = 10_000
-"""Price of a full batch: about 120 requests, or 4,800 short commands, or 512 KiB."""
+"""Cost of a full batch in microseconds: about 120 requests, 4,800 short commands, or 512 KiB."""
 
 MAX_ENVELOPE_COMMANDS = 4_096
-"""Most commands that a client may sign together. So many fit into a full batch."""
+"""Maximum number of commands that a client may sign together. This many short commands fit in a full batch."""
 
 MAX_TIME_MS = 253_402_300_799_999
-"""Latest time that a batch may have: the end of the year 9999, which is also that of `datetime`."""
+"""Maximum timestamp of a batch: the end of the year 9999, which is the limit of `datetime`."""
 
 MAX_READINGS = 50
-"""Most clock readings that fit into the header of a batch."""
+"""Maximum number of clock readings in a batch header."""
 
 MAX_HEADER_BYTES = 10 * 1024 - 2
-"""Maximum length of the encoded header of a batch. With the two bytes of its length, it takes 10 KiB of a frame."""
+"""Maximum size of an encoded batch header: 10 KiB, less the two-byte length prefix."""
 
 MAX_REFS = 1_024
 """Maximum number of batches at one position, for any engine."""
 
 TimeMs = Annotated[int, Meta(ge=0, le=MAX_TIME_MS)]
-"""Unix milliseconds that can be shown as a date; 0 for no time."""
+"""A Unix timestamp in milliseconds that `datetime` can represent; 0 means no timestamp."""
 
 ReadingMs = Annotated[int, Meta(ge=1, le=MAX_TIME_MS)]
-"""What a wall clock shows, in Unix milliseconds."""
+"""A wall-clock reading, as a Unix timestamp in milliseconds."""
 
 EncodedHeader = Annotated[bytes, Meta(max_length=MAX_HEADER_BYTES)]
 """A `BatchHeader` in its canonical encoding."""
@@ -71,24 +70,23 @@ class BatchRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     digest: Digest
     """SHA-256 over the other fields, 32 bytes."""
     origin: ReplicaIndex
-    """The member that made the batch."""
+    """The member that created the batch."""
     count: _Count
-    """Number of commands in the batch, as its header states it; 0 in a batch that only fills a position."""
+    """Number of commands according to the header; 0 for a batch that only fills a log position."""
     size: _Count
     """Length of the blob in bytes."""
     control: bool = False
-    """Whether the batch holds one reconfiguration command, which the replica itself interprets, and no client
-    requests."""
+    """Whether the batch contains a single reconfiguration command for the replica, instead of client requests."""
     epoch: _Count = 0
-    """The epoch in which it was made. No other one orders it."""
+    """The epoch in which the batch was created. Only this epoch can order it."""
     number: Number = 0
-    """Its place among the batches of its origin in that epoch, from 1. Each number takes effect once."""
+    """Sequence number per origin and epoch, starting at 1. At most one batch with each number takes effect."""
     content: OptionalDigest = b""
     """SHA-256 over header and blob."""
     reads: bool = False
-    """Whether the batch holds reads and nothing else. It changes no state, and gets no height."""
+    """Whether the batch contains only reads. Such a batch changes no state and is not assigned a height."""
     time_ms: TimeMs = 0
-    """The least of the clock readings in its header, in Unix milliseconds; 0 if it has none."""
+    """The earliest clock reading in the header, in Unix milliseconds; 0 if there are no readings."""
 
 
 Refs = Annotated[tuple[BatchRef, ...], Meta(max_length=MAX_REFS)]
@@ -96,7 +94,7 @@ Refs = Annotated[tuple[BatchRef, ...], Meta(max_length=MAX_REFS)]
 
 
 class SignedReading(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """What the wall clock of a member showed, in Unix milliseconds, with that member's signature."""
+    """A member's signed wall-clock reading, in Unix milliseconds."""
 
     signer: ReplicaIndex
     time_ms: ReadingMs
@@ -111,12 +109,12 @@ class BatchHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     count: _Count
     control: bool = False
     number: Number = 0
-    # The digest covers it, so no member can pass on a batch with another signature than its origin gave it.
+    # The digest covers the signature, so a member that relays a batch cannot replace it.
     signature: RunSignature = b""
-    """The origin's signature of `batch_statement`; empty in an epoch that tolerates no Byzantine member."""
+    """The origin's signature over `batch_statement`; empty in a crash-tolerant epoch."""
     reads: bool = False
     readings: Annotated[tuple[SignedReading, ...], Meta(max_length=MAX_READINGS)] = ()
-    """Readings of f + 1 members, in the order of the members; none in a batch that does not advance the time."""
+    """Clock readings from f + 1 members, sorted by index; empty if the batch does not advance the agreed time."""
 
 
 # Replica and engine only handle references. The node keeps the bodies, in memory or in its log.
@@ -131,28 +129,27 @@ class BatchBody(msgspec.Struct, frozen=True, gc=False):
 
 
 class CommittedBatch(msgspec.Struct, frozen=True, gc=False):
-    """The commands of one batch that are to be executed."""
+    """A committed batch, decoded for execution."""
 
     epoch: int
     height: int
-    """Number of the batch among all executed batches of the group, from 1. It rises by one with each batch, across
-    epochs."""
+    """The batch's block height. Heights start at 1, increase by one per batch, and continue across epochs."""
     commands: list[bytes]
     """The commands as clients submitted them, in the order in which to execute them."""
     clients: tuple[tuple[bytes, int], ...] = ()
-    """Public key of each client, with the number of its successive commands; empty if the clients do not matter."""
+    """The senders of `commands`, as pairs of public key and number of consecutive commands; empty if not needed."""
     application_version: int = 1
-    """Version of the application that is in force."""
+    """The active application version."""
     limits: Limits = Limits()
-    """The limits that are in force."""
+    """The group's current limits."""
     time_ms: int = 0
     """The agreed time, in milliseconds since 1970."""
     parent: bytes = b""
-    """Hash of the block before."""
+    """Hash of the previous block."""
     origin: str = ""
-    """Name of the member that made the batch."""
+    """Name of the member that created the batch."""
     group: Any = None
-    """The `GroupView` of the block, if the application governs or gets evidence in it."""
+    """The block's `GroupView`, if the application governs the group or receives evidence in this block."""
 
 
 _SHORTEST_COMMAND_BYTES = 2
@@ -162,14 +159,31 @@ _header_decoder = msgspec.msgpack.Decoder(BatchHeader)
 
 
 def reading_statement(time_ms: int) -> Statement:
-    """Return what a member signs whose wall clock shows a time."""
-    # Each time is a slot of its own, with one content: no two readings prove a fault.
+    """Build the statement for a clock reading.
+
+    Args:
+        time_ms: The wall-clock time in Unix milliseconds.
+
+    Returns:
+        The statement that the member signs.
+    """
+    # Each timestamp has its own slot with a fixed content, so two readings never count as equivocation.
     return Statement("clock", 0, time_ms, ZERO_DIGEST)
 
 
 def batch_statement(domain: bytes, header: BatchHeader, blob_digest: bytes) -> bytes:
-    """Return the bytes that an origin signs; `domain` is `Genesis.domain()` of the epoch, `blob_digest` a SHA-256."""
-    # No `Statement`: two of those for one slot prove a fault, but after a crash a correct origin may reuse a number.
+    """Encode a batch for signing.
+
+    Args:
+        domain: The epoch's `Genesis.domain()`.
+        header: The batch header; its signature is ignored.
+        blob_digest: The SHA-256 of the blob.
+
+    Returns:
+        The bytes that the origin signs.
+    """
+    # This is not a `Statement`, because a correct origin may reuse a number after a crash, which would then look like
+    # equivocation.
     fields = header.origin, header.count, header.control, header.number, blob_digest, header.reads, header.readings
     return b"bftkit/batch\x00" + domain + canonical(fields)
 
@@ -186,9 +200,21 @@ def make_batch(  # noqa: PLR0913  # the fields of a header
     readings: tuple[SignedReading, ...] = (),
     signer: tuple[bytes, Callable[[bytes], bytes]] | None = None,
 ) -> BatchBody:
-    """Build a batch body from encoded client requests that hold `count` commands in all.
+    """Build a batch from encoded client requests.
 
-    `signer` is the epoch's domain, and the function that signs with the origin's key.
+    Args:
+        epoch: The current epoch.
+        origin: The member that creates the batch.
+        envelopes: The msgpack-encoded requests.
+        count: Total number of commands in the requests.
+        control: Whether the batch contains a reconfiguration command.
+        reads: Whether the batch contains only reads.
+        number: The origin's sequence number for the batch.
+        readings: Signed clock readings that prove the batch's timestamp.
+        signer: The epoch's domain and the origin's signing function, or None for an unsigned batch.
+
+    Returns:
+        The batch body, including its reference.
     """
     fields = BatchHeader(epoch, origin, count, control, number, reads=reads, readings=readings)
     # The requests arrive encoded. An array header before them gives the same bytes as encoding the list, without
@@ -201,9 +227,17 @@ def make_batch(  # noqa: PLR0913  # the fields of a header
 
 
 def parse_body(header: bytes, blob: bytes | memoryview) -> BatchBody:
-    """Compute the reference of a received or stored body.
+    """Parse a received or stored batch and compute its reference.
 
-    Raise ValueError if its header is not canonical or out of range.
+    Args:
+        header: The encoded `BatchHeader`.
+        blob: The encoded requests, which are hashed but not decoded.
+
+    Returns:
+        The batch body.
+
+    Raises:
+        ValueError: The header is malformed, out of range, or not canonically encoded.
     """
     try:
         parsed = _header_decoder.decode(header)
@@ -217,8 +251,8 @@ def parse_body(header: bytes, blob: bytes | memoryview) -> BatchBody:
 
 
 def _body(fields: BatchHeader, header: bytes, blob: bytes | memoryview) -> BatchBody:
-    # No length separates the two parts. The header is one msgpack array, which ends at a defined place, and
-    # `parse_body` rejects any byte behind it. So no other header and blob have the same bytes when joined.
+    # No separator is needed: the header is a self-delimiting msgpack array and `parse_body` rejects trailing bytes, so
+    # the concatenation is unambiguous.
     content = sha256(header)
     content.update(blob)
     place = fields.epoch, fields.number
@@ -228,17 +262,41 @@ def _body(fields: BatchHeader, header: bytes, blob: bytes | memoryview) -> Batch
 
 
 def matches_digest(ref: BatchRef) -> bool:
-    """Return whether the digest of a reference is that of its other fields. No body is needed to see that."""
+    """Check that a batch reference is self-consistent. This does not require the body.
+
+    Args:
+        ref: The reference to check.
+
+    Returns:
+        Whether its digest matches its other fields.
+    """
     return ref.digest == sha256(canonical(msgspec.structs.astuple(ref)[1:])).digest()
 
 
 def decode_header(header: bytes | memoryview) -> BatchHeader:
-    """Return the fields of a batch's header; raise `DECODE_ERRORS` if it is malformed."""
+    """Decode a batch header without checking that it is canonical.
+
+    Args:
+        header: The encoded header.
+
+    Returns:
+        The decoded fields.
+
+    Raises:
+        msgspec.DecodeError: The header is malformed. Catch all of `DECODE_ERRORS` for untrusted input.
+    """
     return _header_decoder.decode(header)
 
 
 def array_header(length: int) -> bytes:
-    """Return the msgpack header of an array with `length` items."""
+    """Encode the header of a msgpack array.
+
+    Args:
+        length: Number of items in the array.
+
+    Returns:
+        The shortest valid header.
+    """
     # The three array formats of msgpack: fixarray, array 16 and array 32. The shortest one that fits is the canonical
     # one.
     if length < 16:
@@ -249,7 +307,14 @@ def array_header(length: int) -> bytes:
 
 
 def request_count(blob: bytes | memoryview) -> int:
-    """Return how many client requests a valid batch has, without decoding them."""
+    """Count the client requests in a batch without decoding them.
+
+    Args:
+        blob: The blob of a valid batch.
+
+    Returns:
+        The number of requests.
+    """
     # The formats of `array_header`. A decoder accepts the longer ones for a short array, too.
     head = bytes(blob[:5])
     match head[0]:
@@ -261,22 +326,54 @@ def request_count(blob: bytes | memoryview) -> int:
 
 
 def most_commands(ref: BatchRef) -> int:
-    """Return how many commands a batch may hold: its origin can claim any number, but each one needs space."""
+    """Bound the number of commands in a batch, because a Byzantine origin can declare any count.
+
+    Args:
+        ref: The batch's reference.
+
+    Returns:
+        The declared count, capped at the number of commands that fit in the blob.
+    """
     return min(ref.count, ref.size // _SHORTEST_COMMAND_BYTES)
 
 
 def price_us(requests: int, commands: int, size: int) -> int:
-    """Return the microseconds that a batch of `size` bytes costs each member, at the prices of this file."""
+    """Estimate the CPU time that each member spends on a batch.
+
+    Args:
+        requests: Number of requests in the batch.
+        commands: Total number of commands in those requests.
+        size: Size of the blob in bytes.
+
+    Returns:
+        The cost in microseconds.
+    """
     return BATCH_US + requests * REQUEST_US + max(size, commands * COMMAND_BYTES) // STORED_BYTES_PER_US
 
 
 def full_us(max_bytes: int) -> int:
-    """Return the highest price of a batch where batches may have `max_bytes`: one request of that length must fit."""
+    """Compute the maximum allowed cost of a batch, which always admits one request of the maximum size.
+
+    Args:
+        max_bytes: The group's `Limits.max_batch_bytes`.
+
+    Returns:
+        The cost in microseconds.
+    """
     return max(FULL_US, price_us(1, 0, max_bytes))
 
 
 def ref_problem(ref: BatchRef, members: int, max_bytes: int) -> str | None:
-    """Return why a batch reference from a peer does not fit the group, or None."""
+    """Validate a batch reference received from a peer.
+
+    Args:
+        ref: The reference to validate.
+        members: Number of members in the group.
+        max_bytes: Maximum size of a batch in bytes.
+
+    Returns:
+        An error message, or None if the reference is valid.
+    """
     # Engines use the origin as an index, see `PendingBatches.add`.
     if ref.origin >= members:
         return "a batch names an origin that is no member"
@@ -285,13 +382,20 @@ def ref_problem(ref: BatchRef, members: int, max_bytes: int) -> str | None:
     return "a control batch says that it holds reads" if ref.control and ref.reads else None
 
 
-def refs_problem(what: str, refs: Sequence[BatchRef], most: int, members: int, max_bytes: int) -> str | None:
-    """Return why the batch references in a peer's message are malformed, or None.
+def refs_problem(what: str, refs: Sequence[BatchRef], max_refs: int, members: int, max_bytes: int) -> str | None:
+    """Validate the batch references in a peer's message, and reject duplicates.
 
-    A message may name at most `most` batches, and none twice. `what` names the message in the returned text: "a
-    proposal".
+    Args:
+        what: How the error should describe the message, such as "a proposal".
+        refs: The references to validate.
+        max_refs: Maximum number of references.
+        members: Number of members in the group.
+        max_bytes: Maximum size of a batch in bytes.
+
+    Returns:
+        An error message, or None if all references are valid.
     """
-    if len(refs) > most:
+    if len(refs) > max_refs:
         return f"{what} names too many batches"
     if len(refs) > 1 and len({ref.digest for ref in refs}) != len(refs):
         return f"{what} names a batch twice"

@@ -1,4 +1,4 @@
-"""Queue of batches that wait to be proposed, fair among their origins."""
+"""The queue of batches waiting to be proposed, with fair scheduling across origins."""
 
 from collections.abc import Container, Iterator
 
@@ -6,24 +6,27 @@ from bftkit.core.batch import BatchRef
 from bftkit.core.ids import ReplicaIndex
 
 LITTLE_BYTES = 8_192
-"""While undecided proposals name fewer bytes than this together, another proposal costs the members little."""
+"""A leader proposes immediately while the batches in flight total fewer bytes than this."""
 
 
 class PendingBatches:
-    """Batches that wait to be ordered: first in, first out for each origin, round robin among origins.
+    """Batches waiting to be ordered: FIFO for each origin, round robin across origins.
 
-    Nothing is dropped here. The replica limits how many batches of one origin it passes to the engine.
+    The queue never drops a batch. The replica limits how many batches per origin it passes to the engine.
+
+    Args:
+        members: Number of members in the group.
     """
 
     __slots__ = ("_by_digest", "_next_origin", "_queues")
 
     def __init__(self, members: int) -> None:
-        # Dictionaries keep the order of insertion. So each one is a queue, and a batch in its middle can be removed in
-        # constant time once another leader has ordered it.
+        # Dictionaries preserve insertion order, so each acts as a queue that also supports constant-time removal of a
+        # batch that another leader has ordered.
         self._queues: list[dict[bytes, BatchRef]] = [{} for _ in range(members)]
         self._by_digest: dict[bytes, BatchRef] = {}
-        # This place lasts from one proposal to the next. If each proposal began with member 0, small proposals would
-        # never reach the batches of the last members.
+        # The cursor persists across proposals. If each proposal started at member 0, small proposals would starve the
+        # last members.
         self._next_origin: ReplicaIndex = 0
 
     def __len__(self) -> int:
@@ -37,41 +40,73 @@ class PendingBatches:
         return iter(self._by_digest.values())
 
     def holds(self, ref: BatchRef) -> bool:
-        """Return whether exactly this reference waits here."""
-        # The digest alone is not enough: a Byzantine leader may name it with a wrong size or count, which no stored
-        # body has.
+        """Check whether a batch is queued, comparing all fields of its reference.
+
+        Args:
+            ref: The reference to look up.
+
+        Returns:
+            Whether an identical reference is in the queue.
+        """
+        # Comparing digests is not enough: a Byzantine leader may pair a valid digest with a wrong size or count.
         return self._by_digest.get(ref.digest) == ref
 
     def add(self, ref: BatchRef) -> bool:
-        """Add a batch; return False if it is here already."""
+        """Append a batch to its origin's queue.
+
+        Args:
+            ref: The batch's reference.
+
+        Returns:
+            False if the batch was already queued, otherwise True.
+        """
         if ref.digest in self._by_digest:
             return False
         self._by_digest[ref.digest] = ref
         self._queues[ref.origin][ref.digest] = ref
         return True
 
-    def should_propose(self, under_way: int, size: int, most: int) -> bool:
-        """Return whether enough batches wait to propose the next ones beside proposals that are not decided yet.
+    def should_propose(self, in_flight: int, size: int, max_batches: int) -> bool:
+        """Decide whether to send another proposal while earlier proposals may still be in flight.
 
-        `under_way` is the number of batches in undecided proposals, `size` their bytes together, `most` the limit of
-        one proposal.
+        A decision costs the same regardless of how many batches it orders. While little data is in flight, one queued
+        batch is enough. Otherwise the queue must hold twice as many batches as are in flight, or a full proposal. Under
+        load this yields a few large proposals, and delays a batch by at most one decision.
 
-        A decision costs the members the same however many batches it orders. So while little is under way, one batch is
-        enough. Otherwise twice as many must wait as are under way: under load this gives few large proposals, and no
-        batch waits for longer than one decision takes.
+        Args:
+            in_flight: Number of batches in undecided proposals.
+            size: Total size of those batches in bytes.
+            max_batches: Maximum number of batches per proposal.
+
+        Returns:
+            Whether the leader should propose now.
         """
         # Decision 0041 has the measurements, and the rules that were rejected.
-        return len(self._by_digest) >= (1 if size < LITTLE_BYTES else min(2 * under_way, most))
+        return len(self._by_digest) >= (1 if size < LITTLE_BYTES else min(2 * in_flight, max_batches))
 
     def discard(self, digest: bytes) -> BatchRef | None:
-        """Remove a batch and return it; return None if it was not here."""
+        """Remove a batch if it is queued.
+
+        Args:
+            digest: The batch's digest.
+
+        Returns:
+            The removed reference, or None.
+        """
         ref = self._by_digest.pop(digest, None)
         if ref is not None:
             self._queues[ref.origin].pop(digest, None)
         return ref
 
     def take(self, max_batches: int) -> list[BatchRef]:
-        """Remove and return up to `max_batches` batches, one of each origin in turn."""
+        """Remove the batches for the next proposal, round robin across origins.
+
+        Args:
+            max_batches: Maximum number of batches to remove.
+
+        Returns:
+            The removed references.
+        """
         taken: list[BatchRef] = []
         origins = len(self._queues)
         idle = 0
@@ -89,9 +124,17 @@ class PendingBatches:
         return taken
 
     def choose(self, max_batches: int, taken: Container[bytes]) -> list[BatchRef]:
-        """Return up to `max_batches` batches that are not in `taken`, one of each origin in turn; remove none."""
+        """Select batches like `take`, but leave them in the queue.
+
+        Args:
+            max_batches: Maximum number of batches to select.
+            taken: Digests of batches to skip.
+
+        Returns:
+            The selected references.
+        """
         origins = len(self._queues)
-        # One generator for each origin: it continues behind the last chosen batch, so each queue is read once at most.
+        # Each origin's generator resumes after the last chosen batch, so each queue is scanned at most once.
         free = [(ref for digest, ref in queue.items() if digest not in taken) for queue in self._queues]
         chosen: list[BatchRef] = []
         idle = 0

@@ -23,22 +23,22 @@ from bftkit.core.ids import (
 )
 
 MAX_NAME = 256
-"""Characters in the name of a cluster, a member, an engine or an application, and in an engine's version."""
+"""Maximum length of a cluster, member, engine or application name, and of an engine version, in characters."""
 
 MAX_TEXT = 4_096
-"""Characters in an explanation that is sent to another party."""
+"""Maximum length of a human-readable message that is sent to another party, in characters."""
 
 MAX_PAYLOAD_BYTES = 1 << 20
-"""Length of a batch, and so of any command or query, under the highest limits."""
+"""Hard upper limit for the size of a batch, and therefore of a command or query."""
 
 MAX_RESULT_BYTES = 1 << 28
-"""Length of a result or an answer under the highest limits."""
+"""Hard upper limit for the size of a command result or query answer."""
 
 Number = Annotated[int, Meta(ge=0, lt=LARGEST_NUMBER)]
 """A view, position, height, count or duration."""
 
 Positive = Annotated[int, Meta(ge=1, lt=LARGEST_NUMBER)]
-"""A `Number` that counts from 1."""
+"""A `Number` that is at least 1."""
 
 Integer = Annotated[int, Meta(gt=-LARGEST_NUMBER, lt=LARGEST_NUMBER)]
 """A `Number` that may be negative."""
@@ -59,13 +59,13 @@ RunSignature = Annotated[bytes, Meta(max_length=RUN_SIGNATURE_BYTES)]
 """A `Signature`, or the signature of a run key with its certificate."""
 
 Bitmap = Annotated[bytes, Meta(max_length=MAX_MEMBERS // 8)]
-"""One bit for each member."""
+"""A set of members, with one bit per member."""
 
 Name = Annotated[str, Meta(max_length=MAX_NAME)]
-"""An identifier."""
+"""An identifier of at most `MAX_NAME` characters."""
 
 Text = Annotated[str, Meta(max_length=MAX_TEXT)]
-"""An explanation for people. `clipped` turns any string into one."""
+"""A human-readable message. Use `clipped` to make an arbitrary string fit."""
 
 LongText = Annotated[str, Meta(max_length=MAX_PAYLOAD_BYTES)]
 """A diagnosis for operators, which may list many members or quote paths."""
@@ -81,8 +81,16 @@ _type_info = cache(inspect.type_info)
 
 
 def clipped(text: str, length: int = MAX_TEXT) -> str:
-    """Return at most `length` characters of a string, with lone surrogates replaced: UTF-8 cannot encode them."""
-    exact = str.__str__(text)  # the methods of a subclass are code of the application
+    """Truncate a string and replace lone surrogates, which UTF-8 cannot encode.
+
+    Args:
+        text: Any string.
+        length: Maximum number of characters to keep.
+
+    Returns:
+        A string that is safe to encode.
+    """
+    exact = str.__str__(text)  # a subclass's methods could run application code
     return exact[:length].encode("utf-8", "replace").decode()
 
 
@@ -142,23 +150,23 @@ def _inner_types(kind: inspect.Type) -> tuple[inspect.Type, ...]:
 
 
 def _range_of(kind: inspect.IntType) -> tuple[int, int]:
-    """Return the lowest and the highest value. Where the type has no bound, that of msgpack applies."""
+    """Return the inclusive range of an integer type, using msgpack's limits where the type declares none."""
     lowest = kind.ge if kind.gt is None else kind.gt + 1
     highest = kind.le if kind.lt is None else kind.lt - 1
     return -(2**63) if lowest is None else lowest, 2**64 - 1 if highest is None else highest
 
 
 def bounds_problem(value: Struct) -> str | None:
-    """Check a value that was constructed, not decoded, against the bounds of its type.
+    """Validate a locally constructed value against the bounds of its type.
 
-    Constructors check nothing. A value outside its bounds could be sent and stored, but never decoded again. The
-    sentence does not depend on the version of msgspec, so it may become part of the replicated state.
+    Struct constructors do not validate. An out-of-bounds value could be sent and stored, but never decoded again. The
+    error message does not depend on the msgspec version, so it may become part of the replicated state.
 
     Args:
-        value: A Struct of integers, strings, bytes, tuples of any length and further Structs.
+        value: A Struct of integers, strings, bytes, variable-length tuples and nested Structs.
 
     Returns:
-        A sentence about the first field that is out of bounds, or None.
+        An error message for the first field that is out of bounds, or None.
     """
     owner: type = type(value)
     return next(_exceeded(value, _type_info(owner), owner.__name__), None)

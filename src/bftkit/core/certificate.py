@@ -11,7 +11,7 @@ from bftkit.core.ids import MAX_MEMBERS, SIGNATURE_BYTES, ReplicaIndex
 from bftkit.core.statement import MemberSignature, Statement
 
 SchemeSignature = Annotated[bytes, Meta(max_length=96)]
-"""A signature in a certificate. An engine may use another scheme than Ed25519, such as BLS12-381."""
+"""A signature in a certificate. An engine may use a scheme other than Ed25519, such as BLS12-381."""
 
 
 class QuorumCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -25,7 +25,16 @@ class QuorumCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unk
 
     @classmethod
     def of(cls, statement: Statement, signatures: Mapping[ReplicaIndex, bytes], members: int) -> "QuorumCertificate":
-        """Build a certificate from signatures that are verified already."""
+        """Build a certificate from verified signatures.
+
+        Args:
+            statement: The signed statement.
+            signatures: The signatures by member index.
+            members: Number of members in the group.
+
+        Returns:
+            A certificate with all the given signatures.
+        """
         signers = sorted(signatures)
         mask = 0
         for signer in signers:
@@ -40,22 +49,31 @@ class QuorumCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unk
         return tuple(index for index in range(mask.bit_length()) if mask >> index & 1)
 
     def claims(self) -> Iterator[MemberSignature]:
-        """Return every signature in the certificate, for verification."""
+        """Iterate over the signatures to verify. Call `certificate_problem` first.
+
+        Yields:
+            Each signature with its signer and the statement.
+        """
         for signer, signature in zip(self.signers, self.signatures, strict=True):
             yield MemberSignature(signer, self.statement, signature)
 
 
 def signers_problem(certificate: QuorumCertificate, membership: Sized, threshold: int) -> str | None:
-    """Return why the signers of a certificate are not valid, or None: too few of them, or one that may not sign.
+    """Validate a certificate's signer bitmap.
 
-    `membership` is the group that may sign: the members of an epoch, or its operators.
+    Args:
+        certificate: The certificate to validate.
+        membership: The eligible signers: an epoch's members or its operators.
+        threshold: Minimum number of signers.
+
+    Returns:
+        An error message, or None if there are enough signers and all are eligible.
     """
     members = len(membership)
     if len(certificate.bitmap) != (members + 7) // 8:
         return "the bit map of signers has the wrong length"
     mask = int.from_bytes(certificate.bitmap, "little")
-    # The last byte may have bits that stand for no member. They would count towards the threshold, but there is no key
-    # with which to verify their signatures.
+    # Padding bits in the last byte would count towards the threshold, although no key exists to verify them.
     if mask >> members:
         return "a signer is not a member"
     if mask.bit_count() < threshold:
@@ -64,12 +82,20 @@ def signers_problem(certificate: QuorumCertificate, membership: Sized, threshold
 
 
 def certificate_problem(certificate: QuorumCertificate, membership: Sized, threshold: int) -> str | None:
-    """Return why a certificate is malformed, or None. The caller verifies the signatures themselves."""
+    """Validate a certificate's structure. The caller must still verify the signatures.
+
+    Args:
+        certificate: The certificate to validate.
+        membership: The eligible signers: an epoch's members or its operators.
+        threshold: Minimum number of signers.
+
+    Returns:
+        An error message, or None if the certificate is well-formed.
+    """
     problem = signers_problem(certificate, membership, threshold)
     if problem is not None:
         return problem
-    # `claims` pairs signers and signatures strictly, so it would raise if a peer's certificate had more of one than of
-    # the other.
+    # `claims` would raise if the numbers of signers and signatures differed.
     if len(certificate.signatures) != int.from_bytes(certificate.bitmap, "little").bit_count():
         return "signers and signatures differ in number"
     if any(len(signature) != SIGNATURE_BYTES for signature in certificate.signatures):

@@ -1,4 +1,4 @@
-"""A bounded channel with priorities, whose consumer receives lists; and the priorities of all frames."""
+"""The channel: a bounded priority queue that is drained in batches. Also defines the message priorities."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -7,19 +7,19 @@ from typing import Generic, TypeVar
 from bftkit.errors import ConfigurationError
 
 CONTROL = 0
-"""Votes, checkpoints, epoch changes: they come first, as other messages may depend on them."""
+"""Priority of votes, checkpoints and epoch changes. It is the highest, because other messages may depend on them."""
 
 PROPOSALS = 1
-"""Proposals and batch bodies."""
+"""Priority of proposals and batch bodies."""
 
 CLIENTS = 2
-"""Requests of clients, and replies."""
+"""Priority of client requests and replies."""
 
 BULK = 3
-"""State transfer: it can be requested again."""
+"""Priority of state transfer. It is the lowest, because the data can be requested again."""
 
 DRAIN_LIMIT = 1024
-"""Default for the most items that one `receive` returns."""
+"""Default maximum number of items that `PriorityChannel.receive` returns."""
 
 SHARE_DIVISOR = 16
 """Each priority with waiting items gets at least one sixteenth of a full drain."""
@@ -28,16 +28,18 @@ T = TypeVar("T")
 
 
 class PriorityChannel(Generic[T]):
-    """Holds items for one consumer, the most urgent first. No call waits.
+    """A bounded, non-blocking channel with priorities and a single consumer.
 
-    Priority 0 is the most urgent. Items of one priority are received in the order in which they were sent. A drain of
-    up to `limit` items serves urgent priorities first, but every priority that has items waiting gets at least
-    ``max(1, limit // 16)`` places (or as many as it has items), so that urgent items cannot starve the others. An item
-    with `d` items of its own priority before it leaves after at most ``d // max(1, limit // 16) + 1`` drains.
+    Priority 0 is the highest. Items of equal priority are received in FIFO order. `receive` serves higher priorities
+    first, but reserves ``max(1, limit // 16)`` items for each priority, so that none starves. An item queued after `d`
+    others of its priority is received within ``d // max(1, limit // 16) + 1`` calls.
+
+    Args:
+        capacities: Maximum number of queued items, for each priority.
+        limit: Maximum number of items that `receive` returns.
 
     Raises:
-        ConfigurationError: there is no priority or more than 16, a capacity is below 1, or `limit` is below the number
-            of priorities.
+        ConfigurationError: There are no priorities, more than 16 or more than `limit`, or a capacity is below 1.
     """
 
     __slots__ = ("_capacities", "_limit", "_queues", "_share")
@@ -57,7 +59,15 @@ class PriorityChannel(Generic[T]):
         return sum(map(len, self._queues))
 
     def send(self, priority: int, item: T) -> bool:
-        """Add an item if its priority has room; return whether it had."""
+        """Queue an item, unless its priority is at capacity.
+
+        Args:
+            priority: An index into the channel's capacities.
+            item: The item to queue.
+
+        Returns:
+            Whether the item was queued.
+        """
         queue = self._queues[priority]
         if len(queue) >= self._capacities[priority]:
             return False
@@ -65,13 +75,17 @@ class PriorityChannel(Generic[T]):
         return True
 
     def receive(self) -> list[T]:
-        """Remove and return the waiting items, at most `limit`, the most urgent first; the list may be empty."""
+        """Remove up to `limit` items from the channel.
+
+        Returns:
+            The items, highest priority first; an empty list if the channel is empty.
+        """
         depths = list(map(len, self._queues))
         takes = depths if sum(depths) <= self._limit else self._shares(depths)
         return [queue.popleft() for queue, take in zip(self._queues, takes, strict=True) for _ in range(take)]
 
     def _shares(self, depths: Sequence[int]) -> list[int]:
-        """Divide a full drain among the priorities: the guaranteed places first, the rest by urgency."""
+        """Return how many items to take from each queue: the reserved shares first, then the rest by priority."""
         takes = [min(depth, self._share) for depth in depths]
         left = self._limit - sum(takes)
         for priority, depth in enumerate(depths):

@@ -13,16 +13,33 @@ CHECKPOINT_KIND = "checkpoint"
 GENERATION_SPAN = 10**12
 """How many heights belong to one generation. Each restore from a backup starts a later generation (decision 0102)."""
 LAST_GENERATION = 900
-"""The highest generation. Reconfigurations name heights up to 10**15, which JavaScript still represents exactly."""
+"""Maximum generation.
+
+It keeps heights below 10**15, which reconfigurations accept and JavaScript represents exactly.
+"""
 
 
 def generation_of(height: int) -> int:
-    """Return the generation that a height belongs to; 0 in a cluster that was not restored."""
+    """Extract the generation from a height.
+
+    Args:
+        height: A block height.
+
+    Returns:
+        The generation; 0 in a cluster that was never restored.
+    """
     return height // GENERATION_SPAN
 
 
 def block_count(height: int) -> int:
-    """Return the number of blocks up to a height, through all generations."""
+    """Count the blocks up to a height.
+
+    Args:
+        height: A block height.
+
+    Returns:
+        The total number of blocks across all generations.
+    """
     return height % GENERATION_SPAN
 
 
@@ -30,8 +47,7 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """Digests of the replicated state after every position up to `position` was executed."""
 
     position: Number
-    """Position in the log. Positions continue across epochs: a new epoch starts behind the last position of the
-    previous one."""
+    """Position in the log. A new epoch continues after the last position of the previous epoch."""
     height: Number
     """Number of batches executed so far, in all epochs, plus `GENERATION_SPAN` times the generation."""
     log_root: Digest
@@ -41,7 +57,7 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     sessions_root: Digest
     """Digest of the client sessions and of pending reconfigurations, which are part of the replicated state too."""
     tracks: Payload = b""
-    """The numbers of each origin's batches that are used in this epoch, see `replica.batching.used_numbers`."""
+    """The batch numbers that each origin has used in this epoch; see `replica.batching.used_numbers`."""
     commit_hash: Digest = ZERO_DIGEST
     """Hash chain over all positions, see `bftkit.core.log.extend_commit_hash`."""
     snapshot_root: OptionalDigest = b""
@@ -49,12 +65,16 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
     @property
     def content(self) -> bytes:
-        """Return the digest that stands in the statement of a checkpoint vote."""
+        """The digest that a checkpoint vote signs."""
         # The position is missing here because the statement itself contains it.
         return digest_of("checkpoint", msgspec.structs.astuple(self)[1:])
 
     def statement(self) -> Statement:
-        """Return the statement that a replica signs once it has executed everything up to this position."""
+        """Build the statement for a checkpoint vote.
+
+        Returns:
+            The statement that a replica signs after executing everything up to this position.
+        """
         # The view is always 0. As in PBFT §4.3, a checkpoint message names no view, so the votes of replicas that are
         # in different views at the moment still form one certificate.
         return Statement(CHECKPOINT_KIND, 0, self.position, self.content)
@@ -76,9 +96,13 @@ class CheckpointCertificate(msgspec.Struct, frozen=True, array_like=True, forbid
         return self.checkpoint.position
 
     def is_about_its_checkpoint(self) -> bool:
-        """Return whether there is a certificate and the statement in it is the one of this checkpoint."""
+        """Check that the certificate belongs to the checkpoint, without verifying signatures.
+
+        Returns:
+            Whether a certificate is present and contains the checkpoint's statement.
+        """
         return self.certificate is not None and self.certificate.statement == self.checkpoint.statement()
 
 
 EMPTY_CHECKPOINT = Checkpoint(0, 0, ZERO_DIGEST, ZERO_DIGEST, ZERO_DIGEST)
-"""Start of the first epoch of a new cluster."""
+"""The checkpoint from which a new cluster starts."""

@@ -29,16 +29,16 @@ MAX_WINDOW_CHECKPOINTS = 8
 """Maximum length of an engine's window, in checkpoint intervals."""
 
 MESSAGE_BYTES = 1_048_576 - 4_096
-"""Maximum length of an encoded engine message. It travels in one frame of 1 MiB, together with its address."""
+"""Maximum size of an encoded engine message. The message and its envelope must fit in a 1 MiB frame."""
 
-# Default of `EngineContext.leaders`: its `__post_init__` replaces it by the schedule that the members' weights give.
+# Sentinel default of `EngineContext.leaders`; `__post_init__` replaces it with the weighted schedule.
 _BY_WEIGHT = RoundRobin(0)
 
 Message_co = TypeVar("Message_co", covariant=True)
 
 
 class EngineStatus(msgspec.Struct, frozen=True):
-    """What an engine does and waits for, as `bftkit` shows it to operators."""
+    """An engine's current state and what it is waiting for, as reported to operators."""
 
     view: int
     """Current term, view or round."""
@@ -49,15 +49,14 @@ class EngineStatus(msgspec.Struct, frozen=True):
     mode: str
     """Phase of the protocol in a word or two: "normal", "view change"."""
     waiting_for: str = ""
-    """The event that must happen next, in words; empty if nothing is pending."""
+    """A description of the event that the engine is waiting for; empty if nothing is pending."""
     waiting_on: tuple[ReplicaIndex, ...] = ()
-    """Members whose message is missing. Leave it empty for a stable checkpoint: the replica knows whose votes are
-    missing."""
+    """Members whose messages are missing. Leave it empty for checkpoint votes, which the replica tracks itself."""
     has_voted: bool = True
-    """Whether something may have been decided in this epoch with a vote of this member, including votes before a
-    restart.
+    """Whether a vote of this member may have contributed to a decision in this epoch, even before a restart.
 
-    A member may abandon an epoch without progress only if its engine returns False here."""
+    A member may abandon a stalled epoch only if this is False. Otherwise, a decision could be lost.
+    """
 
 
 class ConsensusEngine(Protocol[Message_co]):
@@ -79,19 +78,30 @@ class ConsensusEngine(Protocol[Message_co]):
     """
 
     def start(self, now: int) -> list[EngineOutput]:
-        """Begin to take part in the epoch; return the first outputs, such as the election timer.
+        """Start participating in the epoch.
 
-        The replica calls this once, before any `step`. After a restart it calls it on an engine that `EngineSpec.build`
-        created from the persisted records. `now` is the replica's monotonic clock in milliseconds.
+        The replica calls this once, before any `step`. After a restart, `EngineSpec.build` has already restored the
+        engine from its persisted records.
+
+        Args:
+            now: The replica's monotonic clock in milliseconds.
+
+        Returns:
+            The initial outputs, such as setting the election timer.
         """
         ...
 
     def step(self, event: EngineInput) -> list[EngineOutput]:
-        """Process one input and return the outputs, which the replica performs in list order.
+        """Process one input.
 
-        The replica calls this for each received message, each timer that fired, and each event of its own. The order
-        has meaning: a vote must come after the `Persist` that it depends on. Messages that the engine sends to itself
-        come back as `Received`, so that its own votes take the same path as all others.
+        Messages that the engine sends to itself come back as `Received`, so its own votes take the same path as all
+        others.
+
+        Args:
+            event: A received message, an expired timer, or a notification from the replica.
+
+        Returns:
+            The outputs, which the replica performs in order. A vote must come after the `Persist` that it depends on.
         """
         ...
 
@@ -104,9 +114,10 @@ class ConsensusEngine(Protocol[Message_co]):
         ...
 
     def status(self) -> EngineStatus:
-        """Return the view, the leader, and what the engine waits for.
+        """Report the engine's state. The replica may call this between any two steps.
 
-        The replica and its operators may ask between any two steps.
+        Returns:
+            The view, the leader, and what the engine is waiting for.
         """
         ...
 
@@ -121,15 +132,15 @@ class EngineContext(msgspec.Struct, frozen=True):
     """Instance of the spec's `options_type`."""
     limits: Limits
     leaders: LeaderSchedule = _BY_WEIGHT
-    """The leader of each view. By default all members take turns, each as often as its weight says."""
+    """The leader of each view. By default, leadership rotates in proportion to the members' weights."""
     start: Checkpoint = EMPTY_CHECKPOINT
-    """Last checkpoint of the previous epoch. The first position of this epoch is the next one."""
+    """The previous epoch's final checkpoint. This epoch starts at the following position."""
     domain: bytes = b""
-    """First bytes of everything that is signed in this epoch, see `statement_bytes`."""
+    """Domain separator for all signatures in this epoch; see `statement_bytes`."""
 
     @property
     def follows(self) -> bool:
-        """Return whether another epoch came before, so that the members are already connected and have work to do."""
+        """Whether this epoch continues an existing log, in which case the members are usually connected already."""
         return self.start.position > 0
 
     def __post_init__(self) -> None:
@@ -144,62 +155,120 @@ class EngineContext(msgspec.Struct, frozen=True):
 # a replica that has sent a timeout votes in higher rounds only. A replica that broke this could help to decide two
 # contents for one position.
 class SigningRule(msgspec.Struct, frozen=True):
-    """What a replica may still sign after a statement of one kind. Its signing guard enforces this for every engine."""
+    """How signing one kind of statement restricts later signatures. The replica's signing guard enforces the rule."""
 
     guarded: bool = True
-    """Refuse a statement of this kind if its view is below the replica's minimum view: it has abandoned that view."""
+    """Whether to refuse statements of this kind below the replica's minimum view, that is, in an abandoned view."""
     raises_floor: int | None = None
     """Signing this kind in view v raises the minimum view to v + this number; None leaves the minimum as it is."""
     decides: bool = False
-    """Whether `EngineStatus.has_voted` holds after each statement of this kind. A signer outside the node then refuses
-    to sign that the epoch is empty."""
+    """Whether signing this kind of statement implies `EngineStatus.has_voted`.
+
+    After such a statement, a remote signer refuses to certify that the epoch is empty.
+    """
 
 
 def widest_window(context: EngineContext) -> int:
-    """Return the default window, in positions: the maximum, since replicas keep no checkpoint votes above it."""
+    """Use the largest window for which replicas keep checkpoint votes; the default `EngineSpec.window`.
+
+    Args:
+        context: The engine's configuration.
+
+    Returns:
+        The window size in positions.
+    """
     return MAX_WINDOW_CHECKPOINTS * context.limits.checkpoint_interval
 
 
 def single_leader(options: Any) -> int:
-    """Return 1: one view with a live leader is enough to decide."""
+    """Require only one live leader for a decision; the default `EngineSpec.consecutive_leaders_needed`.
+
+    Args:
+        options: Ignored.
+
+    Returns:
+        Always 1.
+    """
     return 1
 
 
 def never_redundant(engine: Any, sender: ReplicaIndex, message: Any) -> bool:
-    """Return False: the engine wants every message."""
+    """Deliver every message to the engine; the default `EngineSpec.is_redundant`.
+
+    Args:
+        engine: Ignored.
+        sender: Ignored.
+        message: Ignored.
+
+    Returns:
+        Always False.
+    """
     return False
 
 
 def no_claims(sender: ReplicaIndex, message: Any) -> Iterable[MemberSignature]:
-    """Return no signature: the engine signs nothing."""
+    """Declare that messages are unsigned; the default `EngineSpec.claims`.
+
+    Args:
+        sender: Ignored.
+        message: Ignored.
+
+    Returns:
+        An empty tuple.
+    """
     return ()
 
 
 def single_shard(message: Any) -> bytes:
-    """Return the same key for every message."""
+    """Route all messages to the same shard; the default `EngineSpec.routing_key`.
+
+    Args:
+        message: Ignored.
+
+    Returns:
+        An empty key.
+    """
     return b""
 
 
 def empty_proof_problem(context: EngineContext, entry: CommitEntry) -> str | None:
-    """Accept only an empty proof: members that may only crash need no votes to accept each other's decisions."""
+    """Accept only empty proofs; the default `EngineSpec.commit_problem`.
+
+    Members of a crash-tolerant group trust each other's decisions without seeing the votes.
+
+    Args:
+        context: Ignored.
+        entry: A decided position received from a peer.
+
+    Returns:
+        An error message, or None if the proof is empty.
+    """
     return None if entry.proof == CommitProof() else "this engine's decisions have no proof"
 
 
 def certificate_claims(entry: CommitEntry) -> Iterable[MemberSignature]:
-    """Return the signatures in the proof of a decided position, one for each signer of its certificate."""
+    """List the signatures in a commit certificate; the default `EngineSpec.proof_claims`.
+
+    Args:
+        entry: A decided position.
+
+    Returns:
+        One signature per signer, or nothing if the proof has no certificate.
+    """
     certificate = entry.proof.certificate
     return () if certificate is None else certificate.claims()
 
 
 class EngineSpec(msgspec.Struct, frozen=True):
-    """Description of an engine, which the plugin hook `bftkit_engine()` returns.
+    """The description of an engine, returned by the plugin hook `bftkit_engine()`.
 
-    All functions must be pure. For each received message the node calls `check`, `is_redundant` and `claims`, in this
-    order and before the engine sees it. Only messages that pass `check` and whose signatures are valid reach
-    `ConsensusEngine.step`.
+    All functions must be pure. For each received message, the node calls `check`, `is_redundant` and `claims`, in that
+    order. Only messages that pass `check` and have valid signatures reach `ConsensusEngine.step`. The defaults suit a
+    crash-tolerant engine that signs nothing.
 
-    The defaults suit a crash-tolerant engine that signs nothing. Raises ValueError if an engine that signs has no
-    `claims`, or a Byzantine one has no `claims` or no `commit_problem`, or if a field of a message is not bounded.
+    Raises:
+        ValueError: A message field is unbounded, an engine that signs lacks `claims`, or a Byzantine fault-tolerant
+            engine lacks `claims` or `commit_problem` or sets `answers_reads`.
     """
 
     name: str
@@ -216,20 +285,22 @@ class EngineSpec(msgspec.Struct, frozen=True):
     options_type: type[msgspec.Struct]
     """Struct with a default for each option. Its `__post_init__` may raise ValueError to reject values."""
     build: Callable[[EngineContext, Genesis, CheckpointCertificate, Sequence[Any]], "ConsensusEngine[Any]"]
-    """Create an engine from the genesis of its epoch, the newest stable checkpoint, and the records persisted since
-    then.
+    """Create an engine from the epoch's genesis, the latest stable checkpoint, and the records persisted since.
 
-    The replica calls this at the start of each epoch, with no records, and after a restart. The engine must know again
-    from the records every vote that it has cast."""
+    The replica calls this at the start of each epoch, with no records, and after a restart. The engine must recover
+    every vote that it has cast from the records.
+    """
     check: Callable[[EngineContext, ReplicaIndex, Any], str | None]
     """Return why a message from this sender is malformed, or None. Signatures are verified separately."""
     references: Callable[[Any], Iterable[BatchRef]]
-    """Return every batch that a message names."""
+    """Return every batch that a message refers to."""
     claims: Callable[[ReplicaIndex, Any], Iterable[MemberSignature]] = no_claims
     """Return every signed statement in a message, including those in nested certificates. The node verifies them."""
     routing_key: Callable[[Any], bytes] = single_shard
-    """Return up to 32 bytes that identify the proposal a message is about. Receivers decode and verify messages with
-    equal keys in order, and others in parallel."""
+    """Return up to 32 bytes that identify the proposal that a message is about.
+
+    The sharded message router sends messages with equal keys to the same worker for signature verification.
+    """
     commit_problem: Callable[[EngineContext, CommitEntry], str | None] = empty_proof_problem
     """Return why an entry's proof does not show that its position is decided, or None. The caller verifies
     signatures."""
@@ -240,8 +311,11 @@ class EngineSpec(msgspec.Struct, frozen=True):
     proof_claims: Callable[[CommitEntry], Iterable[MemberSignature]] = certificate_claims
     """Return the signatures in an entry's proof that must be verified. `commit_problem` checks everything else."""
     proposals: frozenset[type] = frozenset()
-    """Message types that may name new batches. The node sends such a message after the bodies of its batches, so that
-    the receiver need not request them; all other messages go first."""
+    """Message types that may refer to new batches.
+
+    The node sends these messages after the batch bodies, so that the receiver does not have to request the bodies. All
+    other messages have a higher priority.
+    """
     is_redundant: Callable[[Any, ReplicaIndex, Any], bool] = never_redundant
     """Return whether the engine has no use for a message any more, such as a vote for a proposal that has its
     quorum.
@@ -254,13 +328,14 @@ class EngineSpec(msgspec.Struct, frozen=True):
     and persist the same ever after. Requests for help are never redundant, nor is a message that contradicts an
     earlier one of its sender. False is always safe."""
     window: Callable[[EngineContext], int] = widest_window
-    """How many positions above the newest stable checkpoint the engine may vote for: at least one checkpoint interval.
+    """Return how many positions past the latest stable checkpoint the engine may vote on.
 
-    Replicas keep the bodies of decided batches for this many positions more, because a proposal that the engine voted
-    for may name a decided batch again."""
+    The window must cover at least one checkpoint interval. Replicas retain decided batch bodies for this many
+    additional positions, because a proposal that the engine voted for may refer to a decided batch again.
+    """
     # A PBFT group stays in a view while its primary works. HotStuff uses a new round for each block.
     view_for_each_position: bool = False
-    """Whether each position takes a view of its own: then views rise with the log, and not only when a leader fails."""
+    """Whether the view advances with every log position, rather than only when a leader fails."""
     # Jolteon Fig. 2 commits a block when two blocks of consecutive rounds are certified, HotStuff §5 when three are. A
     # silent leader between them prevents that.
     consecutive_leaders_needed: Callable[[Any], int] = single_leader
@@ -272,21 +347,27 @@ class EngineSpec(msgspec.Struct, frozen=True):
     """Whether a crash-tolerant engine answers `ReadIndexRequest` with `ReadIndexReady`. If not, linearizable reads go
     through the log."""
     voted_position: Callable[[Any], int | None] | None = None
-    """For a Byzantine engine, which is the argument: return the last position with batches that a vote of this member
-    may have helped to decide, in any view and any run; None while it cannot know.
+    """Return the highest non-empty position that this member's votes may have helped to decide.
 
-    Whenever a position with batches is decided anywhere, so many members must return it or a later one that every
-    quorum has a correct one of them. Reads rely on that (decision 0017), and wait until the position is executed.
-    Without this function, linearizable reads go through the log."""
+    The argument is the engine, which must be Byzantine fault-tolerant. Count votes from all views, including those cast
+    before a restart. Return None while the position is unknown.
+
+    Linearizable reads wait until this position is executed, and rely on the following rule (decision 0017): once a
+    non-empty position is decided anywhere, every quorum must contain a correct member that returns that position or a
+    later one. Without this function, linearizable reads go through the log.
+    """
     transfers_lead: bool = False
-    """Whether `TransferLeadership` lets another member lead. A leading node then transfers the lead before it stops."""
+    """Whether the engine supports `TransferLeadership`. If so, a leader transfers leadership before it shuts down."""
     replaces_leader: bool = True
-    """Whether the other members go on when the leader fails. If not, the conformance kit lists `without-leader` as not
-    applicable. `min_faults` and `cluster status` still count only the members."""
+    """Whether the group keeps making progress after its leader fails.
+
+    If False, the conformance kit marks `without-leader` as not applicable. `min_faults` and `cluster status` ignore
+    this flag and only count members.
+    """
     suspects_leaders: bool = False
-    """Whether the engine gets `SuspectLeader`. If not, only its timeouts replace a leader that is slow."""
+    """Whether the engine receives `SuspectLeader`. If not, only its own timeouts replace a slow leader."""
     skips_away_members: bool = False
-    """Whether the engine gets `MembersAway`. A node then stops only once the other members know of it."""
+    """Whether the engine receives `MembersAway`. If so, a node notifies the other members before it shuts down."""
 
     def __post_init__(self) -> None:
         if unbounded := unbounded_fields(self.messages):
@@ -301,7 +382,14 @@ class EngineSpec(msgspec.Struct, frozen=True):
             raise ValueError(f"{self.name} cannot have `answers_reads`: a Byzantine engine has `voted_position`")
 
     def window_problem(self, context: EngineContext) -> str | None:
-        """Return why a group with this configuration would stop before its first checkpoint, or None."""
+        """Check that the engine's window is large enough to reach the first checkpoint.
+
+        Args:
+            context: The configuration to check.
+
+        Returns:
+            An error message, or None if the window covers a checkpoint interval.
+        """
         # The window moves only when a checkpoint becomes stable, and replicas vote on a checkpoint only once per
         # interval. A shorter window would be full before the first vote, and stay full.
         window, interval = self.window(context), context.limits.checkpoint_interval
@@ -313,6 +401,14 @@ class EngineSpec(msgspec.Struct, frozen=True):
         )
 
     def leaders_problem(self, membership: Membership, options: Any) -> str | None:
-        """Return why the weights of the members could leave the group without a decision for good, or None."""
+        """Check that f silent members cannot stall the weighted leader schedule permanently.
+
+        Args:
+            membership: The members and their weights.
+            options: An instance of `options_type`.
+
+        Returns:
+            An error message, or None if the weights allow progress.
+        """
         weights = [member.weight for member in membership.members]
         return weights_problem(weights, membership.quorum.faults, self.consecutive_leaders_needed(options))

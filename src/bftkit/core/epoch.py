@@ -24,27 +24,27 @@ GroupDigests = Annotated[tuple[Digest, ...], Meta(max_length=MAX_GROUPS)]
 
 
 class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Limits that must be equal on all replicas, because they decide what is valid and what a command returns.
+    """Limits that must be identical on all replicas, because they affect validation and command results.
 
-    `bftkit.core.limits` has the rules between them, and says which of them a reconfiguration can raise.
+    `bftkit.core.limits` defines how the limits constrain each other, and which ones a reconfiguration can raise.
     """
 
     max_command_bytes: Annotated[int, Meta(ge=1, le=MAX_PAYLOAD_BYTES)] = 65_536
-    """Maximum length of a command, and of a query."""
+    """Maximum size of a command or query in bytes."""
     max_batch_bytes: Annotated[int, Meta(ge=1, le=MAX_PAYLOAD_BYTES)] = 524_288
     """Maximum length of a batch's blob."""
     checkpoint_interval: Annotated[int, Meta(ge=1, le=1 << 20)] = 128
     """Positions between two checkpoints (K in PBFT §4.3)."""
     max_sessions: Annotated[int, Meta(ge=1, le=10_000_000)] = 10_000
-    """Maximum number of open client sessions. Beyond it one is evicted, see `EvictionOrder`."""
+    """Maximum number of open client sessions. Opening another session evicts one; see `EvictionOrder`."""
     session_window: Annotated[int, Meta(ge=1, le=MAX_SESSION_WINDOW)] = 65_536
     """How far the sequence numbers of a session may run ahead of the last result that the client acknowledged."""
     session_reply_bytes: Annotated[int, Meta(ge=1, le=MAX_RESULT_BYTES)] = 4_194_304
-    """Bytes of unacknowledged results of one session from which on its further commands are deferred."""
+    """A session's commands are deferred once its unacknowledged results reach this many bytes."""
     open_batches: Annotated[int, Meta(ge=1, le=1_024)] = 6
-    """Batches of one member that may wait for their decision or their execution."""
+    """Maximum number of batches per member that are waiting to be decided or executed."""
     max_key_bytes: Annotated[int, Meta(ge=1, le=1 << 14)] = 4_096
-    """Maximum length of the encoded key of a row, with the name of its table."""
+    """Maximum size of an encoded row key in bytes, including the table name."""
     max_row_bytes: Annotated[int, Meta(ge=1, le=1 << 27)] = 8_388_608
     """Maximum length of an encoded row, or plain field, of a typed class."""
     max_result_bytes: Annotated[int, Meta(ge=1, le=MAX_RESULT_BYTES)] = 16_777_216
@@ -52,14 +52,14 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_answer_bytes: Annotated[int, Meta(ge=1, le=MAX_RESULT_BYTES)] = 16_777_216
     """Maximum length of the answer to a query."""
     clock_ms: Annotated[int, Meta(ge=0, le=60_000)] = 250
-    """Milliseconds after which an origin of batches requests new clock readings; 0: applications have no time."""
+    """Age in milliseconds at which a member refreshes the clock readings for its batches; 0 disables agreed time."""
 
 
 class Operators(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The keys that may order a reconfiguration, and how many of them must sign it."""
+    """The keys that may authorize a reconfiguration, and how many of them must sign it."""
 
     keys: Annotated[tuple[PublicKey, ...], Meta(max_length=MAX_MEMBERS)] = ()
-    """Raw Ed25519 public keys. Without any, only an application that governs can change the group."""
+    """Raw Ed25519 public keys. If there are none, only a governing application can reconfigure the group."""
     threshold: Number = 1
 
 
@@ -72,26 +72,25 @@ class Fallback(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     options: Payload
     """The engine's options Struct in canonical msgpack."""
     after_ms: Number = 15_000
-    """How long enough members must have waited together without a decision before they abandon the epoch, in
-    milliseconds."""
+    """How long members wait for a decision before they abandon the epoch, in milliseconds."""
 
 
 class Revocation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The certificate of a client that members refuse."""
+    """A revoked client certificate."""
 
     name: Name
-    """The name in it. The sessions in this name are evicted when `epoch` begins."""
+    """The name in the certificate. Sessions held under this name are evicted when `epoch` begins."""
     certificate: Digest
-    """SHA-256 of its signed part."""
+    """SHA-256 of the signed part of the certificate."""
     epoch: Number
-    """The first epoch that refuses it."""
+    """The first epoch in which the certificate is rejected."""
 
 
 class Governed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The permission for the application to change the members and the engine."""
 
     min_faults: Number = 0
-    """Faulty members that the group must tolerate after each of its changes."""
+    """Minimum number of faulty members that the group must tolerate after any change that the application requests."""
 
 
 class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -110,24 +109,24 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     operators: Operators = Operators()
     fallback: Fallback | None = None
     """The engine that takes over if this epoch decides nothing; None: the members keep trying."""
-    # Raft thesis §4.2.1: a member that still lacks the log would count in every quorum without being of use (decision
-    # 0025).
+    # Raft thesis §4.2.1: a new member without the log would increase the quorum size without being able to vote
+    # (decision 0025).
     learners: Members = ()
     """Replicas that follow the log and have no vote. A future member catches up as a learner first."""
     application: Name = ""
-    """Name of the application that every replica runs; empty: any."""
+    """Name of the application that every replica must run; empty to allow any application."""
     application_version: Number = 1
-    """Version of the application in force. Replicas that cannot run it have no part in the epoch."""
+    """The active application version. Replicas that do not support it cannot participate in the epoch."""
     revoked: Annotated[tuple[Revocation, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
-    """The revoked certificates of clients, also those of earlier epochs."""
+    """The revoked client certificates, including those revoked in earlier epochs."""
     governed: Governed | msgspec.UnsetType = msgspec.UNSET
-    """Set if the application may change the group. It is the same in all epochs, and not encoded if it is unset."""
+    """Set if the application may reconfigure the group. It is identical in all epochs, and not encoded if unset."""
     first_turn: Number | msgspec.UnsetType = msgspec.UNSET
-    """The turn of the leader schedule at which the epoch begins. Only groups of a sharded cluster set it."""
+    """The epoch's starting offset in the leader schedule. Only groups in a sharded cluster set it."""
 
     @property
     def is_governed(self) -> bool:
-        """Return whether the application may change the group."""
+        """Whether the application may reconfigure the group."""
         return isinstance(self.governed, Governed)
 
     @property
@@ -137,59 +136,119 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def quorum(self) -> Quorum:
-        """Return the thresholds of the epoch."""
+        """The epoch's quorum thresholds."""
         return Quorum.of(self.fault_model, len(self.members))
 
     def newly_revoked(self) -> list[bytes]:
-        """Return the holders whose sessions end when this epoch begins."""
+        """List the clients whose sessions end when this epoch begins.
+
+        Returns:
+            The names in the newly revoked certificates, encoded as UTF-8.
+        """
         return self.revoked_after(self.epoch - 1)
 
     def revoked_after(self, epoch: int) -> list[bytes]:
-        """Return the holders that have lost a certificate in a later epoch than the given one."""
+        """List the clients whose certificates were revoked after a given epoch.
+
+        Args:
+            epoch: The last epoch to exclude.
+
+        Returns:
+            The names in those certificates, encoded as UTF-8.
+        """
         return [each.name.encode() for each in self.revoked if each.epoch > epoch]
 
     def membership(self) -> Membership:
-        """Return the members and learners with their indices. Raise ValueError if they cannot form a group."""
+        """Assign indices to the members and learners.
+
+        Returns:
+            The epoch's membership.
+
+        Raises:
+            ValueError: There are no members, a name or key is duplicated, or a key is invalid.
+        """
         return Membership(self.members, self.fault_model, self.learners)
 
     def leaders(self) -> LeaderSchedule:
-        """Return the leader schedule. Raise ValueError if a weight is out of range."""
+        """Build the leader schedule from the members' weights.
+
+        Returns:
+            The schedule, starting at `first_turn`.
+
+        Raises:
+            ValueError: A weight is out of range.
+        """
         return schedule_of([member.weight for member in sorted_by_name(self.members)], self.first_turn or 0)
 
     def first_leader(self) -> str:
-        """Return the name of the member that leads first."""
+        """Look up the leader of view 0.
+
+        Returns:
+            The member's name.
+        """
         return sorted_by_name(self.members)[self.leaders().leader(0)].name
 
     def led_by(self, name: str) -> "EpochConfig":
-        """Return the configuration with a member as its first leader; it differs from this one even if that stays."""
+        """Rotate the leader schedule so that a given member leads first.
+
+        Args:
+            name: The member's name.
+
+        Returns:
+            A new configuration. It differs from this configuration even if the first leader is unchanged.
+
+        Raises:
+            ValueError: No member has this name.
+        """
         members = sorted_by_name(self.members)
         order = [members[index].name for index in weighted_order([member.weight for member in members])]
         turn = order.index(name)
         return msgspec.structs.replace(self, first_turn=turn + len(order) if turn == self.first_turn else turn)
 
     def names(self) -> tuple[str, ...]:
-        """Return the names of members and learners by index."""
+        """List the members and learners.
+
+        Returns:
+            Their names, ordered by replica index.
+        """
         return tuple(replica.name for replica in self.membership().replicas)
 
     def in_order(self) -> "EpochConfig":
-        """Return the same configuration with members and learners in the order of their names."""
+        """Normalize the order of the replicas.
+
+        Returns:
+            A copy with the members and the learners sorted by name.
+        """
         members, learners = sorted_by_name(self.members), sorted_by_name(self.learners)
         return msgspec.structs.replace(self, members=members, learners=learners)
 
     def digest(self) -> bytes:
-        """Return the digest of the configuration, which is part of every signed statement of the epoch."""
+        """Hash the configuration. Every signature in the epoch is bound to this digest.
+
+        Returns:
+            The 32-byte digest.
+        """
         # Operators may list the replicas in any order. Indices follow the names, so the same group must have the same
         # digest.
         return digest_of("config", self.in_order())
 
 
 def fallback_config(config: EpochConfig) -> EpochConfig:
-    """Return the next configuration if an epoch decides nothing; raise ValueError if there is no fallback engine."""
+    """Build the configuration that takes over if an epoch decides nothing.
+
+    Args:
+        config: The stalled epoch's configuration.
+
+    Returns:
+        The next epoch's configuration, which runs the fallback engine.
+
+    Raises:
+        ValueError: `config` has no fallback engine.
+    """
     fallback = config.fallback
     if fallback is None:
         raise ValueError(f"epoch {config.epoch} has no engine to fall back to")
-    # The group returns to an engine that it knows to work. With `fallback` left in place, it could abandon this engine
-    # for the same engine again.
+    # Clear `fallback`, or the group could keep falling back to the engine that it already runs.
     return msgspec.structs.replace(
         config,
         epoch=config.epoch + 1,
@@ -202,15 +261,15 @@ def fallback_config(config: EpochConfig) -> EpochConfig:
 
 
 class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The start of an epoch: its configuration, the state that it starts from, and the genesis before it.
+    """The start of an epoch: its configuration, its initial state, and a link to the previous genesis.
 
-    Its digest binds signatures to this epoch, see `domain`. Since each genesis contains the digest of the previous one,
-    it also links the epochs of a group to a chain.
+    The genesis digest binds signatures to this epoch; see `domain`. Each genesis contains its predecessor's digest, so
+    a group's epochs form a hash chain.
     """
 
     config: EpochConfig
-    # It is part of the digest, so members that reached another state have another domain, and their votes are not valid
-    # here.
+    # The digest covers this field, so a member whose state has diverged signs in a different domain and its votes are
+    # invalid.
     start: Checkpoint
     """The last checkpoint of the previous epoch, or the state of the backup that a cluster was restored from. Positions
     and heights continue from there."""
@@ -218,10 +277,9 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Digest of the previous epoch's genesis; zeros for the first epoch. The first epoch of a restored cluster names
     the epoch of the backup instead."""
     arguments: Payload | msgspec.UnsetType = msgspec.UNSET
-    """The arguments of the application's `genesis`, as a map in canonical msgpack. Only a first epoch may have some;
-    without any, the field is not encoded."""
+    """Arguments for the application's `genesis`, as a canonical msgpack map. Only the first epoch may set them."""
     groups: GroupDigests | msgspec.UnsetType = msgspec.UNSET
-    """The `cluster_digest` of every group of a sharded cluster, by its number. Only a first epoch has them."""
+    """The `cluster_digest` of each group in a sharded cluster, by group number. Only the first epoch sets them."""
 
     @property
     def is_restored(self) -> bool:
@@ -229,17 +287,23 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return not self.config.epoch and self.start != EMPTY_CHECKPOINT
 
     def digest(self) -> bytes:
-        """Return the genesis digest."""
-        # The configuration counts by its own digest, which does not depend on the order in which the replicas are
-        # listed.
+        """Hash the genesis.
+
+        Returns:
+            The 32-byte digest that identifies the epoch.
+        """
+        # Use the configuration's own digest, which is independent of the order in which the replicas are listed.
         optional = [each for each in (self.arguments, self.groups) if each is not msgspec.UNSET]
         return digest_of("genesis", (self.config.digest(), self.start, self.parent, *optional))
 
     def first_epoch_problem(self) -> str | None:
-        """Return why this is not a valid first epoch of a cluster, or None.
+        """Check that this genesis can be the first in a chain of epochs.
 
-        Verifiers of an exported chain of epochs call this on its first genesis. That genesis has no signatures, so it
-        must not claim any log: a restored cluster starts with a state, and with an empty log root.
+        The first genesis is unsigned, so it must not claim any log history. Even a restored cluster, which starts with
+        a state, has an empty log root.
+
+        Returns:
+            An error message, or None if the genesis is valid.
         """
         if self.config.epoch or self.start.log_root != ZERO_DIGEST or self.is_restored == (self.parent == ZERO_DIGEST):
             return "the chain does not begin with the first epoch of a new cluster"
@@ -250,17 +314,24 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return None
 
     def cluster_digest(self) -> bytes:
-        """Return the digest of what both ends of a connection must share: cluster, group, members and their keys.
+        """Hash what both ends of a connection must agree on: cluster name, group, members and keys.
 
-        The handshake compares the other settings one by one, so that its error can name the one that differs.
+        The handshake compares the other settings individually, so that it can report which one differs.
+
+        Returns:
+            The 32-byte digest.
         """
         members = tuple((member.name, member.public_key) for member in self.config.membership().members)
-        # A restored cluster is another one than its origin, even with the same name and the same keys.
+        # A restored cluster is distinct from the original, even if it has the same name and keys.
         origin = (self.start, self.parent) if self.is_restored else ()
         return digest_of("cluster", (self.config.cluster, self.config.group, members, *origin))
 
     def domain(self) -> bytes:
-        """Return the 32 bytes that bind a signature to this form of statements, cluster, group, epoch and engine."""
+        """Compute the domain separator for the epoch's signatures.
+
+        Returns:
+            32 bytes that bind a signature to the statement format, cluster, group, epoch and engine.
+        """
         config = self.config
         fields = (
             STATEMENT_VERSION,

@@ -1,4 +1,4 @@
-"""The arguments of the application's `genesis`, as a genesis holds them."""
+"""Encode and decode the arguments for the application's `genesis` method."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -12,11 +12,11 @@ MAX_ARGUMENTS_BYTES = 65_536
 """Maximum length of the encoded arguments. Every proof and every chain of epochs contains them."""
 
 EncodedArguments = bytes | msgspec.UnsetType
-"""The value of `Genesis.arguments`."""
+"""The type of `Genesis.arguments`."""
 
 
 def encode_arguments(arguments: Mapping[str, Any] | None) -> EncodedArguments:
-    """Return arguments as a genesis holds them; raise ConfigurationError if they are too long, or no plain values."""
+    """Encode genesis arguments; raise ConfigurationError if they are too large or cannot be serialized."""
     if not arguments:
         return msgspec.UNSET
     try:
@@ -33,5 +33,5 @@ def encode_arguments(arguments: Mapping[str, Any] | None) -> EncodedArguments:
 
 
 def decode_arguments(arguments: EncodedArguments) -> dict[str, Any]:
-    """Return the arguments of a genesis by name. The keys of each table in them are sorted."""
+    """Decode genesis arguments into a dictionary. The keys of nested dictionaries are sorted."""
     return {} if arguments is msgspec.UNSET else msgspec.msgpack.decode(arguments, type=dict[str, Any])

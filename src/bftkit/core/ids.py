@@ -1,4 +1,4 @@
-"""Digests, canonical encoding, and the bounds of numbers from peers."""
+"""Digests, the canonical encoding, protocol versions, and basic size limits."""
 
 from hashlib import sha256
 from typing import Annotated, Any
@@ -19,10 +19,10 @@ PUBLIC_KEY_BYTES = 32
 """Length of an Ed25519 public key."""
 
 PROTOCOL_VERSION = 3
-"""Newest version of the messages on a connection. Its two ends use the highest version that both speak."""
+"""Latest wire protocol version. A connection uses the highest version that both ends support."""
 
 OLDEST_PROTOCOL_VERSION = 3
-"""Oldest version that this release speaks: at most the newest one of the published release before it."""
+"""Oldest supported wire protocol version. It must not exceed the previous release's `PROTOCOL_VERSION`."""
 
 STATEMENT_VERSION = 1
 """Version of signed statements, and of the rules for valid signatures (ZIP-215, see `bftkit.protocol.wire.auth`).
@@ -42,22 +42,40 @@ MAX_GROUPS = 256
 """Maximum number of groups in a sharded cluster."""
 
 ReplicaIndex = Annotated[int, msgspec.Meta(ge=0, lt=MAX_REPLICAS)]
-"""Index of a replica in the membership of one epoch, from 0. It may have another index in the next epoch."""
+"""A replica's zero-based index in an epoch's membership. The index may change between epochs."""
 
 DECODE_ERRORS = (msgspec.DecodeError, ValueError, RecursionError)
-"""What msgspec raises for malformed bytes: invalid UTF-8, the year 10000 and deep nesting give no `DecodeError`."""
+"""All exceptions that msgspec raises for malformed input.
 
-# Sets and dictionaries have no order that is the same on every replica. "deterministic" sorts them.
+Catching `DecodeError` alone misses invalid UTF-8, out-of-range dates and excessive nesting.
+"""
+
+# Sort sets and dictionaries, whose iteration order may differ between replicas.
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
 
 def canonical(value: Any) -> bytes:
-    """Encode a Struct, list, number, string or bytes as msgpack, the same bytes on every replica."""
+    """Encode a value as deterministic msgpack.
+
+    Args:
+        value: Any value that msgspec can encode.
+
+    Returns:
+        The encoding, which is identical on every replica.
+    """
     return _encoder.encode(value)
 
 
 def digest_of(label: str, value: Any) -> bytes:
-    """Return the SHA-256 of a value with its label, so that values of different kinds never share a digest."""
+    """Hash a value with domain separation.
+
+    Args:
+        label: The kind of value. Values with different labels never share a digest.
+        value: Any value that `canonical` accepts.
+
+    Returns:
+        The SHA-256 digest.
+    """
     return sha256(_encoder.encode((label, value))).digest()
 
 

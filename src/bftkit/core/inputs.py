@@ -1,4 +1,4 @@
-"""Inputs of an engine. Each has `now`: the replica's monotonic clock in milliseconds, which never goes back."""
+"""The inputs of an engine. Each carries `now`, the replica's monotonic clock in milliseconds."""
 
 from typing import Any
 
@@ -11,38 +11,41 @@ from bftkit.core.log import CommitProof
 
 
 class Received(msgspec.Struct, frozen=True, gc=False):
-    """A message arrived. It is decoded and well-formed, and every signature in it is verified.
+    """A decoded, well-formed message whose signatures have all been verified.
 
-    The channel authenticates `sender`. The engine's own broadcasts come back as this input too.
+    The connection authenticates `sender`. The engine also receives its own broadcasts this way.
     """
 
     now: int
     sender: ReplicaIndex
     message: Any
-    """None if the message is of an epoch whose engine is not loaded here, so that it cannot be decoded."""
+    """The message, or None if it belongs to another epoch and cannot be decoded."""
     epoch: int | None = None
     """Epoch of the sender, if the message states it. Engines receive only messages of their own epoch."""
     counted_in: int | None = None
-    """Epoch in whose membership `sender` is an index, if the replica may have entered another one since."""
+    """The epoch whose membership `sender` indexes. The replica may have entered a later epoch in the meantime."""
 
 
 class BatchesAvailable(msgspec.Struct, frozen=True, gc=False):
-    """The bodies of these batches are stored here.
+    """The bodies of these batches are now stored locally.
 
-    A leader may now propose them. The other members start to watch that they are ordered. An engine that waited for a
-    body before it votes may now vote: like every output that is not `early`, the vote leaves after the body is durable.
+    A leader may propose them, and other members start monitoring that they get ordered. An engine that was waiting for
+    a body may now vote. Like every output not marked `early`, the vote is sent only after the body is durable.
     """
 
     now: int
     refs: tuple[BatchRef, ...]
-    # Only the replica knows for how long it keeps its decisions, so an engine could take such a batch for a new one.
+    # Only the replica knows how long it retains decisions, so an engine could mistake a decided batch for a new one.
     decided: bool = False
-    """True if these batches need no decision: they have one, or another batch has taken their number. A proposal may
-    name them, but the engine must not propose them or watch that they are ordered, and stops that if it has begun."""
+    """Whether the batches are already decided, or void because other batches have used their numbers.
+
+    A received proposal may still refer to them, but the engine must neither propose them nor keep waiting for them to
+    be ordered.
+    """
 
 
 class TimerFired(msgspec.Struct, frozen=True, gc=False):
-    """A timer expired that the engine set, and neither restarted nor cancelled since."""
+    """One of the engine's timers expired without being restarted or cancelled."""
 
     now: int
     timer: str
@@ -61,9 +64,9 @@ class CheckpointStable(msgspec.Struct, frozen=True, gc=False):
 
 
 class CaughtUp(msgspec.Struct, frozen=True, gc=False):
-    """The replica caught up with the others by itself: every position up to this one is decided and known here.
+    """The replica caught up without the engine, so every position up to `position` is decided and known locally.
 
-    The engine continues behind this position. It must not vote again in a view that it has abandoned.
+    The engine continues after this position. It must not vote again in a view that it has abandoned.
     """
 
     now: int
@@ -75,7 +78,7 @@ class CaughtUp(msgspec.Struct, frozen=True, gc=False):
 
 
 class EpochEnded(msgspec.Struct, frozen=True, gc=False):
-    """The epoch ends at this position. The engine orders nothing behind it, and still answers members that lag."""
+    """The epoch ends at this position. The engine orders nothing after it, but still answers lagging members."""
 
     now: int
     position: int
@@ -93,31 +96,34 @@ class ReadIndexRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class TransferLeadership(msgspec.Struct, frozen=True, gc=False):
-    """Let another member lead, if the engine supports it (Raft §3.10)."""
+    """Transfer leadership to another member, if the engine supports it (Raft §3.10)."""
 
     now: int
     target: ReplicaIndex
 
 
 class SuspectLeader(msgspec.Struct, frozen=True, gc=False):
-    """Do not wait for this leader: it is too slow, or has named batches that no correct leader would name."""
+    """Stop waiting for this leader, because it is too slow or has proposed batches that no correct leader would."""
 
     now: int
     member: ReplicaIndex
 
 
 class MembersAway(msgspec.Struct, frozen=True, gc=False):
-    """Do not wait for these members as leaders. Each such input replaces the last one; at first no member is away.
+    """Skip these members as leaders. Each input replaces the previous one; initially, no member is away.
 
-    This is a hint: a Byzantine member may tell each replica something else.
+    This is only a hint, because a Byzantine member may report a different status to each replica.
     """
 
     now: int
     away: tuple[ReplicaIndex, ...]
-    """Members that have said that they stop or cannot lead, and have not caught up since; perhaps the own one."""
+    """Members that announced a shutdown or cannot lead, and have not caught up since. May include this member."""
     unreachable: tuple[ReplicaIndex, ...] = ()
-    """Members without a connection to this one. They may still reach all others. A member that is no longer among
-    them has connected, and may have missed messages: the engine may repeat them, at a limited rate."""
+    """Members that are disconnected from this member, although they may still reach the others.
+
+    A member that leaves this set has reconnected and may have missed messages. The engine may retransmit them at a
+    limited rate.
+    """
 
 
 EngineInput = (

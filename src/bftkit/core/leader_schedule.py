@@ -15,18 +15,22 @@ class LeaderSchedule(Protocol):
     """
 
     def leader(self, view: int) -> ReplicaIndex:
-        """Return the leader of a view (term, round), counted from 0.
+        """Look up the leader of a view. The result must be deterministic.
 
-        It must always return the same member for the same view.
+        Args:
+            view: The view, term or round, starting at 0.
+
+        Returns:
+            The leader's index.
         """
         ...
 
 
 MAX_WEIGHT = 8
-"""Maximum weight of a member. With four members or more, one of this weight leads at most four successive views."""
+"""Maximum weight of a member. In a group of four or more, it allows at most four consecutive views as leader."""
 
 _SEARCH_STEPS = 500_000
-"""Runs of leaders that the check of one schedule may examine: about a twentieth of a second."""
+"""Step limit for checking the liveness of a weighted schedule; about 50 ms of work."""
 
 
 class RoundRobin(msgspec.Struct, frozen=True):
@@ -36,7 +40,14 @@ class RoundRobin(msgspec.Struct, frozen=True):
     """n, the number of voting members."""
 
     def leader(self, view: int) -> ReplicaIndex:
-        """Return the leader of a view."""
+        """Look up the leader of a view.
+
+        Args:
+            view: The view, starting at 0.
+
+        Returns:
+            The leader's index.
+        """
         return view % self.members
 
 
@@ -44,19 +55,32 @@ class WeightedRoundRobin(msgspec.Struct, frozen=True):
     """Members lead in a fixed order, which repeats after its last entry."""
 
     order: tuple[ReplicaIndex, ...]
-    """Leaders of successive views; a member of weight w stands here w times."""
+    """The leaders of consecutive views. A member with weight w appears w times."""
 
     def leader(self, view: int) -> ReplicaIndex:
-        """Return the leader of a view."""
+        """Look up the leader of a view.
+
+        Args:
+            view: The view, starting at 0.
+
+        Returns:
+            The leader's index.
+        """
         return self.order[view % len(self.order)]
 
 
 def weighted_order(weights: Sequence[int]) -> tuple[ReplicaIndex, ...]:
-    """Return an order in which each member stands as often as its weight, its turns as far apart as possible.
+    """Compute one cycle of a weighted schedule, spreading each member's turns evenly.
 
-    This is smooth weighted round robin, as in nginx: in each step every member gains its weight, and the member with
-    the most credit takes the turn and pays the sum of all weights. Ties go to the heavier member, then to the lower
-    index. Equal weights give plain round robin.
+    This is nginx's smooth weighted round robin. In each step, every member gains credit equal to its weight; the member
+    with the most credit leads and loses the sum of all weights. Ties go to the higher weight, then to the lower index.
+    Equal weights give plain round robin.
+
+    Args:
+        weights: The weights by member index.
+
+    Returns:
+        The leaders in order. A member with weight w appears w times.
     """
     total = sum(weights)
     credit_of = [0] * len(weights)
@@ -70,11 +94,19 @@ def weighted_order(weights: Sequence[int]) -> tuple[ReplicaIndex, ...]:
 
 
 def weights_problem(weights: Sequence[int], faults: int, successive: int) -> str | None:
-    """Return why a group with these weights could stop for good, or None.
+    """Check that silent members cannot stall a weighted schedule permanently.
 
-    `weights` are in the order of the members' names. An engine may need `successive` views with live leaders in a row
-    to decide anything. So whichever `faults` members are silent, the schedule must contain such a run without them. A
-    heavy member may break this, because its turns stand between those of all others.
+    An engine may need several consecutive live leaders to decide anything. The schedule must contain such a run no
+    matter which members are silent. A high weight can prevent this, because that member's turns separate the turns of
+    all other members.
+
+    Args:
+        weights: The weights by member index.
+        faults: Number of members that may be silent.
+        successive: Number of consecutive live leaders that the engine needs.
+
+    Returns:
+        An error message that suggests other weights, or None if the weights allow progress.
     """
     if not _may_stop(weights, faults, successive):
         return None
@@ -86,7 +118,7 @@ def weights_problem(weights: Sequence[int], faults: int, successive: int) -> str
 
 
 def _suggestion(weights: Sequence[int], faults: int, successive: int) -> str:
-    """Return weights that would work, in words: the given ones, limited to the highest possible maximum."""
+    """Suggest weights for an error message, by capping the given weights until they allow progress."""
     for highest in range(max(weights) - 1, 0, -1):
         lower = [min(weight, highest) for weight in weights]
         if not _may_stop(lower, faults, successive):
@@ -122,10 +154,10 @@ def _may_stop(weights: Sequence[int], faults: int, successive: int) -> bool:
 
 
 def _have_hitting_set(runs: list[int], size: int) -> bool:
-    """Return whether some `size` members may have a turn in each of these runs; a run is a bit mask of its leaders.
+    """Return whether `size` members can intersect every run, where a run is a bit mask of its leaders.
 
-    The search is exponential, and every member runs it on its event loop. So it gives up after `_SEARCH_STEPS`, and
-    the schedule then counts as unsafe.
+    The search is exponential and runs on the event loop. It therefore gives up after `_SEARCH_STEPS` and returns True,
+    which rejects the schedule.
     """
     candidates, steps = [0], 0  # bit masks of the members that are chosen so far
     while candidates:
@@ -147,7 +179,18 @@ def _have_hitting_set(runs: list[int], size: int) -> bool:
 
 
 def schedule_of(weights: Sequence[int], first_turn: int = 0) -> LeaderSchedule:
-    """Return the schedule for members with these weights, from a turn on. Raise ValueError for a bad weight."""
+    """Build a leader schedule.
+
+    Args:
+        weights: The weights by member index.
+        first_turn: The offset of view 0 in the cycle.
+
+    Returns:
+        A schedule in which members lead in proportion to their weights.
+
+    Raises:
+        ValueError: A weight is not between 1 and `MAX_WEIGHT`.
+    """
     if not all(1 <= weight <= MAX_WEIGHT for weight in weights):
         raise ValueError(f"a weight is not between 1 and {MAX_WEIGHT}")
     if len(set(weights)) <= 1 and not first_turn:

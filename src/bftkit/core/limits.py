@@ -1,28 +1,28 @@
-"""Rules for the limits of a group: which ones fit each other, which may be raised, and what an error says."""
+"""Validate a group's limits and changes to them, and format errors about exceeded limits."""
 
 import msgspec
 
 from bftkit.core.epoch import Limits
 
 ENVELOPE_BYTES = 256
-"""The most that a client request and a batch add to a single command."""
+"""Maximum overhead that the request and batch encodings add to a single command."""
 
 HIGHEST: dict[str, int] = {field.name: field.type.__metadata__[0].le for field in msgspec.structs.fields(Limits)}
-"""Highest values that a group may choose, as the types of `Limits` declare them."""
+"""The maximum value of each limit, taken from the field types of `Limits`."""
 
 FIXED = {
     "checkpoint_interval": "the places of checkpoints and the windows of engines follow from it",
     "session_window": "commands that were refused for good as beyond the window could be executed after all",
     "open_batches": "the windows of engines follow from it",
 }
-"""Limits that no reconfiguration changes, each with the reason."""
+"""Limits that cannot be reconfigured, mapped to the reason."""
 
 _AROUND_BYTES = 2 << 20
-"""Room in a reply for what surrounds its content, and for the proof of the longest batch."""
+"""Allowance in a reply for encoding overhead and for the proof of a maximum-size batch."""
 
 
 def excess(what: str, size: int, limits: Limits, setting: str) -> str:
-    """Return the text of an error about a limit, such as for "a command", its length, and "max_command_bytes"."""
+    """Format the error for a value that exceeds the limit `setting`; `what` describes the value, as in "a command"."""
     return (
         f"{what} has {size:,} bytes, and the limit is {getattr(limits, setting):,}: "
         f"`bftkit cluster raise-limits` raises the setting {setting}"
@@ -30,18 +30,18 @@ def excess(what: str, size: int, limits: Limits, setting: str) -> str:
 
 
 def longest_reply(limits: Limits) -> int:
-    """Return a bound for the length of any message of a correct replica to a client."""
-    # The proof of a row has a path through the tree for each piece of the row, and is less than twice as long.
+    """Return an upper bound on the size of any message that a correct replica sends to a client, in bytes."""
+    # A row proof contains a tree path for each piece of the row, and is less than twice the size of the row.
     results, proof = limits.session_reply_bytes + limits.max_result_bytes, 2 * limits.max_row_bytes
     return max(results, proof, limits.max_answer_bytes) + _AROUND_BYTES
 
 
 def limits_problems(limits: Limits) -> list[tuple[str, str]]:
-    """Return the limits that are too high, or do not fit the others: for each its name and a message."""
+    """Return the name and an error message for each limit that is too high or inconsistent with the others."""
     problems = [
         (name, f"{getattr(limits, name):,} is more than the highest possible value, {highest:,}")
         for name, highest in HIGHEST.items()
-        if getattr(limits, name) > highest and name != "max_command_bytes"  # that follows from the batch, below
+        if getattr(limits, name) > highest and name != "max_command_bytes"  # checked against the batch size below
     ]
     batch = min(limits.max_batch_bytes, HIGHEST["max_batch_bytes"])
     if limits.max_command_bytes + ENVELOPE_BYTES > batch:
@@ -59,7 +59,7 @@ def limits_problems(limits: Limits) -> list[tuple[str, str]]:
 
 
 def raise_problem(old: Limits, new: Limits) -> str | None:
-    """Return why a running group cannot go from one set of limits to another, or None."""
+    """Return why a running group cannot change its limits from `old` to `new`, or None if it can."""
     if new == old:
         return None
     for name, before in msgspec.structs.asdict(old).items():

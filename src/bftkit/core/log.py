@@ -10,7 +10,7 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import digest_of
 
 LEAST_LOG_BYTES = 16 << 20
-"""Lowest limit of a log's size that operators may set, and that a scarce disk leads to."""
+"""Lower bound for the log's size limit, whether that limit is configured or derived from free disk space."""
 
 
 class CommitProof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -35,7 +35,16 @@ class CommitEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
 
 def extend_log_root(root: bytes, height: int, digest: bytes) -> bytes:
-    """Return the log root after one more batch: SHA-256(root, height as 8 bytes, digest of the batch)."""
+    """Append a batch to the hash chain of executed batches.
+
+    Args:
+        root: The previous log root.
+        height: The batch's height.
+        digest: The batch's digest.
+
+    Returns:
+        The SHA-256 of the root, the height as 8 big-endian bytes, and the digest.
+    """
     # Root and height have fixed lengths, so no separators are needed between the parts.
     return sha256(root + height.to_bytes(8, "big") + digest).digest()
 
@@ -45,5 +54,12 @@ def extend_commit_hash(parent: bytes, entry: CommitEntry) -> bytes:
 
     Unlike the log root, the commit hash covers empty positions, void references, reads, and the division of batches
     into positions. It omits the proof, which differs between members.
+
+    Args:
+        parent: The commit hash of the previous position.
+        entry: The decided position.
+
+    Returns:
+        The 32-byte hash.
     """
     return digest_of("commit", (parent, entry.position, entry.refs))

@@ -16,14 +16,21 @@ _NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
 
 
 def name_problem(name: str) -> str | None:
-    """Return why a name is not valid for a replica, or None."""
+    """Validate a replica name.
+
+    Args:
+        name: The name to validate.
+
+    Returns:
+        An error message, or None if the name is valid.
+    """
     if _NAME.fullmatch(name):
         return None
     return "a name has 1 to 63 characters of a-z, 0-9, '.', '_' and '-', and starts with a letter or a digit"
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The name and key of one replica. Its addresses are no part of the configuration (decision 0056)."""
+    """A replica's name and key. Addresses are not part of the configuration (decision 0056)."""
 
     name: Name
     public_key: PublicKey
@@ -42,25 +49,30 @@ Names = Annotated[tuple[Name, ...], Meta(max_length=MAX_REPLICAS)]
 class Membership:
     """The replicas of one epoch, by index.
 
-    Members come first, in the order of their names, then the learners, which have no vote. `len()` and `quorum` count
-    only the members.
+    Members come first, sorted by name, followed by the learners. `len()` and `quorum` count only the members.
 
-    Raises ValueError if a name or key occurs twice, a key may not be registered, or there is no member.
+    Args:
+        members: The voting replicas, in any order.
+        fault_model: The fault model, which determines the quorum size.
+        learners: The non-voting replicas, in any order.
+
+    Raises:
+        ValueError: There are no members, a name or key is duplicated, or a key is invalid.
     """
 
     __slots__ = ("_index_of_name", "fault_model", "members", "quorum", "replicas")
 
     def __init__(self, members: tuple[Member, ...], fault_model: FaultModel, learners: tuple[Member, ...] = ()) -> None:
         self.members: tuple[Member, ...] = sorted_by_name(members)
-        # Learners come last. So the index of a member is also its bit in certificates, and a new learner changes the
-        # index of no member.
+        # Learners come last, so a member's index is also its bit in certificates, and adding a learner does not
+        # renumber the members.
         self.replicas: tuple[Member, ...] = self.members + sorted_by_name(learners)
         self.fault_model: FaultModel = fault_model
         self.quorum: Quorum = Quorum.of(fault_model, len(self.members))
         self._index_of_name = {member.name: index for index, member in enumerate(self.replicas)}
         if len(self._index_of_name) != len(self.replicas):
             raise ValueError("two members have one name")
-        # With one key for two members, one replica could give two votes.
+        # If two members shared a key, one replica could vote twice.
         if len({member.public_key for member in self.replicas}) != len(self.replicas):
             raise ValueError("two members have one key")
         for member in self.replicas:
@@ -72,27 +84,69 @@ class Membership:
         return len(self.members)
 
     def name(self, index: ReplicaIndex) -> str:
-        """Return the name of the replica at an index."""
+        """Look up a replica's name.
+
+        Args:
+            index: The index of a member or learner.
+
+        Returns:
+            The name.
+        """
         return self.replicas[index].name
 
     def public_key(self, index: ReplicaIndex) -> bytes:
-        """Return the key of the replica at an index."""
+        """Look up a replica's public key.
+
+        Args:
+            index: The index of a member or learner.
+
+        Returns:
+            The raw Ed25519 key.
+        """
         return self.replicas[index].public_key
 
     def index(self, name: str) -> ReplicaIndex | None:
-        """Return the index of the replica with this name, or None if it is not part of the epoch."""
+        """Look up a member or learner by name.
+
+        Args:
+            name: The replica's name.
+
+        Returns:
+            Its index, or None if the replica is not part of the epoch.
+        """
         return self._index_of_name.get(name)
 
     def voter(self, name: str) -> ReplicaIndex | None:
-        """Return the index of the member with this name, or None if it has no vote in the epoch."""
+        """Look up a voting member by name.
+
+        Args:
+            name: The replica's name.
+
+        Returns:
+            Its index, or None if the replica is a learner or is unknown.
+        """
         index = self._index_of_name.get(name)
         return index if index is not None and self.has_vote(index) else None
 
     def has_vote(self, index: ReplicaIndex) -> bool:
-        """Return whether the replica at an index is a member, not a learner."""
+        """Check whether a replica votes.
+
+        Args:
+            index: The replica's index.
+
+        Returns:
+            True for a member, False for a learner.
+        """
         return index < len(self.members)
 
 
 def sorted_by_name(members: tuple[Member, ...]) -> tuple[Member, ...]:
-    """Return replicas in the order of their names."""
+    """Sort replicas into index order.
+
+    Args:
+        members: Members or learners, in any order.
+
+    Returns:
+        The replicas, sorted by name.
+    """
     return tuple(sorted(members, key=lambda member: member.name))

@@ -19,11 +19,11 @@ MAX_PATH = 64
 """Maximum number of digests between a chunk and the root."""
 
 ChunkPath = Annotated[tuple[Payload, ...], Meta(max_length=MAX_PATH)]
-"""What proves a chunk: the digests between it and the root or, for a typed state, the nodes before and after it."""
+"""A chunk's proof: the sibling digests up to the root or, for a typed state, the nodes before and after the chunk."""
 
 
 class MerkleRoot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Identity of some data: its size and the digest over all of its chunks."""
+    """Identifies chunked data by its size, its chunk size and its Merkle root."""
 
     size: Number
     """Length of the data in bytes."""
@@ -38,7 +38,7 @@ class MerkleRoot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
         return -(-self.size // self.chunk_bytes)
 
     def verify_chunk(self, number: int, chunk: bytes | memoryview, path: Sequence[bytes]) -> bool:
-        """Return whether `chunk` is the chunk with this number, from 0; `path` is the result of `MerkleTree.path`."""
+        """Verify the chunk with the zero-based index `number` against this root, using a path from `MerkleTree.path`."""
         width = self.chunks
         if not 0 <= number < width or len(chunk) != min(self.chunk_bytes, self.size - number * self.chunk_bytes):
             return False
@@ -74,7 +74,7 @@ class MerkleTree:
         self.head: MerkleRoot = MerkleRoot(
             size, chunk_bytes, data_root(levels[-1][0] if digests else b"", size, chunk_bytes)
         )
-        """Identity of the data, which peers use to request it."""
+        """The tree's root, which peers use to request the data."""
 
     def path(self, number: int) -> tuple[bytes, ...]:
         """Return the sibling digests between a chunk and the root, for `MerkleRoot.verify_chunk`."""
@@ -87,7 +87,7 @@ class MerkleTree:
 
 
 def merkle_root_of(parts: Iterable[bytes], chunk_bytes: int) -> MerkleRoot:
-    """Return the identity of the data that consists of these parts."""
+    """Return the Merkle root of the concatenated parts, split into chunks of `chunk_bytes`."""
     digests, chunk, size = list[bytes](), sha256(), 0
     for part in (memoryview(part) for part in parts):
         offset = 0
@@ -107,5 +107,5 @@ def parent_node(left: bytes, right: bytes) -> bytes:
 
 
 def data_root(top: bytes, size: int, chunk_bytes: int) -> bytes:
-    """Return the root of data with this top node, size and chunk length."""
+    """Hash a tree's top node together with the data size and the chunk size."""
     return digest_of("chunks", (size, chunk_bytes, top))

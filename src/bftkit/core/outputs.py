@@ -18,8 +18,8 @@ from bftkit.core.votes import Evidence
 class Send(msgspec.Struct, frozen=True, gc=False):
     """Send a message to one member.
 
-    A message to the sender itself comes back as `Received`, after the barrier before it. With a signer outside the
-    node, new votes keep their order, but unsigned and repeated messages may overtake them.
+    A message addressed to the sender comes back as `Received` once earlier records are durable. With a remote signer,
+    new votes stay in order, but unsigned messages and retransmissions may overtake them.
     """
 
     to: ReplicaIndex
@@ -35,11 +35,11 @@ class Broadcast(msgspec.Struct, frozen=True, gc=False):
 
     message: Any
     early: bool = False
-    """See `Send.early`."""
+    """Whether the message may be sent before earlier records are durable; see `Send.early` for the restrictions."""
 
 
-# Raft Fig. 2 demands this of term, vote and log entries before a server answers an RPC. In a Byzantine group, a replica
-# that lost its vote in a crash could vote for another content, which is equivocation.
+# Raft Fig. 2 requires a server to persist its term, vote and log entries before it answers an RPC. In a Byzantine
+# group, a replica that lost its vote in a crash could vote for a different value, which is equivocation.
 class Persist(msgspec.Struct, frozen=True, gc=False):
     """Make a record durable before any later output becomes visible.
 
@@ -52,10 +52,10 @@ class Persist(msgspec.Struct, frozen=True, gc=False):
 
 
 class SetTimer(msgspec.Struct, frozen=True, gc=False):
-    """Start a timer, or restart it if it runs."""
+    """Start a timer, or restart it if it is already running."""
 
     timer: str
-    """Name of the timer, chosen by the engine; `TimerFired` repeats it."""
+    """Name of the timer, chosen by the engine and passed back in `TimerFired`."""
     delay_ms: int
     # Raft §5.2: with random election timeouts, usually one member becomes a candidate before the others, so votes are
     # rarely split.
@@ -64,7 +64,7 @@ class SetTimer(msgspec.Struct, frozen=True, gc=False):
 
 
 class CancelTimer(msgspec.Struct, frozen=True, gc=False):
-    """Stop a timer, if it runs."""
+    """Cancel a timer if it is running."""
 
     timer: str
 
@@ -89,18 +89,25 @@ class ReadIndexReady(msgspec.Struct, frozen=True, gc=False):
 class FetchBatches(msgspec.Struct, frozen=True, gc=False):
     """Fetch the bodies of these batches from one of the sources.
 
-    `BatchesAvailable` follows, immediately for bodies that are here already; but see `proposer`.
+    The replica responds with `BatchesAvailable`. For stored bodies it responds immediately, except as described under
+    `proposer`.
     """
 
     refs: tuple[BatchRef, ...]
     sources: tuple[ReplicaIndex, ...]
-    """Members that may have them, in the order in which they are asked."""
+    """Members that may have the bodies, in the order in which to try them."""
     proposer: ReplicaIndex | None = None
-    """The member whose new proposal names them. A Byzantine fault-tolerant engine must give it: the replica then
-    answers only once the batches have their turn, and takes one batch for each number from each proposer."""
+    """The member whose new proposal refers to the batches. A Byzantine fault-tolerant engine must set it.
+
+    The replica then responds only when fair scheduling admits the batches, and accepts only one version of each batch
+    number per proposer.
+    """
     position: int = 0
-    """Without `proposer`, the position for which a quorum has certified them. An earlier position may make them void,
-    so the replica fetches a second version of a batch number only once all earlier positions are committed."""
+    """The position for which a quorum has certified the batches, if `proposer` is None.
+
+    An earlier position may void them, so the replica fetches a second version of a batch number only after all earlier
+    positions are committed.
+    """
 
 
 # PBFT §4.1: a replica that is not the primary relays requests to it. If the primary does not order them, the replica
@@ -116,11 +123,11 @@ class ForwardBatches(msgspec.Struct, frozen=True, gc=False):
 
 
 class StartCatchUp(msgspec.Struct, frozen=True, gc=False):
-    """Fetch the log or a snapshot up to `position`: other members are further than this engine can follow by itself."""
+    """Fetch the log or a snapshot up to `position`, because the engine lags too far to catch up by itself."""
 
     position: int
     sources: tuple[ReplicaIndex, ...]
-    """Members that are known to be at the position."""
+    """Members that are known to have reached the position."""
     checkpoint: CheckpointCertificate | None = None
     """Certificate of the state to reach, if the engine has seen one."""
 
@@ -133,7 +140,7 @@ class Reject(msgspec.Struct, frozen=True, gc=False):
 
     sender: ReplicaIndex
     reason: str
-    """What was wrong, in words for the operator."""
+    """A description of the violation, for the operator."""
 
 
 class ReportEquivocation(msgspec.Struct, frozen=True, gc=False):

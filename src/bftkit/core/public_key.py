@@ -1,4 +1,4 @@
-"""Which Ed25519 public keys may be registered: for members, operators and clients."""
+"""Validate the Ed25519 public keys of members, operators and clients."""
 
 from typing import Final
 
@@ -12,11 +12,11 @@ _SMALL_ORDER_YS: Final = frozenset({0, 1, _FIELD_PRIME - 1, _Y_OF_ORDER_8, _FIEL
 
 
 def public_key_problem(public_key: bytes) -> str | None:
-    """Return why these bytes may not be registered as a public key, or None if they may.
+    """Return why a public key cannot be registered, or None if it can.
 
-    A signature by a key of small order is valid for many statements, so it binds its owner to none of them (Chalkias,
-    Garillot and Nikolaenko, "Taming the many EdDSAs", 2020). All other bytes may be registered: if they are no point of
-    the curve, no signature is valid for them.
+    A signature by a small-order key is valid for many statements, so it commits its owner to none of them (Chalkias,
+    Garillot and Nikolaenko, "Taming the many EdDSAs", 2020). Any other 32 bytes are accepted: if they do not encode a
+    curve point, no signature will verify against them.
     """
     if len(public_key) != PUBLIC_KEY_BYTES:
         return f"a public key has {PUBLIC_KEY_BYTES} bytes, not {len(public_key)}"

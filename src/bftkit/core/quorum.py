@@ -13,31 +13,42 @@ class FaultModel(StrEnum):
     """What faulty members may do."""
 
     CRASH = "crash"
-    """They stop, and may restart with everything that they had made durable."""
+    """Faulty members stop, and may restart with their durable state intact."""
     BYZANTINE = "byzantine"
-    """They do anything, except forge signatures of other members."""
+    """Faulty members behave arbitrarily, but cannot forge other members' signatures."""
 
 
 class Quorum(msgspec.Struct, frozen=True):
-    """The thresholds of one membership. They count members; the weights of members have no influence."""
+    """A group's voting thresholds. Each member counts once, regardless of its weight."""
 
     members: int
     """n: number of members."""
     faults: int
     """f: number of members that may be faulty."""
     quorum: int
-    """q: matching votes that decide. Any two sets of this size share a correct member."""
+    """q: number of matching votes needed for a decision. Any two sets of this size share a correct member."""
     weak: int
-    """Matching votes of which at least one comes from a correct member."""
+    """Number of matching votes that guarantees at least one vote from a correct member."""
 
     @property
     def clocks(self) -> int:
-        """Return how many clocks must show a time: f + 1 with crash faults too, as any clock may be wrong."""
+        """Number of clock readings needed to prove a time: f + 1 in both fault models, as any clock may be wrong."""
         return self.faults + 1
 
     @classmethod
     def of(cls, fault_model: FaultModel, members: int) -> "Quorum":
-        """Return the thresholds for `members` members. Raise ValueError if there is none."""
+        """Compute a group's thresholds.
+
+        Args:
+            fault_model: The kind of faults to tolerate.
+            members: Number of voting members.
+
+        Returns:
+            The thresholds that tolerate as many faults as possible.
+
+        Raises:
+            ValueError: `members` is less than 1.
+        """
         if members < 1:
             raise ValueError("a membership needs at least one member")
         if fault_model is FaultModel.BYZANTINE:
@@ -45,15 +56,20 @@ class Quorum(msgspec.Struct, frozen=True):
             # members can decide alone (PBFT §3).
             faults = (members - 1) // 3
             return cls(members, faults, (members + faults) // 2 + 1, faults + 1)
-        # Any two majorities share a member. One message is enough where one correct member must have sent it, as no
-        # member sends false ones.
+        # Any two majorities intersect. The weak threshold is 1, because no member sends false messages.
         return cls(members, (members - 1) // 2, members // 2 + 1, 1)
 
     def witnesses(self, *, is_member: bool = True) -> int:
-        """Return how many other members must store the mark of a new log before its replica votes (decision 0057).
+        """Compute how many peers must store a new log's progress mark before its replica votes (decision 0057).
 
-        Any two such sets share a member, and a correct one if the replica counts among the f faulty members. A learner
-        chooses among all n members, so it needs a quorum. The only member of a group needs none.
+        Any two witness sets must intersect, so that a replica that has lost its disk finds out. They share a correct
+        member if the replica counts among the f faulty members.
+
+        Args:
+            is_member: False for a learner, which chooses among all n members and therefore needs a quorum.
+
+        Returns:
+            The number of witnesses; 0 for a group's only member.
         """
         if not is_member:
             return self.quorum
@@ -62,5 +78,13 @@ class Quorum(msgspec.Struct, frozen=True):
 
 
 def members_needed(fault_model: FaultModel, faults: int) -> int:
-    """Return how many members a group needs to survive this number of faults."""
+    """Compute the minimum size of a fault-tolerant group.
+
+    Args:
+        fault_model: The kind of faults to tolerate.
+        faults: The number of faulty members to tolerate, f.
+
+    Returns:
+        3f + 1 for Byzantine faults, or 2f + 1 for crash faults.
+    """
     return 3 * faults + 1 if fault_model is FaultModel.BYZANTINE else 2 * faults + 1

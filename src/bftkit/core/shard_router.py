@@ -1,7 +1,7 @@
-"""Map keys to the groups of a sharded cluster, and proposals to the shards that verify their messages.
+"""The sharded message router: maps messages to worker shards, and application keys to consensus groups.
 
-Neither hash is keyed, so a client can choose keys that all fall into one group, and a Byzantine member proposal ids
-that all fall into one shard. That costs only speed: both have bounded queues.
+Neither hash is keyed, so a client can choose keys that all map to one group, and a Byzantine member can choose proposal
+IDs that all map to one shard. This only reduces throughput, because all queues are bounded.
 """
 
 from functools import lru_cache
@@ -17,7 +17,7 @@ FNV_OFFSET_BASIS = 0x811C9DC5
 FNV_PRIME = 0x01000193
 
 CACHED_SHARDS = 8192
-"""Proposal ids whose shard is cached: a hit costs 0.06 us, hashing 32 bytes in Python 3 us, and votes repeat ids."""
+"""Size of the routing cache. Votes repeat proposal IDs, and a cache hit takes 0.06 µs instead of 3 µs for hashing."""
 
 
 def fnv1a_32(data: bytes) -> int:
@@ -38,7 +38,7 @@ def shard_of(proposal_id: bytes, shards: int) -> int:
 
 
 def group_of(key: object, groups: int) -> int:
-    """Return the group of a key, as `ShardRouter.group_of`. Stored rows depend on it, so it must never change."""
+    """Implement `ShardRouter.group_of`. The mapping determines where rows are stored, so it must never change."""
     while isinstance(key, tuple):
         key = key[0] if key else b""
     if isinstance(key, str):
@@ -53,10 +53,16 @@ def group_of(key: object, groups: int) -> int:
 
 
 class ShardRouter:
-    """Distributes keys over `count` groups: ``ShardRouter(4).group_of("eve")``. A member uses one for its shards.
+    """The sharded message router: maps keys to a fixed number of shards, identically in every process.
+
+    The `WorkerPipeline` routes messages to workers with `shard_of`. A sharded cluster routes calls to consensus groups
+    with `group_of`: ``ShardRouter(4).group_of("eve")``.
+
+    Args:
+        count: Number of shards or groups.
 
     Raises:
-        ConfigurationError: `count` is not from 1 to 65,536.
+        ConfigurationError: `count` is not between 1 and 65,536.
     """
 
     __slots__ = ("_shard", "count")
@@ -69,13 +75,29 @@ class ShardRouter:
         self._shard = lru_cache(maxsize=CACHED_SHARDS)(shard_of)
 
     def group_of(self, key: ShardKey) -> int:
-        """Return the group of a key, from 0, equal in every process and version; TypeError for other types.
+        """Map an application key to a consensus group. The mapping is stable across releases.
 
-        It is the first 8 bytes of the key's SHA-256, big-endian, modulo `count`. A text counts in UTF-8, an integer in
-        decimal digits, a UUID by its 16 bytes. A tuple counts by its first item, so related rows share a group.
+        The group is the first 8 bytes of the key's SHA-256, read as a big-endian integer, modulo `count`.
+
+        Args:
+            key: The shard key. A string is hashed as UTF-8, an integer as decimal digits, and a UUID as its 16 bytes.
+                Only the first item of a tuple is hashed, so that related rows share a group.
+
+        Returns:
+            The group number, from 0 to `count` - 1.
+
+        Raises:
+            TypeError: The key has an unsupported type.
         """
         return group_of(key, self.count)
 
     def shard_of(self, proposal_id: bytes) -> int:
-        """Return the shard of a proposal, from 0 to `count` - 1."""
+        """Map a message to a worker shard, using FNV-1a.
+
+        Args:
+            proposal_id: The message's routing key; see `EngineSpec.routing_key`.
+
+        Returns:
+            The shard number, from 0 to `count` - 1.
+        """
         return self._shard(proposal_id, self.count)

@@ -12,7 +12,7 @@ import msgspec
 from bftkit.core.bounds import Digest, Name, Number
 from bftkit.core.ids import ReplicaIndex, canonical
 
-# Replicas use the same key in the handshake. The prefix prevents that a signature from there is valid as a vote.
+# Replicas use the same key in the handshake. The prefix prevents a handshake signature from being replayed as a vote.
 _PREFIX = b"bftkit/statement\x00"
 
 VerifySignature = Callable[[bytes, bytes, bytes], bool]
@@ -21,44 +21,59 @@ every replica, because execution depends on it."""
 
 
 SignedBytes = tuple[bytes, bytes, bytes]
-"""Public key, statement and signature: a claimed signature, valid or not."""
+"""A public key, the signed bytes, and a signature that may not have been verified yet."""
 
 
 class PrivateKey(Protocol):
-    """A key that signs, and need not reveal its secret: a `SigningKey`, or a key in an HSM."""
+    """A signing key whose secret need not be accessible: a `SigningKey`, or a key in an HSM."""
 
     @property
     def public_key(self) -> bytes:
-        """The 32 bytes of the Ed25519 key that verifies its signatures."""
+        """The raw 32-byte Ed25519 public key."""
 
     def sign(self, statement: bytes, /) -> bytes:
-        """Return the signature of some bytes."""
+        """Sign a message.
+
+        Args:
+            statement: The bytes to sign.
+
+        Returns:
+            The signature.
+        """
 
 
 class Statement(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """What a signature of a member confirms.
+    """The claim that a member signs, such as a vote.
 
-    Kind, view and position form the *slot*. A correct member signs at most one content for a slot, so two signed
-    contents for one slot prove equivocation.
+    Kind, view and position form the *slot*. A correct member signs at most one statement per slot, so two different
+    signed statements for the same slot prove equivocation.
     """
 
     kind: Name
-    """Type of the vote, unique among those of the engine and the replica: "prepare", "checkpoint"."""
+    """The type of vote, such as "prepare" or "checkpoint". It must be unique across the engine and the replica."""
     view: Number
     """Term, view or round; 0 if the kind has none."""
     position: Number
     """Position in the log; 0 if the kind has none."""
     content: Digest
-    """Digest of everything else that the member confirms, 32 bytes."""
+    """The 32-byte digest of the value that the member votes for."""
 
     @property
     def slot(self) -> tuple[str, int, int]:
-        """Return the slot, for which a correct member signs only one content."""
+        """The kind, view and position. A correct member signs at most one statement per slot."""
         return (self.kind, self.view, self.position)
 
 
 def statement_bytes(domain: bytes, statement: Statement) -> bytes:
-    """Return the bytes that a member signs; `domain` is `Genesis.domain()` of the epoch."""
+    """Encode a statement for signing.
+
+    Args:
+        domain: The epoch's `Genesis.domain()`.
+        statement: The statement to encode.
+
+    Returns:
+        The bytes that a member signs.
+    """
     return _PREFIX + domain + canonical(statement)
 
 
@@ -70,7 +85,14 @@ class SignedMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     """
 
     def statement(self) -> Statement:
-        """Return the statement that the sender signs."""
+        """Describe what the message's signature covers. Subclasses must override this method.
+
+        Returns:
+            The statement that the sender signs.
+
+        Raises:
+            TypeError: The subclass does not override this method.
+        """
         # A defect of the engine, not of a peer: unsigned messages must not derive from this class.
         raise TypeError(f"{type(self).__name__} does not say what it states")
 

@@ -18,7 +18,11 @@ class Evidence(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     second_signature: Signature
 
     def claims(self) -> tuple[MemberSignature, MemberSignature]:
-        """Return both signatures, for verification."""
+        """List the signatures to verify.
+
+        Returns:
+            Both signatures, each with its signer and statement.
+        """
         return (
             MemberSignature(self.signer, self.first, self.first_signature),
             MemberSignature(self.signer, self.second, self.second_signature),
@@ -31,10 +35,13 @@ class Evidence(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 class VoteTally:
-    """Count the votes for one slot by content, one for each signer.
+    """Counts the votes for one slot, grouped by content digest.
 
-    The first verified vote of a signer counts. A second vote for another content does not count and yields evidence. So
-    the tally holds at most one vote for each member.
+    Only a signer's first vote counts, so the tally holds at most one vote per member. A conflicting second vote yields
+    evidence of equivocation.
+
+    Args:
+        members: Number of members in the group.
     """
 
     __slots__ = ("_masks", "_members", "_votes")
@@ -42,42 +49,84 @@ class VoteTally:
     def __init__(self, members: int) -> None:
         self._members = members
         self._votes: dict[ReplicaIndex, tuple[Statement, bytes]] = {}
-        # One bit for each signer, by content: engines call `count` for every vote, and so it needs no loop.
+        # A bit mask of signers per content digest, so that `count`, which runs for every vote, needs no loop.
         self._masks: dict[bytes, int] = {}
 
     def add(self, signer: ReplicaIndex, statement: Statement, signature: bytes) -> Evidence | None:
-        """Count a verified vote; return evidence if its signer voted for another content before."""
+        """Count a vote.
+
+        Args:
+            signer: The member that voted.
+            statement: The signed statement, which must belong to this tally's slot.
+            signature: The verified signature.
+
+        Returns:
+            Evidence if the vote conflicts with the signer's earlier vote, otherwise None.
+        """
         earlier = self._votes.get(signer)
         if earlier is None:
             self._votes[signer] = (statement, signature)
             self._masks[statement.content] = self._masks.get(statement.content, 0) | 1 << signer
             return None
-        # A repeated vote, after a restart for example, contradicts nothing, even if its signature is another one.
+        # A repeated vote, for example after a restart, is not a conflict even if its signature differs.
         if earlier[0] == statement:
             return None
         return Evidence(signer, earlier[0], earlier[1], statement, signature)
 
     def has(self, signer: ReplicaIndex) -> bool:
-        """Return whether a vote of this signer is counted."""
+        """Check whether a member has voted.
+
+        Args:
+            signer: The member's index.
+
+        Returns:
+            Whether the tally contains a vote from this member.
+        """
         return signer in self._votes
 
     def count(self, content: bytes) -> int:
-        """Return the number of votes for a content."""
+        """Count the votes for a value.
+
+        Args:
+            content: The value's digest.
+
+        Returns:
+            The number of votes.
+        """
         return self._masks.get(content, 0).bit_count()
 
     def can_reach(self, threshold: int) -> bool:
-        """Return whether a content has `threshold` votes, or could still get them from members that have not voted."""
+        """Check whether any value can still reach a threshold.
+
+        Args:
+            threshold: The required number of votes.
+
+        Returns:
+            Whether the leading value would have enough votes if all remaining members voted for it.
+        """
         most = max((mask.bit_count() for mask in self._masks.values()), default=0)
         return most + self._members - len(self._votes) >= threshold
 
     def signatures(self, content: bytes) -> dict[ReplicaIndex, bytes]:
-        """Return the signatures of all votes for a content, by signer."""
+        """Collect the votes for a value.
+
+        Args:
+            content: The value's digest.
+
+        Returns:
+            The signatures by signer.
+        """
         return {signer: signature for signer, (vote, signature) in self._votes.items() if vote.content == content}
 
     def certificate(self, content: bytes, threshold: int) -> QuorumCertificate | None:
-        """Return a certificate if a content has `threshold` votes, else None.
+        """Build a certificate for a value.
 
-        It contains exactly `threshold` signatures, those of the lowest indices.
+        Args:
+            content: The value's digest.
+            threshold: The required number of votes.
+
+        Returns:
+            A certificate from the `threshold` signers with the lowest indices, or None if there are too few votes.
         """
         if self.count(content) < threshold:
             return None
@@ -97,6 +146,13 @@ class VoteTally:
         return QuorumCertificate.of(statement, chosen, self._members)
 
     def missing(self, content: bytes) -> tuple[ReplicaIndex, ...]:
-        """Return the members that have not voted for a content."""
+        """List the members that have not voted for a value.
+
+        Args:
+            content: The value's digest.
+
+        Returns:
+            Their indices in ascending order.
+        """
         mask = self._masks.get(content, 0)
         return tuple(index for index in range(self._members) if not mask >> index & 1)
