@@ -8,7 +8,16 @@ import msgspec
 import pytest
 
 from bftkit.admin.operator import EpochRecord
-from bftkit.bench.engine_swaps import BETWEEN_S, Swap, SwapPlan, load_for, quantile, successor_of, through_all_pairs
+from bftkit.bench.engine_swaps import (
+    BETWEEN_S,
+    SwapPlan,
+    load_for,
+    quantile,
+    successor_of,
+    swap_figures,
+    through_all_pairs,
+)
+from bftkit.bench.experiment.swapper import Swap
 from bftkit.bench.report.layout import phases_ms, phases_table
 from bftkit.bench.results import SwapFigures
 
@@ -77,7 +86,7 @@ def test_the_next_engine_can_lose_a_member_too(engine, replicas, successor):
 def test_the_gap_is_looked_for_around_the_moment_that_the_engine_is_live():
     swap = Swap("pbft", RECORD, asked_at=9.7, live_at=10.0)
     replies = [*range(9_000, 9_900, 10), *range(9_960, 12_000, 10)]
-    assert msgspec.to_builtins(swap.figures(replies)) == {
+    assert msgspec.to_builtins(swap_figures(swap, replies)) == {
         "from": "pbft",
         "to": "hotstuff",
         "sealed_at": 640,

@@ -3,29 +3,25 @@
 `run_swaps` is one run of `bftkit bench swap`. The demonstration uses `Swapper` as well.
 """
 
-import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
-from contextlib import ExitStack
-from itertools import pairwise
+from itertools import cycle, islice, pairwise
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import msgspec
-from anyio.from_thread import start_blocking_portal
 
-from bftkit.admin.operator import Operator
 from bftkit.admin.processes.cluster import LocalCluster, temporary_testnet
+from bftkit.bench.experiment.faults import TimedFault
+from bftkit.bench.experiment.runner import ProcessFaults, run_load
+from bftkit.bench.experiment.swapper import Swap
 from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.load.generator import LoadConfig
-from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.load.tally import APPLICATION
 from bftkit.bench.report.summary import MILLISECONDS, all_synced, all_use_tls, observed
 from bftkit.bench.results import Latency, RunEvent, SwapFigures, Swaps
-from bftkit.client.reconfigure import EpochRecord, SwapRequest
 from bftkit.core.quorum import Quorum
-from bftkit.errors import NotReady
+from bftkit.errors import BftkitError
 from bftkit.plugins import installed_engines, load_engine
 
 ENGINES = ("hotstuff", "pbft", "raft")
@@ -36,80 +32,10 @@ BETWEEN_S = 1.7
 far `commit_gap_ms` looks."""
 FALL_BACK_S = 60.0
 """How long a new engine may commit nothing before the cluster returns to the old one; never reached here."""
-AFTER_S = 2.0
+AFTER_SWAP_S = 2.0
 """How long the load continues after the last swap."""
 TIMEOUT_S = 60.0
 """How long a swap, or an event of the load generator, may take beyond what is planned."""
-
-
-class Swap(msgspec.Struct, frozen=True):
-    """A completed engine swap. Times are the machine's monotonic clock, in seconds."""
-
-    before: str
-    record: EpochRecord
-    asked_at: float
-    live_at: float
-
-    def figures(self, replies_ms: list[int]) -> SwapFigures:
-        """Return the swap as an entry of `each`. `replies_ms` are the times at which clients got replies."""
-        return SwapFigures(
-            before=self.before,
-            to=self.record.engine,
-            sealed_at=self.record.sealed_at,
-            pause_ms=self.record.pause_ms,
-            handover_ms=self.record.handover_ms,
-            commit_gap_ms=commit_gap_ms(replies_ms, int(self.live_at * 1000)),
-        )
-
-
-class Swapper:
-    """An operator of the cluster that works in a background thread. Use it as a context manager."""
-
-    def __init__(self, where: Path) -> None:
-        self._where = where
-        self._stack = ExitStack()
-        self._requested: list[Future[Swap]] = []
-
-    def __enter__(self) -> Self:
-        with self._stack:
-            self._portal = self._stack.enter_context(start_blocking_portal())
-            opened = self._portal.wrap_async_context_manager(Operator.open(self._where))
-            self._operator = self._stack.enter_context(opened)
-            # Everything is open, so `with` must not close it. After an error above, it does.
-            self._stack = self._stack.pop_all()
-        return self
-
-    def __exit__(self, *details: Any) -> None:
-        for request in self._requested:
-            request.cancel()  # no effect on completed ones
-        self._stack.__exit__(*details)
-
-    def start(
-        self,
-        engine: str,
-        *,
-        allow_missing: bool = False,
-        fall_back_after_s: float = 0.0,
-        options: dict[str, Any] | None = None,
-    ) -> "Future[Swap]":
-        """Request a swap to an engine. The future returns the completed swap, or raises why there was none."""
-        request = SwapRequest(
-            engine=engine,
-            options=options or {},
-            allow_downgrade=True,
-            allow_missing=allow_missing,
-            fall_back_after_s=fall_back_after_s,
-        )
-        self._requested.append(self._portal.start_task_soon(self._swap, request))
-        return self._requested[-1]
-
-    async def _swap(self, request: SwapRequest) -> Swap:
-        operator = self._operator
-        await operator.refresh()
-        before, asked_at = operator.genesis.config.engine, time.monotonic()
-        record = await operator.swap(request)
-        live_at = time.monotonic()
-        return Swap(before, await operator.with_pause(record), asked_at, live_at)
 
 
 # --- Which engines to swap to ---------------------------------------------------------------------------------------
@@ -154,35 +80,57 @@ class SwapPlan(msgspec.Struct, frozen=True, kw_only=True):
     outstanding: int = 6400
 
 
-def run_swaps(plan: SwapPlan, on_swap: Callable[[Swap], None], directory: Path | None = None) -> Swaps:
-    """Swap the engine of a temporary cluster `plan.count` times under load, and return the figures.
+class _SwapSeries(ProcessFaults):
+    """The faults of `bench swap`: each hot swap waits for the previous one, and a failed swap aborts the run."""
 
-    NotReady if the cluster does not start, Rejected if it rejects a swap.
+    def __init__(self, plan: SwapPlan, cluster: LocalCluster, on_swap: Callable[[Swap], None]) -> None:
+        engines = islice(cycle(plan.route), 1, plan.count + 1)
+        super().__init__([TimedFault(kind="engine", target=engine, at_s=0) for engine in engines], cluster)
+        self._report = on_swap
+
+    def advance(self) -> bool:
+        return super().advance() and self._since_swap_s() >= AFTER_SWAP_S
+
+    def _is_due(self, at_s: float, number: int) -> bool:
+        return super()._is_due(at_s, number) and len(self.swaps) == number and self._since_swap_s() >= BETWEEN_S
+
+    def _swap_options(self, engine: str) -> dict[str, Any]:
+        # The cluster rejects a request that changes nothing, so vary this option in case the engine stays the same.
+        return {"fall_back_after_s": FALL_BACK_S + len(self.swaps)}
+
+    def _on_swap(self, swap: Swap) -> None:
+        self._report(swap)
+
+    def _on_failed_swap(self, engine: str, error: BftkitError) -> None:
+        raise error
+
+
+def run_swaps(plan: SwapPlan, on_swap: Callable[[Swap], None], directory: Path | None = None) -> Swaps:
+    """Hot-swap the engine of a temporary cluster `plan.count` times under load, and return the results.
+
+    Raises:
+        NotReady: If the cluster does not start or a node crashes.
+        Rejected: If the cluster rejects a swap.
     """
-    with temporary_testnet(
+    testnet = temporary_testnet(
         "swap", directory, replicas=plan.replicas, engine=plan.route[0], application=APPLICATION
-    ) as net:
-        config = load_for(plan, net)
-        with LocalCluster(net), LoadProcess(config) as load:
-            _wait_for_event(load, time.monotonic() + TIMEOUT_S, "measuring")
-            with Swapper(net) as swapper:
-                swaps = []
-                for number in range(plan.count):
-                    engine = plan.route[(number + 1) % len(plan.route)]
-                    # A cluster rejects a request that changes nothing. Where the engine stays, this option differs.
-                    request = swapper.start(engine, fall_back_after_s=FALL_BACK_S + number)
-                    while not request.done():
-                        load.next_event(0.02)
-                    swaps.append(request.result())
-                    on_swap(swaps[-1])
-                    until = swaps[-1].live_at + (BETWEEN_S if number + 1 < plan.count else AFTER_S)
-                    while (left := until - time.monotonic()) > 0:
-                        load.next_event(left)
-            # The load was planned for slow swaps. After quick ones it is still being measured.
-            _wait_for_event(load, time.monotonic() + config.seconds + TIMEOUT_S, "measured")
-            load.enough()
-            _wait_for_event(load, time.monotonic() + TIMEOUT_S, "done")
-            return _figures(plan, swaps, load.events, on_disk=syncs_to_disk(net))
+    )
+    with testnet as net, LocalCluster(net) as cluster:
+        series = _SwapSeries(plan, cluster, on_swap)
+        events = run_load(load_for(plan, net), faults=series)
+        return _figures(plan, series.swaps, events, on_disk=syncs_to_disk(net))
+
+
+def swap_figures(swap: Swap, replies_ms: Sequence[int]) -> SwapFigures:
+    """Return the measurements of a hot swap, given the timestamps of all replies to clients."""
+    return SwapFigures(
+        before=swap.before,
+        to=swap.record.engine,
+        sealed_at=swap.record.sealed_at,
+        pause_ms=swap.record.pause_ms,
+        handover_ms=swap.record.handover_ms,
+        commit_gap_ms=commit_gap_ms(replies_ms, int(swap.live_at * 1000)),
+    )
 
 
 def load_for(plan: SwapPlan, net: Path) -> LoadConfig:
@@ -192,22 +140,15 @@ def load_for(plan: SwapPlan, net: Path) -> LoadConfig:
         payload_bytes=plan.payload_bytes,
         outstanding=plan.outstanding,
         warm_up_s=WARM_UP_S,
-        seconds=max(1.0, AFTER_S * plan.count),
+        seconds=max(1.0, AFTER_SWAP_S * plan.count),
         sessions=min(plan.replicas, 4),
         hold_s=TIMEOUT_S * plan.count,
     )
 
 
-def _wait_for_event(load: LoadProcess, deadline: float, name: str) -> None:
-    while name not in load.events:
-        if time.monotonic() > deadline:
-            raise NotReady(f"the load generator has not reported {name!r} in time")
-        load.next_event(0.1)
-
-
 def _figures(plan: SwapPlan, swaps: Sequence[Swap], events: dict[str, dict[str, Any]], *, on_disk: bool) -> Swaps:
     done, measured, began = events["done"], events["measured"], events["measuring"]["at"]
-    each = [swap.figures(done["replies_ms"]) for swap in swaps]
+    each = [swap_figures(swap, done["replies_ms"]) for swap in swaps]
     gaps = sorted(figures.commit_gap_ms for figures in each)
     return Swaps(
         before=plan.route[0],

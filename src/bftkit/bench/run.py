@@ -1,7 +1,6 @@
 """Measure one combination of settings: start a new cluster, apply a load, return the figures, remove everything."""
 
 import tempfile
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Literal
@@ -14,23 +13,21 @@ from bftkit.bench.experiment import traffic
 from bftkit.bench.experiment.faults import TimedFault
 from bftkit.bench.experiment.network import Topology
 from bftkit.bench.experiment.real_run import check_real_run, engine_options, run_experiment
+from bftkit.bench.experiment.runner import run_load
 from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.load.generator import ENVELOPE_COMMANDS, LoadConfig
 from bftkit.bench.load.multi_node import host, hosted_cluster, long_timeouts, process_count
 from bftkit.bench.load.own_commands import write_commands
-from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.load.tally import APPLICATION
 from bftkit.bench.own_load import UserLoad, own_figures
 from bftkit.bench.report.summary import all_synced, all_use_tls, run_figures
 from bftkit.bench.results import Run
-from bftkit.errors import ConfigurationError, NotReady
+from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engine
 
 WARM_UP_S = 1.5
 SHARED_TIMEOUT_S = 30.0
 """How long replicas may take to reply, and to reach equal states at the end, if several share a process."""
-START_AND_END_S = 180.0
-"""How long everything but the load may take before the run fails."""
 
 
 class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -191,16 +188,3 @@ def run_once(
         figures = run_figures(settings, events, tls=all_use_tls(after), fsync=syncs_to_disk(net) and has_synced)
     messages, size = traffic.per_decision(events["measured"]["sent"], figures.messages_per_block)
     return msgspec.structs.replace(figures, messages_per_decision=messages, bytes_per_decision=size)
-
-
-def run_load(config: LoadConfig, on_event: Callable[[dict[str, Any]], None]) -> dict[str, dict[str, Any]]:
-    """Run a load generator to its end and return its events by name; NotReady if it does not finish in time."""
-    with LoadProcess(config) as load:
-        deadline = time.monotonic() + config.alone_s + config.seconds + START_AND_END_S
-        while "done" not in load.events:
-            if time.monotonic() > deadline:
-                raise NotReady("the load generator did not finish in time")
-            event = load.next_event(1.0)
-            if event is not None:
-                on_event(event)
-        return load.events

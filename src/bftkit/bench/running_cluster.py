@@ -8,11 +8,12 @@ from typing import Any
 import anyio
 import msgspec
 
+from bftkit.bench.experiment.runner import run_load
 from bftkit.bench.load.own_commands import TIMEOUT_S
 from bftkit.bench.own_load import UserLoad, own_figures
 from bftkit.bench.report.summary import all_use_tls, run_figures
 from bftkit.bench.results import Run
-from bftkit.bench.run import RunPlan, load_config, run_load
+from bftkit.bench.run import RunPlan, load_config
 from bftkit.client.client import Client
 from bftkit.client.config import cluster_of
 from bftkit.client.status.causes import diagnose

@@ -39,7 +39,7 @@ def demo(
     *, engine: str, swap: str, replicas: int, seconds: float, no_kill: bool, web: bool, port: int, output: Output
 ) -> int:
     """Start a cluster under load, kill and restart its leader, swap its engine, and check that nothing was lost."""
-    from bftkit.bench.demo import Demo, DemoPlan
+    from bftkit.bench.demo import DemoPlan, run_demo
     from bftkit.bench.report.layout import demo_lines
     from bftkit.plugins import load_engine
 
@@ -57,7 +57,7 @@ def demo(
         return _in_a_browser(plan, page_port)
     with ends_on_signals(), screen:
         screen.log(0.0, f"bftkit demo · {replicas} replicas · engine {engine} · real processes")
-        figures = Demo(plan, screen.log, screen.show).run()
+        figures = run_demo(plan, screen.log, screen.show)
         for line in demo_lines(figures):
             screen.log(figures.seconds, line)
     output.show(figures, "next: bftkit demo --web · bftkit testnet new ./net · bftkit bench run · README")

@@ -6,9 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from bftkit.bench.engine_swaps import Swap
-from bftkit.bench.experiment import injector
+from bftkit.bench.experiment import runner
 from bftkit.bench.experiment.faults import parse_fault
+from bftkit.bench.experiment.swapper import Swap
+from tests.bench.test_engine_swaps import RECORD
 from tests.bench.test_simulated import with_faults
 
 
@@ -25,29 +26,35 @@ class FakeProcess:
     def start(self, may_fork):
         self.is_running = True
 
+    def how_it_ended(self):
+        return f"{self.name} crashed"
+
+
+def fake_cluster(monkeypatch):
+    """Return four fake processes, with the runner's `clock` and its swap `requests`. A swap lasts from 1 s to 2 s."""
+    nodes = {name: FakeProcess(name) for name in ("n0", "n1", "n2", "n3")}
+    cluster, swap = SimpleNamespace(nodes=nodes, directory=None, clock=0, requests=[]), Future()
+    swap.set_result(Swap("pbft", RECORD, 1.0, 2.0))
+    swapper = SimpleNamespace(start=lambda request: cluster.requests.append(request) or swap)
+    monkeypatch.setattr(runner, "time", SimpleNamespace(monotonic=lambda: cluster.clock))
+    monkeypatch.setattr(runner, "Swapper", lambda *_: swapper)
+    return cluster
+
 
 @pytest.fixture
 def real_events(monkeypatch):
-    """Carry out faults in four seconds of an invented clock. n0 leads, and a swap lasts from 1 s to 2 s."""
-    clock, swap = [0], Future()
-    monkeypatch.setattr(injector, "time", SimpleNamespace(monotonic=lambda: clock[-1]))
-    swap.set_result(Swap("pbft", None, 1.0, 2.0))
-    swapper = SimpleNamespace(start=lambda *_, **__: swap)
+    """Inject faults during four seconds of a fake clock, with n0 as the leader."""
+    cluster = fake_cluster(monkeypatch)
 
     def carry_out(texts, replies_ms=()):
-        faults, nodes = [*map(parse_fault, texts.split())], [FakeProcess(f"n{each}") for each in range(4)]
-        real = injector.ProcessFaults(
-            faults, None, nodes, SimpleNamespace(), swapper=lambda: swapper, options={"raft": {}}
-        )
-        real.on_event({"event": "measuring", "at": 0})
-        for _ in injector.look_times(faults, None):
-            real.on_event({"event": "look", "status": [{"epoch": 0, "view": 0, "leader": "n0"}]})
+        real = runner.ProcessFaults([*map(parse_fault, texts.split())], cluster)
+        real.on_event({"event": "measuring", "at": 0, "status": [{"epoch": 0, "view": 0, "leader": "n0"}]})
         for second in range(5):
-            clock.append(second)
+            cluster.clock = second
             real.advance()
         real.on_event({"event": "measured", "seconds": 4})
         assert real.advance()
-        assert all(node.is_running for node in nodes)
+        assert all(node.is_running for node in cluster.nodes.values())
         return real.events(replies_ms)
 
     return carry_out

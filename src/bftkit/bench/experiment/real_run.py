@@ -1,22 +1,19 @@
 """Run a load on node processes behind a relay, with faults."""
 
 import signal
-import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
-from functools import cache
 from typing import Any
 
 import msgspec
 
 from bftkit.admin.processes.cluster import LocalCluster
-from bftkit.bench.engine_swaps import Swapper
-from bftkit.bench.experiment.faults import TimedFault, check_faults
-from bftkit.bench.experiment.injector import ProcessFaults, look_times
+from bftkit.bench.experiment.faults import ROLES, TimedFault, check_faults
 from bftkit.bench.experiment.network import Topology, even_network, fitting_options
 from bftkit.bench.experiment.relay import Relay
+from bftkit.bench.experiment.runner import ProcessFaults, run_load
 from bftkit.bench.load.generator import LoadConfig
-from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.results import Run
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.engine import EngineSpec
@@ -31,8 +28,8 @@ LONGEST_LINK_MS = 500
 """A handshake takes several round trips, and members allow it five seconds."""
 RECOVERY_S = 60.0
 """How long members may take for a swap, for the last replies, and to catch up for the verdict."""
-START_AND_END_S = 360.0
-POLL_S = 0.02
+LOOK_AHEAD_S = 0.2
+"""Member status is requested this long, plus one round trip, before a fault."""
 LATE_MS = 10.0
 """If the relay is later than this, the results get a note."""
 MEMBERS_PER_CORE = 4
@@ -93,6 +90,57 @@ def experiment_notes(runs: Sequence[Run], network: Topology | None) -> list[str]
     return notes
 
 
+class _Experiment(ProcessFaults):
+    """The faults of `bench run`, including the link faults that need a relay.
+
+    The first fault, and every fault that targets a role, waits for a fresh status report (a `look` event).
+    """
+
+    def __init__(
+        self, faults: Sequence[TimedFault], cluster: LocalCluster, network: Topology | None, relay: Relay
+    ) -> None:
+        super().__init__(faults, cluster, network)
+        self._relay = relay
+        with_role = [fault.at_s for fault in faults if set(ROLES) & set(fault.target.split("+"))]
+        self._awaited_looks = deque(sorted({*with_role, *sorted(fault.at_s for fault in faults)[:1]}))
+        ahead_s = LOOK_AHEAD_S + (network.longest_delay_ms / 500 if network else 0)
+        self.looks_s = tuple(max(0.0, at_s - ahead_s) for at_s in self._awaited_looks)
+
+    def running(self) -> ExitStack:
+        self._relaying = self._stack.enter_context(self._relay.running())
+        return self._stack
+
+    def on_event(self, event: dict[str, Any]) -> None:
+        super().on_event(event)
+        match event["event"]:
+            case "open" if any(fault.kind == "engine" for fault in self._faults):
+                self._swapper()  # connect now rather than during the measurement
+            case "look":
+                self._awaited_looks.popleft()
+            case "measuring" | "measured" as name:
+                self._relay.is_timed = name == "measuring"
+
+    def advance(self) -> bool:
+        if self._relaying.done():
+            raise NotReady(f"the relay failed: {self._relaying.exception()!r}") from self._relaying.exception()
+        return super().advance()
+
+    def _is_due(self, at_s: float, number: int) -> bool:
+        return super()._is_due(at_s, number) and not (self._awaited_looks and self._awaited_looks[0] <= at_s)
+
+    def _swap_options(self, engine: str) -> dict[str, Any]:
+        options = engine_options(load_engine(engine), self._network, len(self._nodes))
+        return {"options": options, "allow_missing": any(each.kind != "engine" for each in self._faults)}
+
+    def _impair(self, fault: TimedFault, members: Sequence[int], *, active: bool) -> None:
+        current = [(self._faults[number], targets) for number, targets in self._active.items()]
+        self._relay.partitions = tuple(frozenset(targets) for each, targets in current if each.kind == "partition")
+        self._relay.slow_ms = {
+            member: sum(each.delay_ms for each, targets in current if member in targets)
+            for member in range(len(self._nodes))
+        }
+
+
 def run_experiment(
     cluster: LocalCluster,
     config: LoadConfig,
@@ -113,36 +161,18 @@ def run_experiment(
         stack.enter_context(cluster)
         for node in nodes:
             stack.callback(node.signal, signal.SIGKILL)  # without links, a leader could not hand over
+        injector = _Experiment(faults, cluster, network, relay)
         config = msgspec.structs.replace(
             config,
             pids=tuple(cluster.pids),
             policy=PATIENT if is_crowded(len(nodes)) else config.policy,
             awaits_links=True,
-            looks_s=look_times(faults, network),
+            looks_s=injector.looks_s,
             hold_s=RECOVERY_S,
             settle_s=RECOVERY_S,
         )
-        load = stack.enter_context(LoadProcess(config))
-        relaying = stack.enter_context(relay.running())  # after all forks: it is a thread
-        swapper = cache(lambda: stack.enter_context(Swapper(cluster.directory)))
-        engines = [fault.target for fault in faults if fault.kind == "engine"]
-        options = {name: engine_options(load_engine(name), network, len(nodes)) for name in engines}
-        injector, is_ending = ProcessFaults(faults, network, nodes, relay, swapper=swapper, options=options), False
-        deadline = time.monotonic() + config.alone_s + config.seconds + START_AND_END_S
-        while "done" not in load.events:
-            if time.monotonic() > deadline:
-                raise NotReady("the load generator did not finish in time")
-            if relaying.done():
-                raise NotReady(f"the relay has failed: {relaying.exception()!r}") from relaying.exception()
-            if event := load.next_event(POLL_S):
-                injector.on_event(event)
-                if event["event"] != "progress" or "measured" not in load.events:
-                    on_event(event)
-                relay.is_timed = "measuring" in load.events and "measured" not in load.events
-            if injector.advance() and not is_ending:
-                is_ending = True
-                load.enough()
-    done, late_us = load.events["done"], relay.late_us
+        events = run_load(config, on_event, injector)
+    done, late_us = events["done"], relay.late_us
     done["timeline"] = [sample for sample in done["timeline"] if sample["t_s"] <= config.seconds]
     late_ms = late_us.quantile(0.99) / 1000 if late_us.count else None
-    return load.events, {"events": injector.events(done["replies_ms"]), "relay_late_p99_ms": late_ms}
+    return events, {"events": injector.events(done["replies_ms"]), "relay_late_p99_ms": late_ms}

@@ -1,13 +1,12 @@
 """Carry out the faults and engine changes of a benchmark in a simulated cluster."""
 
-from collections import Counter
-from collections.abc import Callable
+from collections.abc import Sequence
 
-from bftkit.bench.experiment.faults import OUTAGES, TimedFault
-from bftkit.bench.experiment.injector import Happening
+from bftkit.bench.experiment.faults import TimedFault
+from bftkit.bench.experiment.injector import FaultInjector, FaultRecord
 from bftkit.bench.experiment.network import Topology, fitting_options
 from bftkit.bench.results import FAILED_SWAP
-from bftkit.bench.simulated.world import PricedNode, PricedWorld
+from bftkit.bench.simulated.world import PricedWorld
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engine
 from bftkit.protocol.reconfig.change import Change, config_after
@@ -19,101 +18,65 @@ POLL_US = 5_000
 """Pause between two checks whether an engine change has ended."""
 
 
-class SimulatedFaults:
+class SimulatedFaults(FaultInjector):
     """Strikes at the faults' times, which count from now, and records what has happened."""
 
     def __init__(self, world: PricedWorld, network: Topology | None, faults: tuple[TimedFault, ...]) -> None:
-        self._world, self._network = world, network
-        self.happened: list[Happening] = []
+        ordered = sorted(dict.fromkeys(faults), key=lambda fault: fault.at_s)
+        super().__init__(ordered, network, [f"n{node.index}" for node in world.machines])
+        self._world = world
         self.open_swaps: int = sum(fault.kind == "engine" for fault in set(faults))
         self.epoch: int = 0
         """The epoch that the requested engine changes lead to."""
         self._is_swapping = False
-        self._open: dict[TimedFault, list[PricedNode]] = {}
-        for fault in sorted(dict.fromkeys(faults), key=lambda fault: fault.at_s):  # at one moment, ends come first
-            world.events.after(round(fault.at_s * 1e6), self._swap if fault.kind == "engine" else self._strike, fault)
+        for number, fault in enumerate(ordered):  # at equal times, one fault ends before the next starts
+            world.events.after(round(fault.at_s * 1e6), self._inject, number)
             if fault.until_s is not None:
-                world.events.after(round(fault.until_s * 1e6), self._undo, fault)
+                world.events.after(round(fault.until_s * 1e6), self._undo, number)
 
-    def undo_all(self) -> None:
-        """End the faults that still last."""
-        recorded = len(self.happened)
-        for fault in list(self._open):
-            self._undo(fault)
-        del self.happened[recorded:]  # no part of the experiment
+    def _now(self) -> float:
+        return self._world.events.now_us / 1e6
 
-    def _note(self, kind: str, target: str, took_s: float = 0.0) -> None:
-        if target:
-            self.happened.append(Happening(self._world.events.now_us / 1e6, kind, target, took_s))
+    def _leader_votes(self, member: int) -> int:
+        running = (node for node in self._world.machines if node.index not in self._down)
+        return sum(node.member.leadership.leader == self._world.machines[member].first.name for node in running)
 
-    def _strike(self, fault: TimedFault) -> None:
-        world = self._world
-        down = [node.index for node in world.machines if not node.alive or node.is_frozen]
-        named = Counter(node.member.leadership.leader for node in world.machines if node.index not in down)
-        # While no member leads, the first one that runs stands for the leader.
-        leader = max(world.machines, key=lambda node: (node.index not in down, named[node.first.name])).index
-        targets = [world.machines[each] for each in fault.members(len(world.machines), self._network, leader, down)]
-        if fault.kind == "restart":
-            self._restart(targets)
-            return
-        self._open[fault] = targets
-        self._note(fault.kind, _names(targets))
-        for node in targets:
-            if fault.kind == "stop":
+    def _is_alive(self, member: int) -> bool:
+        return self._world.machines[member].alive
+
+    def _take_down(self, members: Sequence[int], *, kill: bool) -> None:
+        for node in (self._world.machines[member] for member in members):
+            if not kill:
                 node.is_frozen = True
-            elif fault.kind == "slow":
-                node.slow_us += round(fault.delay_ms * 1000)
+            elif node.alive:
+                self._world.members.switch_off(node)
+
+    def _revive(self, member: int) -> None:
+        node = self._world.machines[member]
+        (node.thaw if node.alive else node.start)()
+
+    def _impair(self, fault: TimedFault, members: Sequence[int], *, active: bool) -> None:
+        world = self._world
+        for node in (world.machines[member] for member in members):
+            if fault.kind == "slow":
+                node.slow_us += round(fault.delay_ms * (1000 if active else -1000))
             elif fault.kind == "partition":
-                self._each_link(node, targets, world.network.cut)
-            elif fault.kind == "byzantine":
+                change = world.network.cut if active else world.network.heal
+                for other in (each.index for each in world.machines if each.index not in members):
+                    change(node.index, other)
+                    change(other, node.index)
+            elif active:
                 make_byzantine(world.context, world.members, node.index, fault.behaviour)
                 if len(world.checkers.suspects) > (most := tolerated_byzantine(node.replica.settings)):
-                    raise ConfigurationError(f"{fault}: the group tolerates {most} Byzantine members")
-            elif node.alive:
-                world.members.switch_off(node)
-
-    def _restart(self, targets: list[PricedNode]) -> None:
-        for node in targets:
-            if node.alive and not node.is_frozen:
-                self._world.members.switch_off(node)
-        self._bring_back(targets)
-        for held in self._outages():
-            held[:] = [node for node in held if node not in targets]
-
-    def _outages(self) -> list[list[PricedNode]]:
-        return [nodes for fault, nodes in self._open.items() if fault.kind in OUTAGES]
-
-    def _bring_back(self, nodes: list[PricedNode]) -> None:
-        self._note("resume", _names([node for node in nodes if node.alive]))
-        self._note("restart", _names([node for node in nodes if not node.alive]))
-        for node in nodes:
-            (node.thaw if node.alive else node.start)()
-
-    def _undo(self, fault: TimedFault) -> None:
-        targets = self._open.pop(fault)
-        if fault.kind in OUTAGES:
-            self._bring_back([node for node in targets if all(node not in held for held in self._outages())])
-            return
-        self._note("heal", _names(targets))
-        for node in targets:
-            if fault.kind == "slow":
-                node.slow_us -= round(fault.delay_ms * 1000)
-            elif fault.kind == "partition":
-                self._each_link(node, targets, self._world.network.heal)
+                    raise ConfigurationError(f"{fault}: the group tolerates {most} Byzantine members; add --replicas")
             else:
                 node.behaviour = None
 
-    def _each_link(self, node: PricedNode, side: list[PricedNode], change: Callable[[int, int], None]) -> None:
-        for other in self._world.machines:
-            if other not in side:
-                change(node.index, other.index)
-                change(other.index, node.index)
-
-    def _swap(self, fault: TimedFault) -> None:
-        world, spec = self._world, load_engine(fault.target)
+    def _swap(self, engine: str) -> None:
+        world, spec = self._world, load_engine(engine)
         replica = max((node.replica for node in world.machines), key=lambda each: each.settings.epoch)
         if self._is_swapping:  # one change at a time
-            world.events.after(POLL_US, self._swap, fault)
+            world.events.after(POLL_US, self._swap, engine)
         elif replica.settings.spec.name != spec.name:
             genesis, options = replica.settings.genesis, spec.options_type(**fitting_options(spec, self._network))
             config, expires = config_after(genesis.config, spec, options), replica.commits.height + EXPIRES_AFTER
@@ -122,7 +85,7 @@ class SimulatedFaults:
             self._await_swap(spec.name, world.events.now_us)
         else:
             self.open_swaps -= 1
-            self._note(FAILED_SWAP, f"{spec.name}: nothing would change")
+            self.history.append(FaultRecord(self._now(), FAILED_SWAP, f"{spec.name}: nothing would change"))
 
     def _await_swap(self, engine: str, asked_us: int) -> None:
         events = self._world.events
@@ -131,8 +94,4 @@ class SimulatedFaults:
             events.after(POLL_US, self._await_swap, engine, asked_us)
         else:
             self.open_swaps -= 1
-            self._note("swap", engine, (events.now_us - asked_us) / 1e6)
-
-
-def _names(nodes: list[PricedNode]) -> str:
-    return "+".join(f"n{node.index}" for node in nodes)
+            self.history.append(FaultRecord(self._now(), "swap", engine, (events.now_us - asked_us) / 1e6))

@@ -96,7 +96,7 @@ class SimulatedRun:
             "latency_ms": latency,
             "link_delays": latency.p50 / link_ms if latency.p50 and link_ms else None,
             "timeline": timeline.until(plan.seconds),
-            "events": with_pauses(faults.happened, began_us / 1e6, began_us / 1e6 + plan.seconds, load.replies_ms),
+            "events": with_pauses(faults.history, began_us / 1e6, began_us / 1e6 + plan.seconds, load.replies_ms),
         }
         return Run(**self._settings | figures | costs | msgspec.structs.asdict(verdict))
 

@@ -14,7 +14,7 @@ from bftkit.cli.options import print_progress, refuse_options
 from bftkit.cli.signals import ends_on_signals
 
 if TYPE_CHECKING:
-    from bftkit.bench.engine_swaps import Swap
+    from bftkit.bench.experiment.swapper import Swap
 
 
 @click.command("swap")
