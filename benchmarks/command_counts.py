@@ -237,7 +237,7 @@ def _loop_options() -> dict[str, Any]:
 
 
 PURE_LAYERS = (
-    *(f"bftkit/{name}/" for name in ("member", "replica", "core", "execution", "reconfig")),
+    *(f"bftkit/{name}/" for name in ("replication", "core", "app/execution", "protocol/reconfig")),
     "/storage/wal/",
     "/bftkit_",
 )

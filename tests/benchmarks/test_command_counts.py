@@ -1,44 +1,58 @@
-"""The budgets for one command: a change that makes a command dearer fails here.
+"""Per-command budgets, counted in the simulator: a change that makes a command more expensive fails here."""
 
-Calls are counted in the pure layers only. In the event loop and the node, a slow machine causes more of them.
-"""
+import sys
+from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
-from benchmarks.command_counts import PURE_LAYERS, count_command
-
-pytestmark = pytest.mark.network
+from benchmarks.command_counts import PURE_LAYERS, Profile
+from bftkit.bench.simulated.load import SimulatedLoad
+from bftkit.bench.simulated.world import PricedWorld
+from bftkit.plugins import load_engine
+from tests.bench.test_simulated import FULL, MACHINE
 
 BUDGETS = {
-    ("raft", 3, 1): {"calls": 1_220, "steps": 11, "messages": 6, "writes": 5, "syncs": 3},
-    ("pbft", 4, 1): {
-        "calls": 3_230,
-        "steps": 33,
-        "messages": 27,
-        "writes": 31,
-        "syncs": 8,
-        "signed": 9,
-        "verified": 23,
-    },
-    ("raft", 3, 100): {"calls": 14},
-    ("pbft", 4, 100): {"calls": 33},
-    ("hotstuff", 4, 100): {"calls": 91},  # 66 if the next call comes before the rounds that end a chain
+    ("raft", 3, 1): {"calls": 1_920, "steps": 12, "messages": 7, "syncs": 3},
+    ("pbft", 4, 1): {"calls": 3_510, "steps": 31, "messages": 22, "syncs": 6.2, "signed": 7.2, "verified": 24},
+    ("raft", 3, 100): {"calls": 21},
+    ("pbft", 4, 100): {"calls": 35},
+    ("hotstuff", 4, 100): {"calls": 89},
 }
-"""Of all members together, by engine, members, and commands that one caller signs together."""
+"""Totals over all members, by engine, group size and commands per request. Calls are those in the pure layers."""
+TOLERANCE = 1.1
+"""The counts are deterministic; this leaves room for refactoring. They are highest on Python 3.11."""
+WARM_UP_REQUESTS, REQUESTS = 4, 16
 
-TIMERS = 1.2
-"""Checkpoints add a little; on a machine with three times as much work as cores, timers and further turns add 12 %."""
+
+def totals(world):
+    found = Counter(messages=sum(world.messages))
+    for node in world.machines:
+        found.update(syncs=node.syncs, signed=node.member.counters.signatures, verified=node.processor.misses)
+    return found
 
 
 @pytest.mark.parametrize(("engine", "members", "bulk"), BUDGETS)
-@pytest.mark.quick("*-1", "raft-3-100")
 def test_a_command_stays_within_its_budget(engine, members, bulk):
-    """Timers add to a run in which the machine is slow, but dearer code adds to all: the lowest of three counts."""
-    budget, runs = BUDGETS[engine, members, bulk], []
-    while True:
-        runs.append(count_command(engine, members, calls=32, bulk=bulk))
-        spent = {name: min(getattr(counts, name) for counts in runs) for name in budget}
-        spent["calls"] = min(counts.calls_in(*PURE_LAYERS) for counts in runs)
-        if all(0 < spent[name] <= TIMERS * most for name, most in budget.items()):
-            break  # further runs could only lower the counts
-        assert len(runs) < 3, spent
+    def run_until(condition):
+        assert world.events.run(world.events.now_us + 60_000_000, condition, 1)
+
+    world = PricedWorld(0, load_engine(engine), members, None, MACHINE.prices, MACHINE.sync_ms)
+    load = SimulatedLoad(world, replace(FULL, replicas=members, callers=1, outstanding=bulk))
+    for node in world.machines:
+        node.start()
+    run_until(lambda: load.callers[0].pool.is_open)
+    load.start()
+    run_until(lambda: len(load.replies_ms) >= WARM_UP_REQUESTS)
+    before, profile, previous = totals(world), Profile(), sys.getprofile()
+    profile.is_on = True
+    sys.setprofile(profile.hook)
+    try:
+        run_until(lambda: len(load.replies_ms) >= WARM_UP_REQUESTS + REQUESTS)
+    finally:
+        sys.setprofile(previous)
+    counts = totals(world) - before
+    for (file, name), calls in profile.calls.items():
+        counts.update(calls=calls * any(part in file for part in PURE_LAYERS), steps=calls * (name == "Replica.step"))
+    spent = {name: count / REQUESTS / bulk for name, count in counts.items()}
+    assert all(0 < spent[name] <= TOLERANCE * most for name, most in BUDGETS[engine, members, bulk].items()), spent

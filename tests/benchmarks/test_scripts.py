@@ -1,0 +1,75 @@
+"""Smoke tests for the maintainers' benchmark scripts, and checks of the tables that they generate."""
+
+import json
+import shutil
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks import ablation, engines, gateway, groups, loop_pauses, scaling, storage
+from benchmarks.variants import CHANGES
+from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.bench import run as bench
+from bftkit.cli.main import FINE
+from bftkit.node.from_files import node_parts
+from bftkit.plugins import load_engine
+
+SMALL = ["--engine", "raft", "--replicas", "1", "--seconds", "1"]
+
+
+@pytest.mark.parametrize("page", engines.PAGES, ids=lambda page: page.stem)
+def test_the_engine_tables_match_the_saved_results(page):
+    text = page.read_text(encoding="utf-8")
+    assert engines.TABLE.search(text)
+    assert text == engines.filled(page, engines.saved())
+
+
+def test_the_scaling_tables_match_the_saved_costs():
+    shown = scaling.TABLE.findall(scaling.PAGE.read_text(encoding="utf-8"))
+    assert shown == scaling.tables(scaling.saved_costs(), scaling.Hardware())
+
+
+def test_storage(capsys):
+    assert storage.main(["--seconds", "0.1", "--json"]) == FINE
+    assert [each["load"] for each in json.loads(capsys.readouterr().out)["loads"]] == ["quiet", "busy"]
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_variants_apply_to_a_node(name, tmp_path):
+    variant = CHANGES[name]
+    assert all(hasattr(owner, attribute) for owner, attribute, _ in variant.replaced)
+    cluster = variant.cluster(NewCluster(replicas=1, engine="raft", base_port=0), load_engine("raft"), 128)
+    write_testnet(tmp_path, cluster)
+    variant.write_settings(tmp_path)
+    variant.adapt(node_parts(str(tmp_path / "n0" / "bftkit.toml")))
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.network
+class TestWithProcesses:
+    @pytest.fixture(autouse=True)
+    def short_runs(self, monkeypatch):
+        monkeypatch.setattr(bench, "WARM_UP_S", 0.01)
+        monkeypatch.setattr(ablation, "ALONE_S", 0.01)
+
+    def test_ablation(self, capsys):
+        assert ablation.main([*SMALL, "--outstanding", "1", "--only", "fsync", "--json"]) == FINE
+        assert [each["name"] for each in json.loads(capsys.readouterr().out)["changes"]] == ["fsync"]
+
+    def test_gateway(self, capsys):
+        gateway.report(["overload", *SMALL, "--connections", "20"])
+        assert " calls, 0 failed" in capsys.readouterr().out
+
+    def test_groups(self, capsys):
+        groups.workers(repeat=1)
+        assert "times the throughput of one" in capsys.readouterr().out
+
+    def test_loop_pauses(self, capsys):
+        loop_pauses.report([*SMALL, "--callers", "1"])
+        assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == ["raft:", "n0:"]
+
+    @pytest.mark.skipif(shutil.which("ss") is None, reason="needs the ss program")
+    def test_scaling(self):
+        cost = scaling.measure(replace(scaling.PLANS["Raft, bulk"], replicas=1, rate=2000.0, seconds=2.0))
+        assert cost.received_bytes > 0
