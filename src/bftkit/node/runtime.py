@@ -612,9 +612,9 @@ class NodeRuntime(NodeTasks):
             self.stop()
         elif isinstance(report, reports.HaltedReport):
             self._fail(ApplicationError(report.detail))
-        elif isinstance(report, reports.DivergedReport | reports.ForgotReport):
+        elif isinstance(report, reports.DivergedReport | reports.RollbackReport):
             self.failure: BaseException | None = self.freezer.begin(report)
-            if isinstance(report, reports.ForgotReport):
+            if isinstance(report, reports.RollbackReport):
                 self.audit.forgot(report.mark, report.detail)
             self._events.publish(Frozen(report.detail))
             self._refuse_work(f"the node is frozen: {report.detail}")

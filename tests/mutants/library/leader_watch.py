@@ -22,7 +22,7 @@ MUTANTS = (
         "watch: late tracks are not offered",
         "A leader that delays only the batches of some origins is sent them, and then judged by them.",
         "bftkit.replication.replica.batching.leader_watch:LeaderWatch.on_decided",
-        rewriting("self._offered_until[ref.origin] = now + MEMORY_MS", "pass"),
+        rewriting("self._offered_until[ref.origin] = now + HISTORY_MS", "pass"),
         fails(
             test_leader_watch.test_a_leader_that_is_slow_with_offered_batches_is_suspected_by_a_member_without_clients
         ),
@@ -54,7 +54,7 @@ MUTANTS = (
         "watch: one pause is evidence",
         "One long pause of the whole group replaces no leader.",
         "bftkit.replication.replica.batching.leader_watch:LeaderWatch.on_decided",
-        rewriting(", PATIENCE_MS / 4)", ")"),
+        rewriting(", MAX_LATENESS_MS / 4)", ")"),
         fails(test_leader_watch.test_one_long_pause_makes_no_suspect_however_many_batches_have_waited),
     ),
     Mutant(
@@ -68,7 +68,7 @@ MUTANTS = (
         "watch: lateness is never forgiven",
         "A leader that is rarely late stays for good.",
         "bftkit.replication.replica.batching.leader_watch:LeaderWatch.on_decided",
-        rewriting(" - (now - self._judged_at) / PART", ""),
+        rewriting(" - (now - self._judged_at) / DECAY_DIVISOR", ""),
         fails(test_leader_watch.test_rare_delays_are_forgiven),
     ),
     Mutant(

@@ -16,7 +16,7 @@ from bftkit.replication.member.signing import (
     SignerReport,
 )
 from bftkit.replication.replica.outputs import EnterEpoch
-from bftkit.replication.signer.messages import MOST_STATEMENTS, SignerState, SignRequest
+from bftkit.replication.signer.messages import MAX_STATEMENTS, SignerState, SignRequest
 from tests.replication.member.parts import Driven, only
 from tests.replication.replica.epochs.changes import place
 from tests.replication.replica.parts import KEYS, SIGNATURE, Note, Vote
@@ -155,7 +155,7 @@ def test_the_queue_is_bounded_and_obsolete_votes_do_not_delay_the_return():
     driven.replica.guard.stable(last - 1)
     driven.turn(driven.answer())
     driven.turn(driven.answer())
-    assert driven.voted()[MOST_STATEMENTS:] == [last]
+    assert driven.voted()[MAX_STATEMENTS:] == [last]
 
 
 def test_an_epoch_begins_without_the_signer_and_takes_over_no_vote_and_no_signature():

@@ -21,7 +21,7 @@ from bftkit.protocol.reconfig.epoch_chain import (
 from bftkit.protocol.wire.auth import SignatureVerifier
 from bftkit.replication.replica.records import SignedSlot, StepRecord
 from bftkit.replication.signer.machine import SLOTS_PER_POSITION, SignerMachine, SignerRecord, first_record
-from bftkit.replication.signer.messages import MOST_STATEMENTS, SignRequest
+from bftkit.replication.signer.messages import MAX_STATEMENTS, SignRequest
 from tests.decoding import decoding_problem
 from tests.replication.replica.epochs.changes import (
     SPECS,
@@ -201,7 +201,7 @@ def test_a_member_that_joins_late_or_has_a_new_key_signs_with_the_key_of_the_epo
 def test_it_says_why_it_can_sign_nothing_and_goes_on_once_the_engine_is_installed():
     signer, vote = Signer(), Statement("vote", 0, 11, A)
     assert "disagree on the genesis" in signer.ask(vote, at=governed(5)).problem
-    assert decoding_problem(SignRequest(0, 1, 0, A, (vote,) * (MOST_STATEMENTS + 1)))
+    assert decoding_problem(SignRequest(0, 1, 0, A, (vote,) * (MAX_STATEMENTS + 1)))
     spec = signer.engines.pop("other")
     assert signer.ask(vote, at=EPOCHS[1], links=CHAIN[:1]).problem == "other is not installed"
     signer.engines["other"] = replace(spec, version="2")

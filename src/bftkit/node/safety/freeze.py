@@ -28,7 +28,7 @@ from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.reports import (
     DivergedReport,
     DivergedState,
-    ForgotReport,
+    RollbackReport,
 )
 from bftkit.replication.replica.rollback.incarnation import ProgressMark
 
@@ -112,10 +112,10 @@ class Freezer:
         """Return whether the node is frozen."""
         return self.begun.is_set()
 
-    def begin(self, report: DivergedReport | ForgotReport) -> BftkitError:
+    def begin(self, report: DivergedReport | RollbackReport) -> BftkitError:
         """Freeze the node because of a report, and return the error for its callers. The replica has halted itself."""
         failure: BftkitError
-        if isinstance(report, ForgotReport):
+        if isinstance(report, RollbackReport):
             self.forgot, failure = report.mark, DiskRolledBack(f"{report.detail}. {WAY_OUT}")
         else:
             self.states, failure = report.states, StateDiverged(report.detail)

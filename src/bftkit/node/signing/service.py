@@ -44,7 +44,7 @@ from bftkit.node.signing.channel import PATIENCE_S, ChannelLost, SignerChannel, 
 from bftkit.node.signing.guard_log import GuardLog, RunNumbers
 from bftkit.protocol.wire.run_key import RunCertificate
 from bftkit.protocol.wire.sanitize import printable
-from bftkit.replication.signer.messages import MOST_STATEMENTS, SignAnswer, SignRequest
+from bftkit.replication.signer.messages import MAX_STATEMENTS, SignAnswer, SignRequest
 
 MOST_CONNECTIONS = 4
 """Connections for one group. A further one ends the oldest, whose machine may be gone."""
@@ -96,7 +96,7 @@ class SignerService:
         keys = map(read_private_key, self._seen if is_retired else (folder / FIRST_KEY_FILE, *self._seen))
         self._keys: dict[bytes, PrivateKey] = {key.public_key: key for key in keys}
         # A slow token may need longer for a request than the node waits. Its repetition must not take as long again.
-        self._sign_once = {group: lru_cache(MOST_CONNECTIONS * MOST_STATEMENTS)(self._sign) for group in own.groups}
+        self._sign_once = {group: lru_cache(MOST_CONNECTIONS * MAX_STATEMENTS)(self._sign) for group in own.groups}
         self._guards: dict[int, GuardLog] = {}
         self._workers = {group: BlockingWorker(may_block=len(own.groups) == 1) for group in own.groups}
         self._connections = {group: deque[anyio.CancelScope]() for group in own.groups}

@@ -49,7 +49,7 @@ from bftkit.replication.replica.messages import Ping
 from bftkit.replication.replica.replica import Replica
 from bftkit.replication.signer.messages import SignAnswer
 
-_ABOUT_THE_LEAD = (reports.ViewReport, reports.ChangeReport, reports.DivergedReport, reports.ForgotReport)
+_ABOUT_THE_LEAD = (reports.ViewReport, reports.ChangeReport, reports.DivergedReport, reports.RollbackReport)
 """Reports after which the leader is determined at once, and not at the next check of health."""
 
 

@@ -18,7 +18,7 @@ from bftkit.replication.replica.messages import first_links
 from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.reports import Report
 from bftkit.replication.signer.messages import (
-    MOST_STATEMENTS,
+    MAX_STATEMENTS,
     SignAnswer,
     SignerState,
     SignerStatus,
@@ -132,10 +132,10 @@ class SigningQueue:
         context, settings = self._context, self._context.settings
         if not (self._waiting or self._must_ask) or self._retry in context.timers or self._replica.halted:
             return
-        if len(self._waiting) > MOST_STATEMENTS:
+        if len(self._waiting) > MAX_STATEMENTS:
             self._drop_obsolete()
         self._number += 1
-        statements = tuple(islice(self._waiting, MOST_STATEMENTS))
+        statements = tuple(islice(self._waiting, MAX_STATEMENTS))
         links = first_links(self._replica.transitions[self._signer_epoch : settings.epoch])
         group = settings.genesis.config.group
         self._open = SignRequest(group, self._number, settings.epoch, self._genesis, statements, links)

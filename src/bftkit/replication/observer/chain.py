@@ -113,7 +113,7 @@ class ObservedChain:
                     self.epochs.add(link)
                     self._follow_handoff(self.settings.epoch)
             case RecordKind.DISCARDED if record.epoch == self.settings.epoch < len(self.transitions):
-                self._discard_false_log()
+                self._discard_invalid_log()
             case RecordKind.DISCARDED:
                 pass  # a snapshot has replaced that log
             case RecordKind.STABLE:
@@ -265,10 +265,10 @@ class ObservedChain:
                 run = CommitRun(page.epoch, (entry,))
                 self._add_run(run, self._append(RecordKind.RUN, canonical(run)))
             if certified.is_contradicted:
-                self._append(RecordKind.DISCARDED, canonical(self._discard_false_log()))
+                self._append(RecordKind.DISCARDED, canonical(self._discard_invalid_log()))
         return None
 
-    def _discard_false_log(self) -> int:
+    def _discard_invalid_log(self) -> int:
         """Discard a log that contradicts the handoff, so that a snapshot is fetched; return the last valid height."""
         commits, later = self.commits, self.transitions[self.settings.epoch :]
         commits.certified_height = self.certified_height
@@ -331,13 +331,13 @@ class ObservedChain:
             elif end is not None and (self._is_sealed or commits.executing >= end.position):
                 self._end_epoch(end)
             elif self._certified is not None and self._certified.is_contradicted:
-                self._discard_false_log()
+                self._discard_invalid_log()
             elif not self._execute_next():
                 return
 
     def _end_epoch(self, end: Checkpoint) -> None:
         if not self.commits.ends_at(end):
-            self._discard_false_log()
+            self._discard_invalid_log()
             return
         self.commits.enter_epoch()
         self._enter(self.settings.epoch + 1)

@@ -9,7 +9,7 @@ from bftkit.replication.member.context import MemberContext
 from bftkit.replication.member.gossip.messages import FetchSupply, Reached, Supply
 from bftkit.replication.observer.chain import ObservedChain
 from bftkit.replication.observer.lease import ObserverLease
-from bftkit.replication.observer.sources import REST_MS, SILENCE_MS, VISIT_MS, Neighbour, Sources
+from bftkit.replication.observer.sources import BACKOFF_MS, SILENCE_MS, VISIT_MS, Neighbour, Sources
 from bftkit.replication.replica.inputs import ChunksLost, SnapshotInstalled
 from bftkit.replication.replica.messages import FetchSnapshot, SnapshotChunk
 from bftkit.replication.replica.outputs import InstallSnapshot, StoreChunk
@@ -141,7 +141,7 @@ class Fetcher:
             source
             for source in placed
             if source.request is None and source.have is not None and self._can_supply(source.have.reached, request)
-            if (source.offer is None and not awaits_snapshot) or now >= source.requested_at + REST_MS
+            if (source.offer is None and not awaits_snapshot) or now >= source.requested_at + BACKOFF_MS
             if not asked_at or now >= max(asked_at) + max(HEDGE_MS, 2 * source.took_ms)
         ]
         if able:

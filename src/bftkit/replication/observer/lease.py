@@ -101,9 +101,9 @@ class ObserverLease:
 
     def relay(self, name: bytes, message: FetchConfirmations) -> None:
         """Forward the nonce of another observer to a neighbour that is near the members."""
-        ways = [each for each in self._sources.neighbours.values() if each.connection.holder != name]
+        routes = [each for each in self._sources.neighbours.values() if each.connection.holder != name]
         share = name, message.hops > 0
-        if ways and message.hops < MAX_HOPS and self._relay.admit(message.nonce, share, name, self._context.now):
+        if routes and message.hops < MAX_HOPS and self._relay.admit(message.nonce, share, name, self._context.now):
             # Not always the nearest: it may misreport its distance, or drop requests.
-            way = min(ways, key=self._sources.distance) if self._draw(4) else ways[self._draw(len(ways))]
-            self._sources.request_confirmations(way, FetchConfirmations(message.nonce, message.hops + 1))
+            route = min(routes, key=self._sources.distance) if self._draw(4) else routes[self._draw(len(routes))]
+            self._sources.request_confirmations(route, FetchConfirmations(message.nonce, message.hops + 1))

@@ -79,7 +79,7 @@ class ObserverMachine:
                 "the observer's schema differs from the group's, so it is waiting for the first snapshot or for "
                 "`bftkit cluster upgrade`; `bftkit check-app --cluster` shows the difference"
             )
-        is_behind = sources.is_behind or self._is_busy or not sources.was_in_step
+        is_behind = sources.is_behind or self._is_busy or not sources.was_in_sync
         return self.why_unavailable() or ("the observer is catching up" if is_behind else "")
 
     @property
@@ -117,8 +117,8 @@ class ObserverMachine:
                 self.disk.chunks += type(output) is StoreChunk
                 context.effects.append(output)
         if self.observers.visitors:  # after the outputs: it sends bodies that those append
-            ways = self.sources.placed or self.sources.neighbours.values()
-            nearest = min(map(self.sources.distance, ways), default=MAX_HOPS)
+            routes = self.sources.placed or self.sources.neighbours.values()
+            nearest = min(map(self.sources.distance, routes), default=MAX_HOPS)
             self.observers.end_turn(hops=min(MAX_HOPS, nearest + 1), records=self.sources.member_records)
         self.requests.end_turn()
         self.disk.end_turn()

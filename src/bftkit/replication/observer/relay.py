@@ -29,7 +29,7 @@ USED_PER_LEFT = 4
 SUSPICION_MS = 30_000
 """How long a neighbour is avoided after a client retries a request that was forwarded to that neighbour."""
 
-RECENT = 16_384
+MAX_ROUTES = 16_384
 """Maximum number of recent requests whose route is recorded."""
 
 
@@ -50,7 +50,7 @@ class RelayedRequests(ClientRequests):
         super().__init__(context, executor, verifier, checks)
         self._chain = chain
         self._sources = sources
-        self._ways: dict[bytes, bytes] = {}
+        self._routes: dict[bytes, bytes] = {}
         """The identity of the neighbour to which each recent request was forwarded, by request digest."""
         self._own_bytes = self._period_ends_at = 0
         self._passed_bytes = Counter[bytes]()
@@ -97,7 +97,7 @@ class RelayedRequests(ClientRequests):
         """Forward requests to the neighbour closest to the members, avoiding neighbours that recently lost requests."""
         sources, now = self._sources, self._context.now
         digests = [sha256(request).digest() for request in requests]
-        tried = set(map(self._ways.get, digests))
+        tried = set(map(self._routes.get, digests))
         for neighbour in sources.neighbours.values():
             if sources.identity(neighbour.connection) in tried:
                 neighbour.suspected_until = now + SUSPICION_MS
@@ -106,17 +106,17 @@ class RelayedRequests(ClientRequests):
         def rank(each: Neighbour) -> tuple[int, bool, int]:
             return max(now, each.suspected_until), not each.has_place, sources.distance(each)
 
-        way = min(sources.neighbours.values(), key=rank, default=None)
-        if way is None:
+        route = min(sources.neighbours.values(), key=rank, default=None)
+        if route is None:
             return
         if all(each.suspected_until > now for each in sources.placed):
             sources.keep_guests(SUSPICION_MS)
-        way.needed_until, who = now + VISIT_MS, sources.identity(way.connection)
+        route.needed_until, who = now + VISIT_MS, sources.identity(route.connection)
         for digest in digests:
-            put_bounded(self._ways, digest, who, RECENT)
+            put_bounded(self._routes, digest, who, MAX_ROUTES)
         count = max(1, SUPPLY_BYTES // (ITEM_BYTES + max(map(len, requests), default=0)))
         for first in range(0, len(requests), count):
-            sources.send(way, PassOn(tuple(requests[first : first + count]), hops))
+            sources.send(route, PassOn(tuple(requests[first : first + count]), hops))
 
     def answer(self, batches: Sequence[BatchAnswers]) -> None:
         """Send the replies from executed batches to the waiting clients, unless the state has been discarded."""

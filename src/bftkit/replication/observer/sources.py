@@ -43,20 +43,20 @@ TICK_MS = 250
 VISIT_MS = 4_000
 """Maximum interval between visits. The interval starts at `TICK_MS` and doubles while the sources are healthy."""
 
-PATIENCE_MS = 1_500
+DELIVERY_TIMEOUT_MS = 1_500
 """Time in which the sources must deliver what a neighbour has announced."""
 
 SILENCE_MS = 10_000
 """Time without a message, or without the answer to a request, after which a neighbour is replaced."""
 
-REST_MS = 1_000
-LONGEST_REST_MS = 64_000
-"""Maximum delay before an address is redialled. The delay starts at `REST_MS` and doubles with each fault."""
+BACKOFF_MS = 1_000
+MAX_BACKOFF_MS = 64_000
+"""Maximum delay before an address is redialled. The delay starts at `BACKOFF_MS` and doubles with each fault."""
 
-INFORMANTS = 16
+MAX_REFERRERS = 16
 """Number of neighbours whose latest referrals are kept. Each list is used equally often, so none can dominate."""
 
-REMEMBERED = 1_024
+MAX_BACKOFF_ENTRIES = 1_024
 """Maximum number of entries in each backoff table: one for addresses and one for faulty neighbours."""
 
 _K = TypeVar("_K")
@@ -156,7 +156,7 @@ class Sources:
         self.neighbours: dict[Connection, Neighbour] = {}
         self.faults: int = 0
         """Number of times that a neighbour was dropped for sending invalid data or withholding data."""
-        self.was_in_step: bool = False
+        self.was_in_sync: bool = False
         """Whether the observer has ever caught up with a neighbour, not counting empty and isolated observers."""
         self._keeps_guests_until = 0
         self._confirmations: list[tuple[Neighbour, EpochConfirmation]] = []
@@ -164,8 +164,8 @@ class Sources:
         """The address records in each neighbour's latest referral, keyed by their encoding."""
         self._members: dict[bytes, tuple[SignedAddress, bytes]] = {}
         """The newest record of each member's key, with its encoding."""
-        self._rests_until: dict[str, int] = {}
-        self._barred: dict[bytes, tuple[int, int]] = {}
+        self._redial_at: dict[str, int] = {}
+        self._banned: dict[bytes, tuple[int, int]] = {}
         """The expiry time and duration of the ban on each faulty neighbour, by `identity`."""
         self._pause_ms, self._visit_at, self._visits_member = TICK_MS, context.now, False
         self._settled = self._settling = self._settles_at = 0
@@ -231,8 +231,8 @@ class Sources:
     def connect(self, connection: Connection, address: str) -> None:
         """Register a connection that was opened for a `DialSource` effect."""
         who = self.identity(connection)
-        is_barred = who in self._barred and self._context.now < self._barred[who][0]
-        if is_barred or connection.public_key == self._world.public_key or who in map(self.identity, self.neighbours):
+        is_banned = who in self._banned and self._context.now < self._banned[who][0]
+        if is_banned or connection.public_key == self._world.public_key or who in map(self.identity, self.neighbours):
             self._context.effects.append(CloseGossip(connection, "the connection is not needed"))
             return
         guests = [each for each in self.neighbours.values() if not each.has_place]
@@ -256,10 +256,10 @@ class Sources:
             self.disconnect(connection)
             self._context.effects.append(CloseGossip(connection, reason, is_fault))
         if is_fault:
-            until, rest_ms = self._barred.get(self.identity(connection), (now, REST_MS))
-            rest_ms = min(LONGEST_REST_MS, 2 * (rest_ms if now < until + LONGEST_REST_MS else REST_MS))
-            put_bounded(self._barred, self.identity(connection), (now + rest_ms, rest_ms), REMEMBERED)
-            put_bounded(self._rests_until, neighbour.address, now + rest_ms, REMEMBERED)
+            until, backoff_ms = self._banned.get(self.identity(connection), (now, BACKOFF_MS))
+            backoff_ms = min(MAX_BACKOFF_MS, 2 * (backoff_ms if now < until + MAX_BACKOFF_MS else BACKOFF_MS))
+            put_bounded(self._banned, self.identity(connection), (now + backoff_ms, backoff_ms), MAX_BACKOFF_ENTRIES)
+            put_bounded(self._redial_at, neighbour.address, now + backoff_ms, MAX_BACKOFF_ENTRIES)
             self.faults += 1
 
     def send(self, neighbour: Neighbour, message: Any) -> None:
@@ -271,7 +271,7 @@ class Sources:
         members = len(self._chain.newest.config.members)
         neighbour.owed_confirmations = min(neighbour.owed_confirmations + members, members * RELAYED_PER_SECOND)
         if not request.hops:
-            neighbour.needed_until = max(neighbour.needed_until, self._context.now + PATIENCE_MS)
+            neighbour.needed_until = max(neighbour.needed_until, self._context.now + DELIVERY_TIMEOUT_MS)
         self.send(neighbour, request)
 
     def take_confirmations(self) -> list[tuple[Neighbour, EpochConfirmation]]:
@@ -316,7 +316,7 @@ class Sources:
                 if held is None or held[0].counter < record.counter:
                     self._members[record.public_key] = record, encoded
         self._members = {key: held for key, held in self._members.items() if self._is_member_key(key)}
-        put_bounded(self._referred, neighbour.connection.holder, valid, INFORMANTS)
+        put_bounded(self._referred, neighbour.connection.holder, valid, MAX_REFERRERS)
 
     # -- serving slots ----------------------------------------------------------------------------
 
@@ -341,7 +341,7 @@ class Sources:
 
     def _claim(self, neighbour: Neighbour) -> None:
         if not neighbour.has_claimed:
-            neighbour.has_claimed, neighbour.needed_until = True, self._context.now + REST_MS
+            neighbour.has_claimed, neighbour.needed_until = True, self._context.now + BACKOFF_MS
             self.send(neighbour, ClaimPlace())
 
     def tick(self, *, is_busy: bool) -> None:
@@ -374,13 +374,13 @@ class Sources:
         elif neighbour.has_place and have.reached.position < self._settled and not have.reached.exceeds(reached):
             self.drop(neighbour, "the source is lagging or withholding blocks")
         elif not neighbour.promised.exceeds(reached):
-            neighbour.is_ahead = now - neighbour.promised_at > PATIENCE_MS
-            self.was_in_step |= neighbour.promised.position > 0 or self.distance(neighbour) < MAX_HOPS
+            neighbour.is_ahead = now - neighbour.promised_at > DELIVERY_TIMEOUT_MS
+            self.was_in_sync |= neighbour.promised.position > 0 or self.distance(neighbour) < MAX_HOPS
             neighbour.promised, neighbour.promised_at = have.reached, now
             is_needed = now < max(neighbour.needed_until, self._keeps_guests_until) or not self.placed
             if not (neighbour.has_place or neighbour.is_ahead or is_needed):
                 self.drop(neighbour, "the visit is over")
-        elif now - neighbour.promised_at > PATIENCE_MS:
+        elif now - neighbour.promised_at > DELIVERY_TIMEOUT_MS:
             neighbour.is_ahead = True
             if not is_busy:
                 self._claim(neighbour)
@@ -403,20 +403,20 @@ class Sources:
         connected = {each.address for each in self.neighbours.values()}
 
         def usable(addresses: Iterable[str]) -> list[str]:
-            return [one for one in addresses if one and one not in connected and self._rests_until.get(one, now) <= now]
+            return [one for one in addresses if one and one not in connected and self._redial_at.get(one, now) <= now]
 
         lists = [usable(world.seeds)]
         if world.discovers:
             members = usable(self._member_addresses())
             lists += [usable(record.client_address for record in some.values()) for some in self._referred.values()]
-            is_first = not self._rests_until  # the seed comes first: the members may be out of reach
+            is_first = not self._redial_at  # the seed comes first: the members may be out of reach
             lists = [members] if members and ((self._visits_member and not is_first) or not any(lists)) else lists
-            if informants := [each for each in self.neighbours.values() if not each.owes_referral]:
-                informant = informants[world.draw(len(informants))]
-                informant.owes_referral = True
-                self.send(informant, BeginVisit(world.record))
+            if referrers := [each for each in self.neighbours.values() if not each.owes_referral]:
+                referrer = referrers[world.draw(len(referrers))]
+                referrer.owes_referral = True
+                self.send(referrer, BeginVisit(world.record))
         if lists := list(filter(None, lists)):
             addresses = lists[world.draw(len(lists))]
             address = addresses[world.draw(len(addresses))]
-            put_bounded(self._rests_until, address, now + REST_MS, REMEMBERED)
+            put_bounded(self._redial_at, address, now + BACKOFF_MS, MAX_BACKOFF_ENTRIES)
             self._context.effects.append(DialSource(address))

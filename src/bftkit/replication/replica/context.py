@@ -13,9 +13,9 @@ from bftkit.replication.replica.outputs import Append, ReplicaOutput
 from bftkit.replication.replica.records import RecordKind
 from bftkit.replication.replica.reports import (
     DivergedReport,
-    ForgotReport,
     HaltedReport,
     LeftReport,
+    RollbackReport,
 )
 from bftkit.replication.replica.rollback.tracker import IncarnationTracker
 from bftkit.replication.replica.settings import ReplicaSettings
@@ -89,7 +89,7 @@ class ReplicaContext:
         outputs, self._outputs = self._outputs, []
         return outputs
 
-    def stop(self, report: LeftReport | HaltedReport | DivergedReport | ForgotReport) -> None:
+    def stop(self, report: LeftReport | HaltedReport | DivergedReport | RollbackReport) -> None:
         """Stop the replica permanently and emit the report that explains why."""
         self.halted = report.detail
         self.emit(report)

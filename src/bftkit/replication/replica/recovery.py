@@ -40,7 +40,7 @@ class LoggedRecord(msgspec.Struct, frozen=True, gc=False):
 
 _steps = msgspec.msgpack.Decoder(StepRecord)
 _commits = msgspec.msgpack.Decoder(CommitEntry)
-_lives = msgspec.msgpack.Decoder(IncarnationsRecord)
+_incarnations = msgspec.msgpack.Decoder(IncarnationsRecord)
 _handoffs = msgspec.msgpack.Decoder(EpochTransition)
 _stables = msgspec.msgpack.Decoder(CheckpointCertificate)
 
@@ -89,7 +89,7 @@ def recover(
     for record in records:
         history.take(record)
     first = settings.genesis.config
-    settings = _settings_behind(settings, history.links, find_engine)
+    settings = _settings_after(settings, history.links, find_engine)
     stable = history.stable(settings)
     if snapshot is not None and snapshot[1] is None:
         history.commits.lose_state(stable.position)
@@ -100,7 +100,7 @@ def recover(
     # These changes are from the snapshot. If the log has led to a later epoch, they are obsolete.
     if changes is None or changes.epoch != settings.epoch:
         changes = ChangeState.at_start(settings.genesis.config)
-    incarnations = IncarnationTracker(*history.lives)
+    incarnations = IncarnationTracker(*history.incarnations)
     # Without a step record the engine needs nothing from the log, so it does not keep the log from being trimmed.
     step_index = history.step_index if history.step_index is not None else next_index
     context = ReplicaContext(settings, history.links, incarnations, next_index, step_index, first)
@@ -128,7 +128,7 @@ def recover(
     return replica
 
 
-def _settings_behind(
+def _settings_after(
     settings: ReplicaSettings, links: Sequence[EpochTransition], find_engine: Callable[[str], EngineSpec] | None
 ) -> ReplicaSettings:
     """Return the settings of this replica in the last epoch of the log."""
@@ -160,7 +160,7 @@ class _History:
         self.step_index: int | None = None
         self.continued_at: int | None = None
         """Index of the first decision, checkpoint or epoch transition that the snapshot does not have."""
-        self.lives: tuple[IncarnationsRecord | None, int | None] = (None, None)
+        self.incarnations: tuple[IncarnationsRecord | None, int | None] = (None, None)
         """The newest `IncarnationsRecord` and its index."""
         self.ahead: CheckpointCertificate | None = None
         """The last certificate that was logged before its position was executed."""
@@ -228,7 +228,7 @@ class _History:
             case RecordKind.EPOCH_TRANSITION:
                 self._follow(_handoffs.decode(record.payload), record.index)
             case RecordKind.INCARNATIONS:
-                self.lives = (_lives.decode(record.payload), record.index)
+                self.incarnations = (_incarnations.decode(record.payload), record.index)
             case _:
                 raise ValueError(f"unknown kind {record.kind}: a newer version of the library may have written it")
 

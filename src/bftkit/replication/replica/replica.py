@@ -363,7 +363,7 @@ class Replica:
             CHUNKS_TIMER: self.serving.send_chunks,
             GOVERNING_TIMER: self.governing.on_timer,
             LEASE_TIMER: lambda: None,
-            ALARM_TIMER: self.alarm.look,
+            ALARM_TIMER: self.alarm.check,
             READINGS_TIMER: self.dissemination.close_batches,
         }
 
@@ -420,7 +420,7 @@ class Replica:
             if self.gate.is_holding:
                 self.gate.release()
                 if self.gate.is_contradicted:
-                    self.next_epoch.discard_false_log()
+                    self.next_epoch.discard_invalid_log()
             if self.checkpointing.wanted > self.commits.position:
                 self.checkpointing.approach_wanted()
             if self.dissemination.has_news:
@@ -569,7 +569,7 @@ class Replica:
             self.governing,  # after the host, whose guard says whether the epoch is open
         ):
             part.enter_epoch()
-        self.peers.tell_engine()
+        self.peers.notify_engine()
         if self.commits.lacks_state:
             self.pending_snapshots.clear()
         # The state at the start of the epoch was kept if others have to fetch it.

@@ -137,7 +137,7 @@ class DivergedReport(Report, frozen=True, tag="diverged"):
     states: DivergedState
 
 
-class ForgotReport(Report, frozen=True, tag="forgot"):
+class RollbackReport(Report, frozen=True, tag="forgot"):
     """The log lacks records that the replica had when it signed a message."""
 
     mark: ProgressMark

@@ -187,13 +187,13 @@ class ReplicaSettings:
 
     def upgrade_problem(self, change: Change) -> str | None:
         """Return why the installed application does not match the version that `change` upgrades to, or None."""
-        installed, present = self.application, self.genesis.config.application_version
-        if installed is None or (wanted := change.config.application_version) == present:
+        installed, current = self.application, self.genesis.config.application_version
+        if installed is None or (wanted := change.config.application_version) == current:
             return None
         if change.schema and unpack_schema(change.schema) != (installed.schema or None):
             return f"{self.name} does not run version {wanted} of {installed.name}: its program has a different schema"
         # A program with a new schema is the next version, even if it declares none.
-        version = max(installed.version, present + bool(change.schema))
+        version = max(installed.version, current + bool(change.schema))
         return f"{self.name} runs version {version} of {installed.name}, not {wanted}" if version < wanted else None
 
     def audience(self, message: Any) -> tuple[ReplicaIndex, ...]:

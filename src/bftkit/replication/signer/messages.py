@@ -10,7 +10,7 @@ from bftkit.core.bounds import Digest, LongText, Number, Signature
 from bftkit.core.statement import Statement
 from bftkit.protocol.reconfig.epoch_chain import Links
 
-MOST_STATEMENTS = 64
+MAX_STATEMENTS = 64
 """Maximum number of statements in one request."""
 
 
@@ -28,7 +28,7 @@ class SignRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     epoch: Number
     genesis: Digest
     """Digest of the epoch's genesis. The signer only compares it with its own."""
-    statements: Annotated[tuple[Statement, ...], Meta(max_length=MOST_STATEMENTS)] = ()
+    statements: Annotated[tuple[Statement, ...], Meta(max_length=MAX_STATEMENTS)] = ()
     links: Links = ()
     """The transitions that follow the epoch that the signer last reported."""
 
@@ -46,7 +46,7 @@ class SignAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     number: Number
     epoch: Number
     """The epoch that the signer is in."""
-    results: Annotated[tuple[Signature | SignRefusal, ...], Meta(max_length=MOST_STATEMENTS)] = ()
+    results: Annotated[tuple[Signature | SignRefusal, ...], Meta(max_length=MAX_STATEMENTS)] = ()
     """The signature or refusal for each statement, in request order."""
     problem: LongText = ""
     """Why the signer currently cannot sign in the requested epoch.

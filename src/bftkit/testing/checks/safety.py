@@ -33,10 +33,10 @@ from bftkit.replication.replica.reports import (
     CaughtUpReport,
     DivergedReport,
     EpochReport,
-    ForgotReport,
     HaltedReport,
     RejectedReport,
     Report,
+    RollbackReport,
     StableReport,
     StatesDifferReport,
     UnsignedReport,
@@ -565,7 +565,7 @@ def _bad_report(report: Report, suspects: Mapping[ReplicaIndex, str]) -> str | N
     An honest member must never report itself or another honest member as faulty.
     """
     match report:
-        case UnsignedReport() | HaltedReport() | DivergedReport() | StatesDifferReport() | ForgotReport():
+        case UnsignedReport() | HaltedReport() | DivergedReport() | StatesDifferReport() | RollbackReport():
             return f"reports {report.label!r}: {report.detail}"
         case AccusedReport(evidence=evidence) if evidence.signer not in suspects:
             return f"accuses n{evidence.signer}, who is honest: {report.detail}"

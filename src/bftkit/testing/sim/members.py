@@ -5,7 +5,7 @@ from typing import Any, Generic, TypeVar
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.errors import StorageError
-from bftkit.replication.replica.reports import ForgotReport, LeftReport, Report
+from bftkit.replication.replica.reports import LeftReport, Report, RollbackReport
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.byzantine.tampering import Behaviour
 from bftkit.testing.checks.safety import Violation
@@ -162,7 +162,7 @@ class SimulatedMembers(Generic[NodeT]):
         context.trace("r", node.instance, 0, report.label)
         if isinstance(report, LeftReport):
             context.events.after(0, self.remove, node)
-        elif isinstance(report, ForgotReport):
+        elif isinstance(report, RollbackReport):
             context.events.after(0, self.stopped, node, report.detail)
         if node.honest and not node.disk_damaged:
             context.checkers.reported(node.index, report)

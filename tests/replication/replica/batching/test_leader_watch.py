@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from bftkit.core.engine import EngineStatus
 from bftkit.core.inputs import SuspectLeader
 from bftkit.core.quorum import FaultModel
-from bftkit.replication.replica.batching.leader_watch import MEMORY_MS, PROMPT_MS
+from bftkit.replication.replica.batching.leader_watch import HISTORY_MS, PROMPT_MS
 from bftkit.replication.replica.messages import OfferBodies, Probe
 from tests.replication.replica.parts import Host, body_of, scripted_spec, settings_of
 
@@ -87,7 +87,7 @@ def test_the_batches_of_a_late_track_are_offered_to_the_leader_for_a_while():
         host.decide(1, 10, origin=2)
         assert [to for to, _ in host.messages(OfferBodies)] == [1], "from now on the leader gets them from here"
         host.sent.clear()
-        host.now += MEMORY_MS
+        host.now += HISTORY_MS
     assert not host.suspects
 
 
@@ -120,7 +120,7 @@ def test_if_all_leaders_seem_slow_the_member_gives_them_more_time_for_a_while():
         host.enter_view(view)
         assert view < 8
     assert view >= 2, "a faulty leader alone earns its successor no time"
-    host.now += MEMORY_MS
+    host.now += HISTORY_MS
     assert host.decide(20, 400).suspects
 
 

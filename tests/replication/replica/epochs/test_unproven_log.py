@@ -196,9 +196,9 @@ def deceived_during_a_change(missed: int) -> Traveller:
     for number in range(chunks.head.chunks):
         host.hear(0, host.wrap(chunks.message(8, number)))
     host.hear(1, net[1].wrap(EpochTransitions(net[1].replica.transitions)))
-    host.replica.next_epoch.discard_false_log()
+    host.replica.next_epoch.discard_invalid_log()
     host.step(EngineLoaded(host.now, "other", SPECS["other"]))
-    host.replica.next_epoch.discard_false_log()
+    host.replica.next_epoch.discard_invalid_log()
     host.step(LinkDown(host.now, 0))
     assert (host.epoch, host.replica.halted) == (1, "")
     (install,) = host.jobs

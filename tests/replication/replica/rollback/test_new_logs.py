@@ -7,7 +7,7 @@ import pytest
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.replication.replica.messages import PeerStatus
 from bftkit.replication.replica.reports import (
-    ForgotReport,
+    RollbackReport,
 )
 from bftkit.replication.replica.rollback.incarnation import NO_MARK
 from tests.replication.replica.parts import Host, Note
@@ -67,7 +67,7 @@ def test_the_mark_of_an_earlier_log_stops_a_replica_however_often_it_has_restart
     for run in range(40):
         host = started(host.restarted(), bytes([run + 100]) * len(SECOND))
     host.hear(1, returns(FIRST_MARK))
-    (report,) = host.of(ForgotReport)
+    (report,) = host.of(RollbackReport)
     assert "n1 has shown that this replica has run before with another log" in report.detail
 
 

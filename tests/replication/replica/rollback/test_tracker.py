@@ -16,7 +16,7 @@ from bftkit.replication.replica.message_validation import validate_message
 from bftkit.replication.replica.messages import Commits, PeerStatus
 from bftkit.replication.replica.records import RecordKind
 from bftkit.replication.replica.reports import (
-    ForgotReport,
+    RollbackReport,
 )
 from bftkit.replication.replica.rollback.incarnation import NO_MARK, RUN_BYTES, ProgressMark, with_signed_mark
 from bftkit.replication.replica.rollback.tracker import INCARNATIONS_KEPT, IncarnationTracker
@@ -274,7 +274,7 @@ def test_a_replica_that_was_set_back_falls_silent_for_good():
     later = again(host, records=3)
     later.hear(1, shows())
     later.hear(2, shows(mark))
-    (report,) = later.of(ForgotReport)
+    (report,) = later.of(RollbackReport)
     assert report.mark == mark
     assert "n2 proved" in report.detail
     later.hear(3, shows())
@@ -282,7 +282,7 @@ def test_a_replica_that_was_set_back_falls_silent_for_good():
     last = again(later, run=3)
     for peer in (1, 2, 3):
         last.hear(peer, shows())
-    assert last.of(ForgotReport)[0].mark == mark
+    assert last.of(RollbackReport)[0].mark == mark
     assert not last.sent
 
 

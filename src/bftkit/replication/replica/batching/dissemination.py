@@ -251,7 +251,7 @@ class Dissemination:
         `needed` is the lowest index needed for other records. Without rewriting, a batch after a gap in its track could
         make the log grow without bound.
         """
-        for named in self._tracks.further_versions:
+        for named in self._tracks.alternative_versions:
             self._context.append(RecordKind.NAMED, named, barrier=True)
         for ref in self._bodies.stale_bodies():
             # The new record is a barrier, so the `Trim` that deletes the old copy cannot become effective before it.

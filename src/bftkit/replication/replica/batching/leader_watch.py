@@ -22,13 +22,13 @@ PROMPT_MS = 100
 ROUND_TRIPS = 6
 """Round trips allowed in addition to `PROMPT_MS`: for the body, a fetch, a proposal in flight, and the votes."""
 
-PATIENCE_MS = 1_600
+MAX_LATENESS_MS = 1_600
 """Accumulated lateness, in milliseconds, above which the leader is suspected."""
 
-PART = 16
+DECAY_DIVISOR = 16
 """Accumulated lateness decays by the elapsed time divided by this number."""
 
-MEMORY_MS = 60_000
+HISTORY_MS = 60_000
 """How long late tracks and replaced leaders are kept on record, in milliseconds."""
 
 
@@ -43,7 +43,7 @@ class LeaderWatch:
         self._offered_until: dict[ReplicaIndex, int] = {}
         """For each late track, the time until which its batches are offered to the leader immediately."""
         self._round_trips_ms: dict[ReplicaIndex, int] = {}
-        self._probed_at = self._judged_at = self._view_since = context.now - MEMORY_MS
+        self._probed_at = self._judged_at = self._view_since = context.now - HISTORY_MS
         self._view = 0
         self._late_ms = 0.0
         self._replaced = self._replaced_at = 0
@@ -70,25 +70,25 @@ class LeaderWatch:
         if self._host.engine.view != self._view:
             self._enter_view()
         # A decision without a batch is a waste of time too, but a new view may begin with a window of them.
-        late_ms = 0 if refs else PATIENCE_MS / (2 * self._context.settings.window)
+        late_ms = 0 if refs else MAX_LATENESS_MS / (2 * self._context.settings.window)
         for ref in refs:
             since, is_known_to_leader = self._opened.pop((ref.origin, ref.number), (now, False))
             took_ms = now - max(since, self._view_since)
             if took_ms > PROMPT_MS and (excess_ms := took_ms - self._allowed_ms()) > 0:
-                self._offered_until[ref.origin] = now + MEMORY_MS
+                self._offered_until[ref.origin] = now + HISTORY_MS
                 # Batches that wait together count once, and one long pause of the whole group is no evidence.
-                counted_ms = min(excess_ms, now - self._judged_at, PATIENCE_MS / 4)
+                counted_ms = min(excess_ms, now - self._judged_at, MAX_LATENESS_MS / 4)
                 late_ms = max(late_ms, counted_ms * is_known_to_leader)
         if late_ms:
-            self._late_ms = max(0, self._late_ms - (now - self._judged_at) / PART) + late_ms
+            self._late_ms = max(0, self._late_ms - (now - self._judged_at) / DECAY_DIVISOR) + late_ms
             self._judged_at = now
-            if self._late_ms > PATIENCE_MS and (leader := self._host.engine.status().leader) is not None:
+            if self._late_ms > MAX_LATENESS_MS and (leader := self._host.engine.status().leader) is not None:
                 self._host.queue(SuspectLeader(now, leader))
 
     def _enter_view(self) -> None:
         now = self._context.now
-        if self._late_ms > PATIENCE_MS:
-            self._replaced, self._replaced_at = self._replaced * (now < self._replaced_at + MEMORY_MS) + 1, now
+        if self._late_ms > MAX_LATENESS_MS:
+            self._replaced, self._replaced_at = self._replaced * (now < self._replaced_at + HISTORY_MS) + 1, now
         self._view, self._view_since, self._late_ms = self._host.engine.view, now, 0
 
     def _allowed_ms(self) -> float:
@@ -102,7 +102,7 @@ class LeaderWatch:
         allowed_ms = PROMPT_MS + ROUND_TRIPS * sorted(self._round_trips_ms.values())[quorum.quorum - 1]
         # One of f + 1 leaders is correct. If all of them were late, the estimate is wrong: nearby members that answer
         # probes and withhold their votes hide how far the others are.
-        return allowed_ms << (self._replaced // quorum.weak if context.now < self._replaced_at + MEMORY_MS else 0)
+        return allowed_ms << (self._replaced // quorum.weak if context.now < self._replaced_at + HISTORY_MS else 0)
 
     def on_probe(self, sender: ReplicaIndex, probe: Probe) -> None:
         """Echo a peer's probe, or record the round-trip time of a returned probe."""

@@ -26,7 +26,7 @@ MIN_FULL_COMMANDS = 512
 Each batch costs every member a message and a log record.
 """
 
-LONGEST_QUICK_TIMES = 8
+MAX_BATCH_GROWTH = 8
 """Maximum batch size under load, as a multiple of `Executed.quick_commands`. A long batch delays every client."""
 
 MAX_REPEATS = 8
@@ -90,7 +90,7 @@ class Mempool:
         """Adapt the batch size limits to the measured execution speed; see `Executed.quick_commands`."""
         quick = sys.maxsize if quick_commands is None else quick_commands
         self._quick_commands = max(MIN_FULL_COMMANDS, quick)
-        self._most_commands = max(MIN_FULL_COMMANDS, LONGEST_QUICK_TIMES * quick)
+        self._most_commands = max(MIN_FULL_COMMANDS, MAX_BATCH_GROWTH * quick)
 
     def is_batch_due(self, most_bytes: int) -> bool:
         """Return whether to close a batch now, given a limit of `most_bytes` for all batches in flight."""
@@ -144,19 +144,19 @@ class Mempool:
         """Stop tracking the requests in batches that are being executed. Later retransmissions are batched again."""
         for ref in refs:
             if ref.digest in self._in_flight:
-                for submission in self._land(ref):
+                for submission in self._pop_in_flight(ref):
                     del self._known_keys[submission.key]
 
     def take_back(self, is_lost: Callable[[BatchRef], bool]) -> None:
         """Requeue, at the front, the requests from in-flight batches for which `is_lost` returns True."""
         for ref in [ref for ref, _ in self._in_flight.values() if is_lost(ref)]:
-            for submission in self._land(ref):
+            for submission in self._pop_in_flight(ref):
                 # Drop the tokens so that the request is never refused: an installed snapshot may already include its
                 # effect.
                 self._known_keys[submission.key] = ()
                 self._collecting.put_back(replace(submission, token=0))
 
-    def _land(self, ref: BatchRef) -> list[Submission]:
+    def _pop_in_flight(self, ref: BatchRef) -> list[Submission]:
         self._bytes_in_flight -= ref.size
         self._commands_in_flight -= ref.count
         return self._in_flight.pop(ref.digest)[1]

@@ -108,7 +108,7 @@ class Tracks:
         return self._named.setdefault((ref.origin, ref.number), {}).setdefault(proposer, ref) == ref
 
     @property
-    def further_versions(self) -> list[tuple[ReplicaIndex, BatchRef]]:
+    def alternative_versions(self) -> list[tuple[ReplicaIndex, BatchRef]]:
         """Return the stored batches that use the budget of a proposer, each with that proposer."""
         named = (
             each for slot, refs in self._versions.items() if refs[1:] for each in self._named.get(slot, {}).items()

@@ -53,13 +53,13 @@ class Governing:
     def enter_epoch(self) -> None:
         """Discard old votes and evidence, and schedule pending work. Called at startup and on entering an epoch."""
         self._forget()
-        self._look_soon()
+        self._schedule_work()
 
     def on_state(self, agenda: Agenda | None) -> None:
         """Update the agenda after the application has executed a position or installed a snapshot."""
         if agenda != self.agenda:
             self.agenda = agenda
-            self._look_soon()
+            self._schedule_work()
 
     def on_evidence(self, evidence: Evidence) -> None:
         """Queue the engine's evidence for the log, if the application accepts evidence."""
@@ -67,19 +67,19 @@ class Governing:
             return
         if evidence_problem(evidence, self._context.settings.spec.signing) is None:
             self._evidence[evidence.signer] = evidence, b""
-            self._look_soon()
+            self._schedule_work()
 
     def on_vote(self, sender: ReplicaIndex, message: ChangeVote) -> None:
         """Count a vote, and propose the reconfiguration if the vote completes a quorum."""
         self._votes[sender] = message
         if (change := self._unordered_change()) is not None:
-            self._propose(change, at_once=False)
+            self._propose(change, immediately=False)
 
     def on_timer(self) -> None:
         """Resend the vote for the requested reconfiguration, and submit any command that is not in the log yet."""
         if (change := self._unordered_change()) is not None:
             self._host.broadcast_signed(ChangeVote(change.digest()))
-            self._propose(change, at_once=True)
+            self._propose(change, immediately=True)
         if self._lacks_block() and not self._bodies.is_undecided(self._proposal):
             ref = self._dissemination.order_empty()
             self._proposal = b"" if ref is None else ref.digest
@@ -93,7 +93,7 @@ class Governing:
             delay_ms = settings.tuning.progress_ms
             self._context.arm(GOVERNING_TIMER, delay_ms, delay_ms // 4)
 
-    def _look_soon(self) -> None:
+    def _schedule_work(self) -> None:
         if self._has_work():
             self._context.disarm(GOVERNING_TIMER)
             self._context.arm(GOVERNING_TIMER, 0)
@@ -128,7 +128,7 @@ class Governing:
         accused = agenda.accused if agenda.epoch == settings.epoch else ()
         return [signer for signer in self._evidence if settings.membership.name(signer) not in accused]
 
-    def _propose(self, change: Change, *, at_once: bool) -> None:
+    def _propose(self, change: Change, *, immediately: bool) -> None:
         """Propose a reconfiguration once a quorum has signed it.
 
         The lowest signer does so immediately; the others wait for their timers.
@@ -137,6 +137,6 @@ class Governing:
         signatures = {member: vote.signature for member, vote in self._votes.items() if vote.change == digest}
         if len(signatures) < settings.membership.quorum.quorum or self._bodies.is_undecided(self._proposal):
             return
-        if at_once or min(signatures) == settings.own:
+        if immediately or min(signatures) == settings.own:
             authority = QuorumCertificate.of(request_statement(digest), signatures, len(settings.membership))
             self._proposal = self._dissemination.order(ProposeChange(settings.epoch, ChangeRequest(change, authority)))

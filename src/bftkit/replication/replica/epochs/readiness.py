@@ -98,7 +98,7 @@ class Readiness:
         """Send the votes for the open change again, and order the end of the epoch if no other member has."""
         if self._changes.open is not None:
             self._vote_ready(self._changes.open)
-            self._order_end_if_ready(at_once=True)
+            self._order_end_if_ready(immediately=True)
 
     def on_engine_loaded(self, event: EngineLoaded) -> None:
         """Vote that this replica is ready, or report why not, if the open change needs this engine."""
@@ -145,12 +145,12 @@ class Readiness:
     def on_ready_vote(self, sender: ReplicaIndex, message: ReadyVote) -> None:
         """Count a ready vote, and propose the end of the epoch if there are now enough votes."""
         self._ready_votes[sender] = message
-        self._order_end_if_ready(at_once=False)
+        self._order_end_if_ready(immediately=False)
 
     def on_reading(self) -> None:
         """Propose the end of the epoch if a new clock reading shows that the start time has been reached."""
         if self._changes.open is not None and self._changes.open.change.not_before_ms:
-            self._order_end_if_ready(at_once=False)
+            self._order_end_if_ready(immediately=False)
 
     @property
     def is_preparing(self) -> bool:
@@ -178,13 +178,13 @@ class Readiness:
         if change is None:
             return {}
         digest, membership = change.change.digest(), change.change.config.membership()
-        present = self._context.settings.membership
+        current = self._context.settings.membership
         signatures: dict[ReplicaIndex, bytes] = {}
         for member, vote in enumerate(self._ready_votes):
             if vote is None or (vote.prepared_at, vote.change) != (change.prepared_at, digest):
                 continue
-            index = membership.voter(present.name(member))
-            if index is not None and membership.public_key(index) == present.public_key(member):
+            index = membership.voter(current.name(member))
+            if index is not None and membership.public_key(index) == current.public_key(member):
                 signatures[index] = vote.signature
         return signatures
 
@@ -192,10 +192,10 @@ class Readiness:
         """Return whether enough replicas are ready for a change, so that it waits at most for its start time."""
         return unready_problem(self._context.settings.genesis.config, change.change, self.ready_signatures()) is None
 
-    def _order_end_if_ready(self, *, at_once: bool) -> None:
+    def _order_end_if_ready(self, *, immediately: bool) -> None:
         """Order the end of the epoch once enough replicas are ready and the start time has come.
 
-        Only the first ready member does so when the votes arrive; the others follow on their timer (`at_once`).
+        Only the first ready member does so when the votes arrive; the others follow on their timer (`immediately`).
         Otherwise every member would add the same command to the log.
         """
         change, settings = self._changes.open, self._context.settings
@@ -206,10 +206,10 @@ class Readiness:
             return
         if change.change.not_before_ms and not self._readings.reach(change.change.not_before_ms):
             return
-        membership, present = change.change.config.membership(), settings.membership
+        membership, current = change.change.config.membership(), settings.membership
         # A ready learner may come first, but cannot order anything in this epoch.
-        first = next((index for index in sorted(ready) if present.voter(membership.name(index)) is not None), None)
-        if at_once or membership.index(settings.name) == first:
+        first = next((index for index in sorted(ready) if current.voter(membership.name(index)) is not None), None)
+        if immediately or membership.index(settings.name) == first:
             statement = ready_statement(change.prepared_at, change.change.digest())
             certificate = QuorumCertificate.of(statement, ready, len(membership))
             end = CommitChange(settings.epoch, change.change, certificate)

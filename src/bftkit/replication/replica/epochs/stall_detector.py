@@ -63,10 +63,10 @@ class StallDetector:
             self._paused_since[member] = now
         self._paused_at[member] = now if voting_paused else None
 
-    def update(self, now: int, enough: int, patience_ms: int) -> bool:
+    def update(self, now: int, enough: int, timeout_ms: int) -> bool:
         """Start or end this replica's pause when it is due; return whether it may sign the end of the epoch.
 
-        `enough` is the number of members that must agree, `patience_ms` how long they wait together before they pause.
+        `enough` is the number of members that must agree, `timeout_ms` how long they wait together before they pause.
         """
         if self._own_pause_since is not None:
             # The pause failed: too few members paused at the same time.
@@ -79,7 +79,7 @@ class StallDetector:
         elif self._stalled_since is None:
             if self._count_ready_to_pause(now) >= enough:
                 self._stalled_since = now
-        elif now - self._stalled_since >= patience_ms:
+        elif now - self._stalled_since >= timeout_ms:
             self._own_pause_since = now
         return False
 

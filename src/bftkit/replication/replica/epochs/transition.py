@@ -239,7 +239,7 @@ class NextEpoch:
             self.skip_to(path)
             return
         if self._gate.is_contradicted:
-            self.discard_false_log()
+            self.discard_invalid_log()
             return
         link = self.known[0] if self.known else self._transition_from_votes()
         # A certified transition may arrive before this replica has executed the epoch to its end.
@@ -346,7 +346,7 @@ class NextEpoch:
         """Treat blocks that compromised keys may have signed as uncertified until the log reaches the handoff."""
         self._commits.distrust_after(last_true_height(self._context.settings.genesis, self._checkpoints.stable, later))
 
-    def discard_false_log(self) -> None:
+    def discard_invalid_log(self) -> None:
         """Skip to a certified state, because the log contradicts the handoff.
 
         This happens only if a member was Byzantine in a crash-tolerant epoch while this replica held a lease. That

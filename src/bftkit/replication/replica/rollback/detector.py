@@ -12,7 +12,7 @@ from bftkit.replication.replica.epochs.epoch_timer import EPOCH_TIMER
 from bftkit.replication.replica.epochs.transition import NextEpoch
 from bftkit.replication.replica.messages import PeerStatus
 from bftkit.replication.replica.reports import (
-    ForgotReport,
+    RollbackReport,
 )
 from bftkit.replication.replica.rollback.incarnation import ProgressMark
 from bftkit.replication.replica.rollback.tracker import IncarnationTracker
@@ -109,4 +109,4 @@ class RollbackDetector:
                 "records; its log lacks them, so its disk was restored from a backup, or another process uses its "
                 "identity"
             )
-        self._context.stop(ForgotReport(reason, mark))
+        self._context.stop(RollbackReport(reason, mark))

@@ -209,12 +209,12 @@ class CommitLog:
 
         The last entry keeps its proof, which also covers the batches that are cut off.
         """
-        behind: list[BatchRef] = []
+        removed: list[BatchRef] = []
         while self._waiting and self._waiting[-1].entry.position >= position:
             last = self._waiting.pop()
             kept = height - last.height if last.entry.position == position else 0
             # Prepend: the loop goes from the newest entry to the oldest.
-            behind[:0] = last.entry.refs[kept:] + last.reads
+            removed[:0] = last.entry.refs[kept:] + last.reads
             self.height, self.log_root = last.height, last.log_root
             if last.entry.position == position:
                 before = self._partial[position] = last.entry.refs[:kept]
@@ -230,7 +230,7 @@ class CommitLog:
             self._partial.pop(gone, None)
         self.position = position
         self._roots[position] = (self.height, self.log_root, b"")
-        return tuple(behind)
+        return tuple(removed)
 
     def unexecuted(self) -> Iterator[tuple[int, BatchRef]]:
         """Yield the height and reference of each committed batch that the application has not received yet."""
@@ -393,7 +393,7 @@ class CommitLog:
 
         Return the batches that were committed after the checkpoint, as `truncate_at_epoch_end` does.
         """
-        behind = tuple(
+        removed = tuple(
             ref
             for entry, height, *_ in self._waiting
             for number, ref in enumerate(entry.refs, height + 1)
@@ -415,7 +415,7 @@ class CommitLog:
         self._last_snapshot, self._snapshot_height = checkpoint.position, checkpoint.height
         self._snapshot_at_every_checkpoint = False
         self.bytes_since_snapshot = 0
-        return behind
+        return removed
 
     @property
     def oldest_record(self) -> int | None:

@@ -107,19 +107,19 @@ class Peers:
             self.away[name] = self._commits.position
         self.send_status(peer)
         arm_progress(self._context)
-        self.tell_engine()
+        self.notify_engine()
 
     def on_peer_down(self, peer: ReplicaIndex) -> None:
         """Discard the status of a peer that has disconnected."""
         self.connected[peer] = False
         self.status[peer] = None
-        self.tell_engine()
+        self.notify_engine()
 
     def set_away(self, event: SetAway) -> None:
         """Broadcast whether this replica is unavailable as a leader. If it is, peers are asked to acknowledge."""
         if event.is_away != self.is_away:
             self.is_away, self.informed = event.is_away, set()
-            self.tell_engine()
+            self.notify_engine()
         # Omit the progress marks, which must not be sent before the records that they cover are durable.
         status = replace(self.own_status(wants_reply=event.is_away), is_away=event.is_away)
         self._context.emit(Broadcast(status, early=event.early))
@@ -134,9 +134,9 @@ class Peers:
             self.away[name] = position
         elif self.away.pop(name, None) is None:
             return
-        self.tell_engine()
+        self.notify_engine()
 
-    def tell_engine(self) -> None:
+    def notify_engine(self) -> None:
         """Tell the engine which members are away or unreachable, if that has changed."""
         settings = self._context.settings
         self.away = {name: back for name, back in self.away.items() if settings.membership.index(name) is not None}

@@ -402,8 +402,8 @@ class StateTransfer:
             # The first attempt is repeated without a pause, because a single chunk may have been damaged. A full disk
             # needs time.
             if self.lost_chunks:
-                rest_ms = self._context.settings.tuning.sync_grace_ms << min(self.lost_chunks, MAX_DOUBLINGS)
-                self.retry_at = self._context.now + rest_ms
+                backoff_ms = self._context.settings.tuning.sync_grace_ms << min(self.lost_chunks, MAX_DOUBLINGS)
+                self.retry_at = self._context.now + backoff_ms
             self.lost_chunks += 1
         if self.partial is not None and self.partial.root == event.head.root:
             self.partial = None

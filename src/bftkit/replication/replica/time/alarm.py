@@ -24,7 +24,7 @@ CLOCK_POLL_MS = 500
 """Interval for polling the wall clock while waiting for a due time, since the clock may be adjusted meanwhile."""
 
 
-class _Ringing(NamedTuple):
+class _Overdue(NamedTuple):
     """A due time that has been reached, and the monotonic time at which this was noticed."""
 
     time_ms: int
@@ -44,7 +44,7 @@ class Alarm:
     def __post_init__(self) -> None:
         self._due_ms: int | None = None
         self._wanted_ms = 0
-        self._ringing: _Ringing | None = None
+        self._overdue: _Overdue | None = None
         self._ordered: BatchRef | None = None
         """This member's empty batch, while it is undecided."""
         self._position = 0
@@ -71,56 +71,56 @@ class Alarm:
 
     def enter_epoch(self) -> None:
         """Reset the alarm at startup or in a new epoch. Undecided batches do not outlive their epoch."""
-        self._ringing, self._ordered, self._position = None, None, 0
+        self._overdue, self._ordered, self._position = None, None, 0
         if self.awaited_ms is not None:
-            self._look_again(0)
+            self._schedule_check(0)
 
     def on_state(self, time_ms: int, due_ms: int | None) -> None:
         """Update the agreed time and the earliest timer after an execution or a snapshot installation."""
         has_changed = due_ms != self._due_ms
         self._readings.on_executed(time_ms)
         self._due_ms = due_ms
-        if has_changed or self._ringing is not None:
-            self.look()
+        if has_changed or self._overdue is not None:
+            self.check()
 
     def on_time_wanted(self, event: TimeWanted) -> None:
         """Advance the agreed time to the requested time, as if an application timer were set for it."""
         self._wanted_ms = event.time_ms
-        self.look()
+        self.check()
 
     def on_reading(self) -> None:
         """Recheck a due alarm after a new clock reading has arrived."""
-        if self._ringing is not None:
-            self.look()
+        if self._overdue is not None:
+            self.check()
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Propose an empty batch if one is needed now, and schedule the next check."""
         awaited_ms, readings, now = self.awaited_ms, self._readings, self._context.now
         if awaited_ms is None:
-            self._ringing = None
+            self._overdue = None
             return
         left_ms = awaited_ms - max(readings.read_clock(), readings.time_ms, readings.agreed_ms)
         if left_ms > 0:
-            self._ringing = None
-            self._look_again(min(left_ms, CLOCK_POLL_MS))
+            self._overdue = None
+            self._schedule_check(min(left_ms, CLOCK_POLL_MS))
             return
-        ringing = self._ringing
+        overdue = self._overdue
         # Only progress restarts the wait. A Byzantine origin can change the timers without advancing the time.
-        if ringing is None or (ringing.time_ms != awaited_ms and ringing.time_ms <= readings.agreed_ms):
-            ringing = self._ringing = _Ringing(awaited_ms, now)
+        if overdue is None or (overdue.time_ms != awaited_ms and overdue.time_ms <= readings.agreed_ms):
+            overdue = self._overdue = _Overdue(awaited_ms, now)
             self._position = self._commits.position
-        turn_at = ringing.since + readings.period * sum(self._peers.connected[: self._context.settings.own])
+        turn_at = overdue.since + readings.period * sum(self._peers.connected[: self._context.settings.own])
         if now < turn_at:
-            self._look_again(turn_at - now)
+            self._schedule_check(turn_at - now)
             return
         if self._ordered is not None and self._ordered in self._commits.used:
             self._ordered, self._position = None, self._commits.position
         if self._ordered is None and self._commits.executed >= self._position:
             # A block runs a bounded number of timers, so some may be due at the agreed time already.
             has_come = awaited_ms <= readings.agreed_ms or readings.reach(awaited_ms)
-            if has_come and readings.refresh(ringing.since):
+            if has_come and readings.refresh(overdue.since):
                 self._ordered = self._dissemination.order_empty()
-        self._look_again(readings.pause(awaited_ms) if self._ordered is None else readings.period)
+        self._schedule_check(readings.pause(awaited_ms) if self._ordered is None else readings.period)
 
-    def _look_again(self, delay_ms: int) -> None:
+    def _schedule_check(self, delay_ms: int) -> None:
         self._context.emit(SetTimer(ALARM_TIMER, delay_ms))

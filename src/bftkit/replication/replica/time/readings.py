@@ -25,7 +25,7 @@ READINGS_TIMER = "replica/readings"
 FRESH_PERIODS = 2
 """Number of `Limits.clock_ms` periods for which readings stay fresh. New readings are requested after one period."""
 
-LONGEST_PAUSE_PERIODS = 4
+MAX_PAUSE_PERIODS = 4
 """Maximum number of periods between requests while this member waits for other clocks to catch up with its own."""
 
 SignBytes = Callable[[ReplicaSettings, bytes], bytes]
@@ -107,7 +107,7 @@ class ClockReadings:
         if self._heard_at < self._asked_at:
             return self.period
         # A quorum has replied, so the local clock must be ahead.
-        return min(max(time_ms - self.time_ms, 1 + self.period // 8), LONGEST_PAUSE_PERIODS * self.period)
+        return min(max(time_ms - self.time_ms, 1 + self.period // 8), MAX_PAUSE_PERIODS * self.period)
 
     @property
     def silent(self) -> tuple[ReplicaIndex, ...]:
