@@ -4,7 +4,7 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.replication.replica.messages import CheckpointVote, FetchSnapshot, SnapshotAvailable, StableCheckpoint
 from bftkit.replication.replica.outputs import SendSnapshotChunk
 from bftkit.replication.replica.settings import ReplicaTuning
-from bftkit.replication.replica.sync.snapshot_serving import ChunkRequests
+from bftkit.replication.replica.sync.serving import ChunkRequests
 from bftkit.replication.replica.sync.timers import CHUNKS_TIMER
 from tests.replication.replica.parts import Host, certified, checkpoint_at, settings_of
 from tests.replication.replica.sync.test_catch_up import decide, make_stable
