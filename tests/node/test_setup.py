@@ -69,7 +69,7 @@ def test_members_accept_each_other_however_they_are_described(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "problem"),
     [
-        ({"name": "n7"}, "n7 is no member"),
+        ({"name": "n7"}, "n7 is not a member"),
         ({"key": SigningKey.generate()}, "another public key for n0"),
         ({"addresses": {}}, "no address of n0"),
         ({"engine": "nonsense"}, "nonsense"),

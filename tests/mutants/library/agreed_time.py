@@ -7,7 +7,7 @@ from tests.replication.replica.time import test_alarm as alarm, test_readings as
 from tests.replication.replica.time.test_simulated_clocks import LYING, WRONG
 
 _VALIDATION = "bftkit.replication.replica.message_validation:"
-_LOOK = "bftkit.replication.replica.time.alarm:Alarm.look"
+_ALARM_CHECK = "bftkit.replication.replica.time.alarm:Alarm.check"
 
 MUTANTS = (
     Mutant(
@@ -76,15 +76,15 @@ MUTANTS = (
     Mutant(
         "time: the own clock makes a timer due",
         "A member whose clock is ahead orders empty batches for weeks.",
-        _LOOK,
+        _ALARM_CHECK,
         rewriting("readings.reach(awaited_ms)", "True"),
         (BatterySchedules(),),
     ),
     Mutant(
         "time: any change of the timers begins the wait anew",
         "A Byzantine first member keeps the others from ordering a batch for a due timer.",
-        _LOOK,
-        rewriting(" and ringing.time_ms <= readings.agreed_ms", ""),
+        _ALARM_CHECK,
+        rewriting(" and overdue.time_ms <= readings.agreed_ms", ""),
         (GroupTest(alarm.test_changing_the_timers_without_a_time_does_not_keep_the_next_member_waiting),),
     ),
     Mutant(
