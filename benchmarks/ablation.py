@@ -1,9 +1,9 @@
-"""Measure what each feature costs or gains, such as batching or TLS, by changing one at a time.
+"""Measure the cost or benefit of features such as batching and TLS by changing one at a time.
 
-``uv run python -m benchmarks.ablation [--only fsync,tls] [--help]``.
+Usage: ``uv run python -m benchmarks.ablation [--only fsync,tls] [--help]``.
 
-Each changed run stands between two runs of the default and is compared with their mean, so a machine that slowly gets
-faster or slower distorts nothing. *Noise* is the largest difference between two successive runs of the default.
+Each variant runs between two baseline runs and is compared with their mean, which cancels slow drift in the machine's
+speed. *Noise* is the largest difference between two consecutive baseline runs.
 """
 
 import sys
@@ -36,11 +36,10 @@ from bftkit.plugins import load_engine
 
 ALONE_S = 1.0
 """How long each run measures the latency at low load."""
-FEWEST_RUNS = 6
-"""Changed runs needed to know the noise. With 6, a change without any effect seems to have one in 1 of 9 cases; with a
-single run, in 1 of 2."""
+MIN_RUNS = 6
+"""Variant runs needed to estimate noise. The false-positive rate is 1 in 9 with six runs, and 1 in 2 with one."""
 NOISE_MARKS: dict[bool | None, str] = {True: " ", False: "~", None: "?"}
-"""What follows the ratio of an ablation, by `beyond_noise`."""
+"""Suffix for a throughput ratio in the table, by the value of `beyond_noise`."""
 LOW_LOAD = Figure(
     "low_load_latency_ms.p50",
     "median latency at low load",
@@ -57,13 +56,14 @@ def is_safe(line: Line) -> bool:
 
 
 def chosen_changes(engine: str, names: Sequence[str]) -> tuple[list[str], list[dict[str, str]]]:
-    """Return which of the named changes, or of all, apply to an engine, and which do not, with the reason.
+    """Split the named variants (by default, all) into those that apply to an engine and those that are skipped.
 
-    ConfigurationError if a name is unknown, or no change applies.
+    Raises:
+        ConfigurationError: If a name is unknown or no variant applies.
     """
     unknown = [name for name in names if name not in CHANGES]
     if unknown:
-        raise ConfigurationError(f"there is no change {', '.join(unknown)}; choose from {', '.join(CHANGES)}")
+        raise ConfigurationError(f"unknown change {', '.join(unknown)}; choose from {', '.join(CHANGES)}")
     spec = load_engine(engine)
     problems = {name: CHANGES[name].problem(spec) for name in names or CHANGES}
     left_out = [{"name": name, "reason": problem} for name, problem in problems.items() if problem]
@@ -73,7 +73,7 @@ def chosen_changes(engine: str, names: Sequence[str]) -> tuple[list[str], list[d
 
 
 def run_changed(plan: RunPlan, name: str, directory: Path | None = None) -> Run:
-    """Measure a new cluster with the change of this name, or without a name the default."""
+    """Measure a new cluster with the named variant, or the baseline if `name` is empty."""
     if not name:
         return run_once(plan, lambda event: None, directory, alone_s=ALONE_S)
     variant = CHANGES[name]
@@ -84,9 +84,10 @@ def run_changed(plan: RunPlan, name: str, directory: Path | None = None) -> Run:
 def run_ablation(
     plan: RunPlan, names: Sequence[str], repeat: int, log: Callable[[str], None], directory: Path | None = None
 ) -> Line:
-    """Measure each change `repeat` times, always between two runs of the default, and return the figures of all.
+    """Measure each variant `repeat` times between two baseline runs, and return all results.
 
-    NotReady if a cluster does not start.
+    Raises:
+        NotReady: If a cluster does not start.
     """
 
     def measure(name: str) -> Run:
@@ -104,13 +105,13 @@ def run_ablation(
 
 
 def compared(defaults: Sequence[Run], changed: Sequence[tuple[str, Run]]) -> Line:
-    """Return the figures of alternating runs: each changed run stands between two of the `defaults`."""
+    """Compare each variant run with the baseline runs immediately before and after it."""
     throughputs = [_throughput(run) for run in defaults]
     noise = max(abs(later - earlier) / max(1e-9, min(earlier, later)) for earlier, later in pairwise(throughputs))
     runs: dict[str, list[tuple[Run, tuple[Run, Run]]]] = {}
     for (name, run), neighbours in zip(changed, pairwise(defaults), strict=True):
         runs.setdefault(name, []).append((run, neighbours))
-    known_noise = noise if len(changed) >= FEWEST_RUNS else None
+    known_noise = noise if len(changed) >= MIN_RUNS else None
     return {
         "default": {
             "throughput_tx_s": median(throughputs),
@@ -129,7 +130,7 @@ def _change(name: str, runs: Sequence[tuple[Run, tuple[Run, Run]]], noise: float
     ratios = [_throughput(run) / max(1e-9, fmean(map(_throughput, pair))) for run, pair in runs]
     own = [run for run, _ in runs]
     neighbours = [neighbour for _, pair in runs for neighbour in pair]
-    # One of the runs and no mean, so that its latency and its throughput belong together.
+    # Use an actual run rather than a mean, so that latency and throughput are consistent.
     middle = sorted(own, key=_throughput)[(len(own) - 1) // 2]
     ratio = median(ratios)
     return {
@@ -159,13 +160,13 @@ def _median(values: Iterable[float | None]) -> float | None:
 
 
 def _safety(runs: Sequence[Run]) -> Line:
-    """Return what went wrong in any of the runs."""
+    """Combine the safety check results of several runs."""
     counted = {name: sum(getattr(run, name) for run in runs) for name in ("committed", "lost", "duplicated", "unknown")}
     return counted | {"equal_state": all(run.equal_state for run in runs)}
 
 
 def ablation_table(figures: dict[str, Any]) -> ReportTable:
-    """Return one row per change, after one for the unchanged cluster."""
+    """Return a table with a baseline row followed by one row per variant."""
     default = figures["default"]
     rows = [("nothing", number(default["throughput_tx_s"], 0), "", *_latency_and_safety(default, ""))]
     for change in figures["changes"]:
@@ -183,19 +184,19 @@ def _latency_and_safety(line: dict[str, Any], default_latency: str) -> tuple[str
 
 
 def ablation_notes(figures: dict[str, Any]) -> list[str]:
-    """Explain the marks of the table."""
+    """Return the legend for the table's symbols."""
     changes, notes = figures["changes"], []
     if any(change["too_short"] for change in changes):
         notes.append("! replies took longer than the run: use more --seconds or fewer --outstanding")
     if any(change["beyond_noise"] is None for change in changes):
-        notes.append(f"? noise is unknown below {FEWEST_RUNS} changed runs: measure more changes, or use --repeat")
+        notes.append(f"? noise is unknown below {MIN_RUNS} changed runs: measure more changes, or use --repeat")
     else:
         notes.append(f"~ within noise: two runs of the default in a row differ by up to {figures['noise']:.0%}")
     return notes
 
 
 def ablation_page(document: Mapping[str, Any]) -> str:
-    """Return the report of what `--json` prints."""
+    """Render the `--json` output as an HTML report."""
     lines = [{"name": "default", "what": "nothing is changed", **document["default"]}, *document["changes"]]
     summary = (
         f"{document['replicas']} replicas, {document['payload_bytes']:,} bytes, "

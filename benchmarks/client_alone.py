@@ -1,8 +1,8 @@
-"""How many commands per second a client process can submit if the replies come at once.
+"""Measure how many commands per second a client process can submit if replies are immediate.
 
-``uv run python -m benchmarks.client_alone``. A real client has TLS connections to four fake replicas in another process
-that reply without executing anything. The result is commands per second of the client's processor time, from `submit`
-to the receipt: what it could reach with a core of its own. `bench run` reports the load generator's share of a core.
+Usage: ``uv run python -m benchmarks.client_alone``. A real client connects over TLS to four fake replicas in another
+process, which reply without executing anything. The result is in commands per second of client CPU time, which is the
+rate that the client could reach on a dedicated core.
 """
 
 import os
@@ -47,7 +47,7 @@ Submit = Callable[[Client], Awaitable[int]]
 
 
 class FakeReplicas:
-    """Four replicas: when one gets a request, all of them reply at once."""
+    """Four fake replicas that all reply immediately when any of them receives a request."""
 
     def __init__(self) -> None:
         self._connections: list[ClientConnection] = []
@@ -104,7 +104,7 @@ async def alone(client: Client) -> int:
 
 
 async def rate(net: Path, signed_together: int, submit: Submit, tasks: int) -> float:
-    """Return the commands per second of processor time, after a second of warm-up."""
+    """Return the commands per second of CPU time, after a second of warm-up."""
     policy = SessionPolicy(run_commands=signed_together)
     done = 0
     async with Client.open(net, policy=policy, sessions=4) as client, anyio.create_task_group() as group:
@@ -126,7 +126,7 @@ async def rate(net: Path, signed_together: int, submit: Submit, tasks: int) -> f
 
 
 async def measure(net: Path) -> None:
-    """Measure and print."""
+    """Measure and print the rate of each submission method."""
     for count in (100, 1_000):
         found = await rate(net, count, partial(together, count), OUTSTANDING // count)
         print(f"submit_many, {count:>5,} signed together: {found:>10,.0f} commands/s")

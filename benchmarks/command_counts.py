@@ -1,4 +1,4 @@
-"""What one command costs, in counts that do not depend on the speed of the machine.
+"""Measure the cost of one command in counts that are independent of the machine's speed.
 
 ``uv run python -m benchmarks.command_counts --engine raft --members 3 --callers 16 --functions 40``. All members run in
 one event loop, with TLS sockets and files, and may block it as in processes of their own. The callers run in another
@@ -36,7 +36,7 @@ from bftkit.replication.member.health import Health
 
 COMMAND = b"c" * 128
 WARM_UP_CALLS = 20
-"""Calls of each caller before the counting begins."""
+"""Number of calls per caller before counting starts."""
 SLOWER = 50
 """Factor by which the members' clock is slowed while commands are counted."""
 TIMEOUT_S = 120.0
@@ -46,13 +46,13 @@ Function = tuple[str, str]
 
 
 class Counts(msgspec.Struct, frozen=True, kw_only=True):
-    """Means for one command; all but `client_calls` are of all members together."""
+    """Average counts per command. Except for the client's counts, they are totals over all members."""
 
     calls: float
     """Python calls in all threads of the members. Each resumption of a generator or coroutine is one."""
     client_calls: float
     steps: float
-    """Inputs of replicas."""
+    """Number of inputs processed by replicas."""
     messages: float
     """Messages between members."""
     writes: float
@@ -66,7 +66,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     client_by_function: dict[Function, float]
 
     def calls_in(self, *folders: str) -> float:
-        """Return the members' calls of functions in files whose path contains one of these texts."""
+        """Return the members' calls to functions whose file path contains one of the given strings."""
         return sum(calls for (file, _), calls in self.by_function.items() if any(part in file for part in folders))
 
 
@@ -91,13 +91,13 @@ class Tally:
 
 
 class SlowedClock(SystemClock):
-    """The machine's clock, or a slower one."""
+    """A system clock that can be slowed down."""
 
     _pace = 0, 0, 1
-    """The machine's time and the own one at the last change, and the factor since."""
+    """System time and this clock's time at the last speed change, and the current slowdown factor."""
 
     def slow_down(self, factor: int) -> None:
-        """Let the time pass so many times more slowly than on the machine from now on."""
+        """Run `factor` times slower than the system clock from now on."""
         self._pace = time.monotonic_ns() // 1_000_000, self.now_ms(), factor
 
     def now_ms(self) -> int:
@@ -115,7 +115,7 @@ class Profile:
         self.native: Counter[str] = Counter()
         """Calls of functions that are not written in Python, by qualified name."""
         self._checking_health: int | None = None
-        """The thread that is in a check of health. Those follow the machine's clock, so they are not counted."""
+        """The thread currently in a health check. These checks depend on real time, so their calls are excluded."""
 
     def hook(self, frame: FrameType, event: str, argument: Any) -> None:
         """Count one event; for `sys.setprofile`."""
@@ -130,11 +130,11 @@ class Profile:
 
 
 def count_command(engine: str, members: int, *, callers: int = 1, calls: int = 128, bulk: int = 1) -> Counts:
-    """Run a cluster, and return what one command costs.
+    """Run a cluster and return the cost of one command. Call this outside an event loop.
 
-    Each of the `callers` makes so many `calls`, with `bulk` commands in each. Call it outside an event loop.
+    Each of the `callers` makes `calls` requests of `bulk` commands.
     """
-    # In memory if possible: a node moves syncs to a thread when they are slow, which takes other calls.
+    # Prefer tmpfs: a node moves slow syncs to a thread, which changes the call counts.
     with tempfile.TemporaryDirectory(dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None) as folder:
         net = Path(folder) / "net"
         write_testnet(net, NewCluster(replicas=members, engine=engine, base_port=0))
@@ -165,7 +165,7 @@ class _Run:
                 for node in nodes:
                     await node.ready()
             leader = self._names.index((await nodes[0].status()).leader or self._names[0])
-            # Not in a worker thread of anyio: the members would get it later, with the profile of the clients.
+            # Avoid anyio's worker threads: the members would reuse one with the clients' profiler still attached.
             with anyio.from_thread.start_blocking_portal(backend_options=_loop_options()) as portal:
                 await anyio.to_thread.run_sync(portal.call, self._call, leader)
 
@@ -241,7 +241,7 @@ PURE_LAYERS = (
     "/storage/wal/",
     "/bftkit_",
 )
-"""The member with its replica and engine, the executor and the log: what remains without the node around them."""
+"""Path fragments of the pure layers: the member, its replica and engine, the executor and the log."""
 
 
 def _print_functions(title: str, functions: dict[Function, float], most: int) -> None:
@@ -251,15 +251,15 @@ def _print_functions(title: str, functions: dict[Function, float], most: int) ->
 
 
 def main() -> None:
-    """Count and print."""
+    """Parse the command line and print the counts."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--engine", default="raft")
     parser.add_argument("--members", type=int, help="default: 3 with raft, else 4")
     parser.add_argument("--callers", type=int, default=1)
     parser.add_argument("--calls", type=int, default=128, help="calls of each caller")
     parser.add_argument("--bulk", type=int, default=1, help="commands in one call")
-    parser.add_argument("--functions", type=int, default=0, help="list so many of the members' functions")
-    parser.add_argument("--client-functions", type=int, default=0, help="list so many of the clients' functions")
+    parser.add_argument("--functions", type=int, default=0, help="list this many of the members' functions")
+    parser.add_argument("--client-functions", type=int, default=0, help="list this many of the clients' functions")
     options = parser.parse_args()
     members = options.members or (3 if options.engine == "raft" else 4)
     counts = count_command(options.engine, members, callers=options.callers, calls=options.calls, bulk=options.bulk)

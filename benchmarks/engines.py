@@ -1,8 +1,9 @@
-"""Run the series behind the pages on choosing an engine and on throughput, and write their tables.
+"""Run the benchmarks for the engine and throughput documentation, and regenerate its tables.
 
-`python -m benchmarks.engines real` needs a quiet machine for about five minutes: it measures prices and real clusters,
-and compares them with the simulator. `simulated` needs only processor time, at the saved prices. Single series and
-`prices` may be named too. The exit code is 1 if the simulator is further from the real runs than the page allows.
+`python -m benchmarks.engines real` needs an idle machine for about five minutes. It calibrates CPU costs, measures real
+clusters and compares them with the simulator. `simulated` uses the saved CPU costs and is unaffected by other load. You
+can also name individual series, or `prices`. The exit code is 1 if the simulator's error exceeds the documented
+tolerance.
 """
 
 import argparse
@@ -25,13 +26,13 @@ PAGES = (DOCS / "start/choose-an-engine.md", DOCS / "explanation/what-limits-thr
 TABLE = re.compile(r"(<!-- benchmarks.engines: (\w+) -->\n\n)(?:\|.*\n)+")
 ENGINES = {"raft": "Raft", "pbft": "PBFT", "hotstuff": "HotStuff"}
 DELAYS = {"raft": 4, "pbft": 5, "hotstuff": 8}
-"""Message delays from a call to its result, as the page derives them."""
+"""Number of message delays from a call to its result, as derived in the documentation."""
 TOLERANCES = {"median latency": 0.20, "processor time": 0.35}
 
 ALL = "--engine raft,pbft,hotstuff"
 LIGHT = "--link-ms 50 --rate 200 --envelope 10"
 SPARSE = "--link-ms 50 --rate 50 --envelope 10"
-"""Two cores cannot carry seven real PBFT members under the light load."""
+"""A lower rate than `LIGHT`, which seven real PBFT members cannot sustain on two cores."""
 REAL = {
     "distant": f"run {ALL} --replicas 4,7 {SPARSE} --seconds 8",
     "modelled": f"simulate {ALL} --replicas 4,7 {SPARSE} --seconds 8",
@@ -61,7 +62,7 @@ def saved() -> Saved:
 
 
 def measure(arguments: str, prices: str) -> Runs:
-    """Run a verb of `bftkit bench`; return its result without the timelines."""
+    """Run a `bftkit bench` subcommand and return its result without timelines."""
     words = [*arguments.split(), "--json"]
     if words[0] == "simulate" and "--prices" not in words:
         words += ["--prices", prices]
@@ -71,7 +72,7 @@ def measure(arguments: str, prices: str) -> Runs:
 
 
 def errors(found: Saved) -> dict[tuple[str, int], list[float]]:
-    """Return by how much the simulator exceeds the real runs: by figure and group size, for each engine."""
+    """Return the simulator's relative error for each engine, keyed by metric and group size."""
     shares: dict[tuple[str, int], list[float]] = {}
     for name, figure in zip(TOLERANCES, (_median_ms, _cpu_us), strict=True):
         for real, model in zip(found.runs("distant"), found.runs("modelled"), strict=False):
@@ -162,7 +163,7 @@ def tables(found: Saved) -> dict[str, str]:
 
 
 def filled(page: Path, found: Saved) -> str:
-    """Return a page with the tables of these results."""
+    """Return the text of a documentation page with its tables regenerated from the results."""
     new = tables(found)
     return TABLE.sub(lambda match: match[1] + new[match[2]], page.read_text(encoding="utf-8"))
 

@@ -1,7 +1,6 @@
-"""What is left to correct members while f others attack: `python -m benchmarks.fair_share --help`.
+"""Measure the throughput of correct members while f members attack: `python -m benchmarks.fair_share --help`.
 
-Everything is in the simulator's virtual time, at the prices of `bftkit.core.batch` and
-`bftkit.replication.replica.message_cost`. So the figures are the same on every machine.
+The benchmark runs in virtual time with the library's fixed CPU cost model, so results are the same on every machine.
 """
 
 import argparse
@@ -28,23 +27,23 @@ PROFILE = Profile(
     snapshot_positions=512,
     segment_bytes=1 << 22,
 )
-"""A local network, the default limits, and floods of several times what an account allows."""
+"""A local network with default limits, and floods at several times the rate limit."""
 
 REFILL_US = 5_000
-"""Pause after which the backlogs of correct members are full again."""
+"""Interval at which the backlogs of correct members are refilled."""
 
 MEASURED_MS = 2_000
-"""For how long throughput is measured."""
+"""Duration of a throughput measurement."""
 
 TURN_MS = 8_000
-"""Time after which a faulty leader that has not been replaced is measured as it is."""
+"""Maximum time to wait for each faulty leader to be replaced before measuring."""
 
 Attacks = Mapping[int, tuple[str, ...]]
 """The attacks of each faulty member."""
 
 
 class Run:
-    """A simulated group with the engine's default options, and the work that it has executed for correct members."""
+    """A simulated group with default engine options, which measures the work executed for correct members."""
 
     def __init__(self, engine: str, replicas: int, attacks: Attacks, seed: int = 0, profile: Profile = PROFILE) -> None:
         options, workload = spec_of(engine).options_type(), Workload(limits=Limits())
@@ -67,18 +66,18 @@ class Run:
         self.world.events.after(REFILL_US, self.load, members, backlog)
 
     def settle(self) -> None:
-        """Wait until the attackers have used their savings, and a lasting leader is correct or has had its chance."""
+        """Wait until attackers have spent their burst allowance and faulty leaders have had time to be replaced."""
         self.wait(1_000)
         replica, faulty = self.correct[-1].replica, self.world.checkers.suspects
         for _ in range(len(faulty) * TURN_MS // 500):
             if replica.settings.spec.view_for_each_position or replica.engine.status().leader not in faulty:
                 break
             self.wait(500)
-        # Where leaders take turns, the first turns of each faulty one cost timeouts, which have a bound of their own.
+        # With rotating leaders, each faulty member's first turns cause timeouts, which are bounded separately.
         self.wait(1_000 + 3_000 * (len(faulty) - 1) * replica.settings.spec.view_for_each_position)
 
     def throughput(self, ms: int = MEASURED_MS) -> float:
-        """Return the part of the next milliseconds for which a correct member executes batches of correct members."""
+        """Run for `ms` milliseconds, and return the fraction spent executing the batches of correct members."""
         replica, origins, work_us = self.correct[-1].replica, {node.index for node in self.correct}, 0
         for _ in range(ms // 100):  # in steps, because the log is trimmed
             before = replica.commits.executed
@@ -88,7 +87,7 @@ class Run:
         return work_us / (1_000 * ms)
 
     def lone_delays_ms(self, ms: int) -> list[float]:
-        """Return how long each command of a caller took that sends one after the other to a correct member."""
+        """Send commands sequentially to a correct member for `ms` milliseconds, and return their latencies."""
         events, delays = self.world.events, list[float]()
         end_us = events.now_us + 1_000 * ms
         while (began_us := events.now_us) < end_us:
@@ -127,7 +126,7 @@ def undisturbed(engine: str, replicas: int) -> float:
 
 
 def fair_share(engine: str, replicas: int, attacks: Attacks, seed: int = 0) -> float:
-    """Return the throughput of the correct members, each with a backlog, as a part of their fair share."""
+    """Return the throughput of the correct members, each with a backlog, as a fraction of their fair share."""
     run = Run(engine, replicas, attacks, seed)
     run.load([node.index for node in run.correct])
     run.settle()
@@ -135,12 +134,12 @@ def fair_share(engine: str, replicas: int, attacks: Attacks, seed: int = 0) -> f
 
 
 def alone(name: str, replicas: int) -> Attacks:
-    """Return one attack by the first f members, which lead first. A tactic comes with the batches that it needs."""
+    """Assign an attack to the first f members, which lead first. Tactics are combined with full batches."""
     return dict.fromkeys(range((replicas - 1) // 3), ("full batches", name) if name in TACTICS else (name,))
 
 
 def combination(seed: int, replicas: int) -> Attacks:
-    """Return random attacks for f members; every other time, those that lead first."""
+    """Assign random attacks to f members, which are the first leaders for half of the seeds."""
     random, faults = Random(seed), (replicas - 1) // 3
     faulty = random.sample(range(replicas), faults) if random.random() < 0.5 else range(faults)
     return {member: draw_attacks(random) for member in faulty}
@@ -157,7 +156,7 @@ def main() -> int:
     cases = [(0, alone(name, given.replicas)) for name in given.attacks]
     if given.seeds:
         cases = [(seed, combination(seed, given.replicas)) for seed in range(*map(int, given.seeds.split(":")))]
-    print(f"{given.engine}, {given.replicas} members: what the correct ones get of their fair share; 67% are promised")
+    print(f"{given.engine}, {given.replicas} members: fair share achieved by correct members (guaranteed: 67%)")
     least = float("inf")
     for seed, attacks in cases:
         share = fair_share(given.engine, given.replicas, attacks, seed)

@@ -1,8 +1,11 @@
-"""One gateway with many readers, or with too much load: `python -m benchmarks.gateway --help`.
+"""Measure a gateway with many readers or under overload: `python -m benchmarks.gateway --help`.
 
-`readers`: how late WebSocket readers get an event, and what the members spend on it, first for one reader.
-`overload`: the gateway's memory, and another client's calls, at ten times the load that it serves, half malformed.
-Members and gateway are processes. This process is all users, and needs a processor of its own.
+`readers` measures WebSocket event latency and CPU time, first with one reader and then with many.
+
+`overload` offers ten times the gateway's capacity, half of it malformed, and measures the gateway's memory use and
+another client's latency.
+
+The members and the gateway are separate processes. This process simulates all users and needs a dedicated core.
 """
 
 import argparse
@@ -34,9 +37,9 @@ P = TypeVar("P", bound=Protocol)
 
 ROOT = Path(__file__).resolve().parents[1]
 TOKENS = 8
-"""So many that the gateway's processor is the limit, and not the rate of a token."""
+"""Number of API tokens: enough that the gateway's CPU, not the per-token rate limit, is the bottleneck."""
 SOCKET_BYTES = 65_536
-"""A request is not sent to a connection on which so much waits."""
+"""Write buffer size at which requests for a connection are skipped."""
 
 
 class Rung(msgspec.Struct):
@@ -113,7 +116,7 @@ async def connect(port: int, kind: Callable[[], P]) -> P:
 
 
 class Reader(Protocol):
-    """A WebSocket that notes when what arrives; the messages here are short, and are decoded afterwards."""
+    """A minimal WebSocket client that timestamps short messages for later decoding."""
 
     def __init__(self, token: str) -> None:
         self.token, self.rest, self.is_open = token, b"", False
@@ -146,7 +149,7 @@ class Reader(Protocol):
 
 
 class Caller(Protocol):
-    """An HTTP connection that counts statuses; with a request of its own it repeats that after each response."""
+    """An HTTP connection that counts status codes. If given a request, it resends it after each response."""
 
     def __init__(self, statuses: Counter[int], request: bytes = b"") -> None:
         self.statuses, self.request = statuses, request
@@ -196,7 +199,7 @@ async def follow(running: Processes, count: int, rate: float, seconds: float) ->
     print(
         f"{count} readers: {len(delays)} of {count * len(sent)} events; from the request p50 "
         f"{percentile_ms(delays, 0.5):.1f} ms, p99 {percentile_ms(delays, 0.99):.1f} ms; from the first reader p99 "
-        f"{percentile_ms(spreads, 0.99):.1f} ms; processor: members {members_s:.2f} s, gateway {gateway_s:.2f} s; "
+        f"{percentile_ms(spreads, 0.99):.1f} ms; CPU: members {members_s:.2f} s, gateway {gateway_s:.2f} s; "
         f"gateway {memory:.0f} MiB"
     )
 
@@ -221,7 +224,7 @@ async def served_per_second(running: Processes, seconds: float) -> float:
 
 
 async def flood(running: Processes, per_second: float, options: argparse.Namespace, statuses: Counter[int]) -> int:
-    """Send requests when they are due, without waiting for responses; return how many the sockets have taken."""
+    """Send requests on schedule without waiting for responses, and return the number sent."""
     good = [post(token, '{"number": 1}') for token in running.tokens]
     bodies = ['{"number": "x"}', "{{{", "[" * 2_000, '{"other": 1}']
     bad = [*map(post, running.tokens, bodies), post("guess", "{}"), b"GET /none HTTP/1.1\r\nHost: evil\r\n\r\n"]

@@ -1,11 +1,11 @@
-"""What groups cost, and what workers gain: ``uv run python -m benchmarks.groups [cost | workers]``.
+"""Measure the cost of groups and the benefit of workers: ``uv run python -m benchmarks.groups [cost|workers]``.
 
-`cost` compares the members' processor time for a command of the bulk load in 8 groups with that in one. It does so
-with the same commands in flight in all, and with the same in each group. `workers` compares the throughput of one
-machine with two workers and with one, for commands that compute for 1 ms; it needs two idle cores.
+`cost` compares CPU time per command between 8 groups and a single group, once with the same total load and once with
+the same load per group. `workers` compares the throughput of two workers and one, for commands that compute for 1 ms;
+it needs two idle cores.
 
-Each variant runs five times, in turns with the others, and the median counts. The exit code is 1 if a target is missed.
-Run nothing else meanwhile: once replies take two seconds, clients retransmit, and the costs are those of an overload.
+The variants alternate for five rounds, and medians are reported. The exit code is 1 if a target is missed. Use an idle
+machine: once replies take two seconds, clients retransmit and the results reflect overload.
 """
 
 import argparse
@@ -29,8 +29,8 @@ T = TypeVar("T")
 BULK = RunPlan(engine="pbft", replicas=4, payload_bytes=128, submit="batch", outstanding=6_400, rate=None, seconds=2.0)
 """The default load of `bftkit bench run`, but shorter."""
 GROUPS = 8
-MOST_COST = 1.3
-LEAST_GAIN = 1.7
+MAX_COST = 1.3
+MIN_GAIN = 1.7
 COMMAND_S = 0.001
 COLUMNS = {
     "commands/s": lambda run: run.throughput_tx_s,
@@ -43,7 +43,7 @@ COLUMNS = {
 
 
 class BusyTally(Tally):
-    """Uses `COMMAND_S` of processor time for each command, and holds the interpreter's lock meanwhile."""
+    """A `Tally` that burns `COMMAND_S` of CPU time per command while holding the GIL."""
 
     def apply(self, command: bytes) -> bytes:
         end = time.thread_time() + COMMAND_S
@@ -53,7 +53,7 @@ class BusyTally(Tally):
 
 
 class BusyWorkers(ClusterSetup):
-    """Machines that run `BusyTally` in so many workers."""
+    """Configures nodes to run `BusyTally` with the given number of workers."""
 
     def __init__(self, workers: int) -> None:
         self._settings = Variant(description="", settings={"workers": str(workers)})
@@ -64,16 +64,16 @@ class BusyWorkers(ClusterSetup):
 
 
 def measured(figure: T | None) -> T:
-    """Return a figure of a run; end the program if it was not measured."""
+    """Return a metric's value, or exit if it was not measured."""
     if figure is None:
-        raise SystemExit("a run lacks a figure")
+        raise SystemExit("a required metric was not measured; use an idle machine or a longer run")
     return figure
 
 
 def checked(run: Run) -> Run:
-    """Return the figures of a run; end the program if it was not safe, or has measured nothing."""
+    """Return the run, or exit if it violated safety or committed nothing."""
     if not run.is_safe or not run.throughput_tx_s:
-        raise SystemExit(f"a run has failed: {run}")
+        raise SystemExit(f"a run violated safety or committed nothing: {run}")
     return run
 
 
@@ -108,8 +108,8 @@ def cost(engine: str, seconds: float, repeat: int) -> bool:
     plain, *sharded = in_turns({name: (plan, ClusterSetup()) for name, plan in plans.items()}, repeat)
     factors = [each["CPU µs/cmd"] / plain["CPU µs/cmd"] for each in sharded]
     for name, factor in zip(list(plans)[1:], factors, strict=True):
-        print(f"{name}: {factor:.2f} times the processor time of one group; the target is at most {MOST_COST}")
-    return max(factors) <= MOST_COST
+        print(f"{name}: {factor:.2f} times the CPU time of one group; the target is at most {MAX_COST}")
+    return max(factors) <= MAX_COST
 
 
 def workers(repeat: int) -> bool:
@@ -117,8 +117,8 @@ def workers(repeat: int) -> bool:
     plan = replace(BULK, engine="raft", replicas=1, groups=2, outstanding=120, envelope_commands=20, seconds=1.5)
     one, two = in_turns({"one worker": (plan, BusyWorkers(1)), "two workers": (plan, BusyWorkers(2))}, repeat)
     factor = two["commands/s"] / one["commands/s"]
-    print(f"two workers: {factor:.2f} times the throughput of one; the target is at least {LEAST_GAIN}")
-    return factor >= LEAST_GAIN
+    print(f"two workers: {factor:.2f} times the throughput of one; the target is at least {MIN_GAIN}")
+    return factor >= MIN_GAIN
 
 
 def main() -> int:

@@ -1,7 +1,8 @@
-"""`python -m benchmarks.idle_groups`: what an idle group costs in a shared worker, and as a node of its own; Linux.
+"""Compare the cost of an idle group in a shared worker with that of a standalone node (Linux only).
 
-Three clusters run at the same time, so that they see the same machine: one without groups, and two with one worker for
-each member. The CPU of a group is its share of the larger one, with the supervisor. Its memory is what it adds.
+Usage: `python -m benchmarks.idle_groups`. Three clusters run concurrently, so they see the same conditions: one is
+unsharded, and two are sharded with one worker per node. A group's CPU time is its share of the larger sharded cluster,
+including the supervisor. Its memory use is derived from the difference between the two sharded clusters.
 """
 
 import argparse
@@ -18,7 +19,7 @@ FEW, MANY, MEMBERS, RUNS = 2, 8, 4, 5
 
 
 def start(stack: ExitStack, engine: str, groups: int) -> list[Path]:
-    """Start a cluster, and return the folders of its processes in /proc once it is ready."""
+    """Start a cluster, wait until it is ready, and return the /proc directories of its processes."""
     folder = Path(stack.enter_context(TemporaryDirectory()))
     write_testnet(folder, NewCluster(replicas=MEMBERS, engine=engine, groups=groups, base_port=0))
     nodes = [NodeProcess(file.parent) for file in folder.glob("*/bftkit.toml")]
@@ -29,7 +30,7 @@ def start(stack: ExitStack, engine: str, groups: int) -> list[Path]:
         node.start()
     while not all('"event": "ready"' in (node.folder / "node.log").read_text() for node in nodes):
         if not all(node.is_running for node in nodes):
-            raise SystemExit("a node has ended")
+            raise SystemExit(f"a node of the cluster with {groups} groups exited during startup")
         time.sleep(0.2)
     own = [Path(f"/proc/{node.pid}") for node in nodes]
     return own + [
@@ -38,7 +39,7 @@ def start(stack: ExitStack, engine: str, groups: int) -> list[Path]:
 
 
 def cpu_s(processes: list[Path]) -> float:
-    """Return the CPU seconds so far, from the processes' own clocks: ticks would miss most short wakeups."""
+    """Return total CPU seconds from the per-process clocks. Tick-based accounting would miss short wakeups."""
     return sum(time.clock_gettime(~int(each.name) << 3 | 2) for each in processes)  # as clock_getcpuclockid(3)
 
 

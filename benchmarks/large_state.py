@@ -1,10 +1,10 @@
-"""What a large table costs each member of a cluster of real processes, with TLS and fsync.
+"""Measure the per-member cost of a large table in a cluster of real processes with TLS and fsync.
 
-``uv run python -m benchmarks.large_state [--rows N] [--replicas N] [--engines raft,pbft]``. It loads one cluster with
-1,000 rows of 200 bytes and another with 1,000,000, and changes both from each engine to the next. Then a member
-restarts, and a new one joins under load. With the defaults it takes ten minutes and 5 GB of disk; Linux only.
+Usage: ``uv run python -m benchmarks.large_state [--rows N] [--replicas N] [--engines raft,pbft]``. The script loads one
+cluster with 1,000 rows of 200 bytes and another with 1,000,000, and hot-swaps both through the engines. It then
+restarts a member and adds a new member under load. The defaults take ten minutes and 5 GB of disk. Linux only.
 
-All times are the processor time of one member, and medians of five runs.
+Unless noted, times are the CPU time of one member and the median of five runs.
 """
 
 import argparse
@@ -42,13 +42,13 @@ SINGLE_CALLS = 640
 ROWS_PER_RUN = 10_000
 TIMEOUT_S = 600.0
 PAUSES_FILE = "pauses"
-"""In a member's folder: name and processor seconds of each call of `TIMED`, one per line."""
+"""File in each member's directory that logs the name and CPU seconds of every call to a `TIMED` method."""
 TIMED = {"checkpoint": "checkpoints", "upkeep": "upkeep", "save": "snapshots, beside the commands"}
 
 
 @dataclass
 class Account:
-    """About 200 bytes with its key."""
+    """A row of about 200 bytes, including its key."""
 
     balance: int
     address: str
@@ -133,14 +133,14 @@ class Net:
             await self.client.within(TIMEOUT_S).call(Bank.deposit, name_of(random.randrange(self.rows)), 1)
 
     async def cost(self, work: Callable[[], Awaitable[None]]) -> float:
-        """Return the mean processor seconds that a member spends on some work, and on what that leaves to do."""
+        """Return the mean CPU seconds per member for running `work` and waiting for the cluster to settle."""
         before = self.processor_s()
         await work()
         await self.settle()
         return (self.processor_s() - before) / len(self.cluster.pids)
 
     def processor_s(self) -> float:
-        """Return the processor time of all members so far."""
+        """Return the total CPU time that the members have used, in seconds."""
         return sum(cpu_seconds(pid) or 0.0 for pid in self.cluster.pids)
 
     async def settle(self) -> list[NodeStatus]:
@@ -156,14 +156,14 @@ class Net:
                 await anyio.sleep(0.2)
 
     def note_memory(self) -> None:
-        """Look at the memory of each member, without mapped files."""
+        """Update the peak memory use of any member, excluding mapped files."""
         for pid in self.cluster.pids:
             lines = Path(f"/proc/{pid}/status").read_text(encoding="ascii").splitlines()
             kib = next(int(line.split()[1]) for line in lines if line.startswith("RssAnon:"))
             self.most_memory_mb = max(self.most_memory_mb, kib * 1024 / 1e6)
 
     def take_pauses_ms(self) -> dict[str, list[float]]:
-        """Return the times of each of `TIMED` since the last call."""
+        """Return and clear the recorded durations of each `TIMED` method."""
         pauses: dict[str, list[float]] = {}
         for node in self.cluster.nodes.values():
             for name, seconds in map(str.split, (node.folder / PAUSES_FILE).read_text().splitlines()):
@@ -173,7 +173,7 @@ class Net:
 
 
 def member(folder: Path) -> NodeProcess:
-    """Return a process for `main`. It is not forked, so that its start and its memory are those of a real member."""
+    """Return a process that runs `main`. It is not forked, so its startup time and memory use are realistic."""
     return NodeProcess(folder, detached=True, program=sys.modules[Bank.__module__])
 
 
@@ -187,7 +187,7 @@ async def running(folder: Path, replicas: int, engine: str) -> AsyncIterator[Net
 
 
 async def compare(engine: str, small: Net, large: Net) -> None:
-    """Measure single calls and bulk loads with the present engine."""
+    """Measure single calls and bulk loads with the current engine."""
     large.take_pauses_ms()
     calls = [[await net.cost(net.single_calls) for net in (small, large)] for _ in range(RUNS)]
     few, many = (median(column) for column in zip(*calls, strict=True))
@@ -210,7 +210,7 @@ def report_pauses(net: Net) -> None:
 
 
 async def restart(net: Net) -> float:
-    """Kill a member just after a load; return its processor time from its start until it has caught up."""
+    """Kill a member right after a bulk load, and return the CPU seconds it needs to restart and catch up."""
     await net.grow(ROWS_PER_COMMAND * COMMANDS_AT_ONCE)
     await net.settle()
     node = net.cluster.nodes["n0"]
@@ -245,8 +245,8 @@ async def join_under_load(net: Net) -> None:
                 await net.operator.refresh()
         tasks.cancel_scope.cancel()
     print(
-        f"{name} has joined after {time.monotonic() - began:.0f} s on the clock, with {cpu_seconds(node.pid):.0f} s; "
-        f"{len(waits)} calls meanwhile, the longest {max(waits):.2f} s on the clock"
+        f"{name} joined after {time.monotonic() - began:.0f} s (wall clock), with {cpu_seconds(node.pid):.0f} s; "
+        f"{len(waits)} calls meanwhile, the longest {max(waits):.2f} s (wall clock)"
     )
     await net.settle()
 
@@ -273,7 +273,7 @@ async def measure(folder: Path, rows: int, replicas: int, engines: list[str]) ->
         statuses = await large.settle()
         assert await large.client.call(Bank.size) == large.rows
         print(f"{len(statuses)} members run {statuses[0].engine} and agree on {large.rows:,} rows")
-        print(f"most memory of a member, without mapped files: {large.most_memory_mb:.0f} MB")
+        print(f"peak memory of a member, without mapped files: {large.most_memory_mb:.0f} MB")
 
 
 def run() -> None:
@@ -288,7 +288,7 @@ def run() -> None:
 
 
 if __name__ == "__main__":
-    # Under its own name, which the members import as well.
+    # Import this module by its real name, as the members do.
     from benchmarks import large_state
 
     is_member = len(sys.argv) == 2 and Path(sys.argv[1]).is_dir()

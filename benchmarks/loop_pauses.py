@@ -1,9 +1,10 @@
-"""The longest pause of each node's event loop under load, garbage collection included.
+"""Measure the longest pause of each node's event loop under load, including garbage collection.
 
-``uv run python -m benchmarks.loop_pauses [--engine raft,pbft] [--replicas N] [--callers N] [--seconds S]``. The cluster
-and the load are those of `bftkit bench run`. In each member a timer is due every millisecond, and a pause is the time
-between two of its calls: so long may a frame or another timer have waited. The time on the clock includes syncs, and
-the wait for a core or for the interpreter lock; the processor time is that of the loop's thread alone.
+Usage: ``uv run python -m benchmarks.loop_pauses [--engine raft,pbft] [--replicas N] [--callers N] [--seconds S]``.
+
+The cluster and load are the same as for `bftkit bench run`. Each member runs a timer every millisecond. A pause is the
+interval between two ticks, which bounds how long a frame or another timer had to wait. Wall-clock time includes syncs
+and waiting for a core or the GIL; CPU time covers only the event loop's thread.
 """
 
 import argparse
@@ -27,25 +28,25 @@ TICK_S = 0.001
 
 
 class Pause(msgspec.Struct, array_like=True, gc=False):
-    """The time between two calls of the timer, in seconds. The garbage collector does not see these."""
+    """The interval between two timer ticks, in seconds. Instances are not tracked by the garbage collector."""
 
     ended: float
-    """On the machine's monotonic clock."""
+    """End of the pause on the monotonic clock."""
     clock: float
     processor: float
     collecting: float
-    """Processor time of the garbage collector, in any thread: it holds the interpreter lock."""
+    """CPU time of the garbage collector in any thread, since a collection holds the GIL."""
 
 
 class PauseMeter:
-    """Notes the pauses of the event loop of this process."""
+    """Records the pauses of this process's event loop."""
 
     def __init__(self) -> None:
         self.pauses: list[Pause] = []
         self._collecting = self._collection_began = 0.0
 
     def start(self, parts: NodeComponents) -> NodeComponents:
-        """Start on the running loop, and return a node's components as they are."""
+        """Start measuring on the running loop, and return the node's components unchanged."""
         gc.callbacks.append(self._on_collection)
         self._tick(time.monotonic(), time.thread_time())
         return parts
@@ -72,7 +73,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 class MeteredSetup(ClusterSetup):
-    """A cluster whose members write their pauses into a folder."""
+    """Starts members that write their pauses to a results directory."""
 
     def __init__(self, results: Path) -> None:
         self._results = results
@@ -84,7 +85,7 @@ class MeteredSetup(ClusterSetup):
 
 
 def measure(plan: RunPlan) -> tuple[Run, dict[str, list[Pause]]]:
-    """Return the figures of a run, and by member the pauses that overlap its measurement."""
+    """Run a benchmark, and return its results and each member's pauses during the measurement."""
     times: dict[str, float] = {}
     with tempfile.TemporaryDirectory(prefix="bftkit-pauses-") as folder:
         setup = MeteredSetup(Path(folder))
@@ -121,7 +122,7 @@ def report(arguments: Sequence[str]) -> None:
             clock, processor, collecting = (
                 1e3 * max(getattr(each, field) for each in pauses) for field in ("clock", "processor", "collecting")
             )
-            print(f"  {name}: {clock:.1f} on the clock, {processor:.1f} of processor time, {collecting:.1f} collecting")
+            print(f"  {name}: {clock:.1f} wall clock, {processor:.1f} CPU, {collecting:.1f} GC")
 
 
 if __name__ == "__main__":

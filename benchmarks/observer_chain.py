@@ -26,13 +26,13 @@ from bftkit.app.typed.procedures import procedure_of
 from bftkit.batteries.counter import Counter
 
 STEP_S = 0.02
-"""Time between two sends, and between two looks at the last observer."""
-PATIENCE_S = 120
+"""Interval for sending commands and for polling the last observer."""
+TIMEOUT_S = 120
 OBSERVERS = ("o1", "o2", "o3")
 
 
 def measure(folder: Path, engine: str, rate: int, seconds: int) -> dict[str, Any]:
-    """Run a cluster in an empty folder, and return the figures."""
+    """Run a cluster and its observers in an empty directory, and return the measurements."""
     genesis = write_testnet(folder, NewCluster(engine=engine, base_port=0, application=f"{Counter.__module__}:Counter"))
     address, pids = genesis.members[-1].client_address, {}
     for name in OBSERVERS:
@@ -60,7 +60,7 @@ async def _load(folder: Path, address: str, pids: dict[str, int], rate: int, sec
     receipts, lags_s, ended = deque[tuple[int, float]](), list[float](), 0.0
 
     async def send() -> None:
-        height = (await writer.submit_many(commands, timeout=PATIENCE_S))[-1].height
+        height = (await writer.submit_many(commands, timeout=TIMEOUT_S))[-1].height
         receipts.append((height, anyio.current_time()))
 
     async def send_all() -> None:
@@ -70,16 +70,16 @@ async def _load(folder: Path, address: str, pids: dict[str, int], rate: int, sec
 
     # The reader's session opens through the whole chain, so all nodes run by then.
     async with (
-        Client.open(folder, observer=address, open_timeout_s=PATIENCE_S) as reader,
-        Client.open(folder, open_timeout_s=PATIENCE_S) as writer,
+        Client.open(folder, observer=address, open_timeout_s=TIMEOUT_S) as reader,
+        Client.open(folder, open_timeout_s=TIMEOUT_S) as writer,
         anyio.create_task_group() as tasks,
     ):
         began, before = anyio.current_time(), {name: _cpu_s(pid) for name, pid in pids.items()}
         tasks.start_soon(send_all)
-        with anyio.fail_after(seconds + PATIENCE_S):
+        with anyio.fail_after(seconds + TIMEOUT_S):
             while len(lags_s) < steps:
                 await anyio.sleep(STEP_S)
-                height = await reader.newest_height(timeout=PATIENCE_S)
+                height = await reader.newest_height(timeout=TIMEOUT_S)
                 while receipts and receipts[0][0] <= height:
                     ended = receipts.popleft()[1]
                     lags_s.append(anyio.current_time() - ended)

@@ -1,7 +1,7 @@
-"""Measure a log sync in a growing file, and in one that was filled with zeros before.
+"""Compare log sync latency in a growing file and in a file preallocated with zeros.
 
-``python benchmarks/preallocated_segment.py [FOLDER]`` writes to both files in turn, so that other work on the machine
-slows both. It prints low quantiles, because the high ones mostly show waiting for other processes.
+``python benchmarks/preallocated_segment.py [DIRECTORY]`` alternates between the files, so background load affects both
+equally. It prints low quantiles, because high quantiles mostly reflect waiting for other processes.
 """
 
 import os

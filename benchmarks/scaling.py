@@ -1,7 +1,7 @@
-"""The tables of docs/explanation/scaling.md: ``uv run python -m benchmarks.scaling [--measure] [--write]``.
+"""Generate the tables in docs/explanation/scaling.md: ``uv run python -m benchmarks.scaling [--measure] [--write]``.
 
-`--measure` runs single groups on this machine, and saves what a command costs each member in scaling.json. It needs
-Linux with `ss`. All other figures are calculated from that file, for the machines that the options describe.
+`--measure` runs single groups on this machine and saves the per-member cost of a command in scaling.json. It needs
+Linux with `ss`. All other values are extrapolated from that file to the hardware given by the options.
 """
 
 import argparse
@@ -37,21 +37,21 @@ PLANS = {
 
 
 class Cost(msgspec.Struct, frozen=True, kw_only=True):
-    """What one command costs one member, as the mean of a group's members."""
+    """Resource use per command and member, averaged over a group's members."""
 
     members: int
     cpu_us: float
     busiest_cpu_us: float
-    """That of the member that has used the most."""
+    """CPU time per command of the busiest member."""
     client_cpu_us: float
     sent_bytes: float
-    """To members and clients, with TLS."""
+    """Bytes sent to members and clients, including TLS overhead."""
     received_bytes: float
     written_bytes: float
-    """To the disk, in whole pages."""
+    """Bytes written to disk, counted in whole pages."""
     syncs: float
     connections: float
-    """Of a member to the other members; not for one command."""
+    """Number of peer connections per member. Unlike the other costs, this is not per command."""
 
 
 class Measured(msgspec.Struct, frozen=True):
@@ -62,7 +62,7 @@ class Measured(msgspec.Struct, frozen=True):
 
 
 class Hardware(msgspec.Struct, frozen=True):
-    """One machine of the calculation; its cores are as fast as the measured ones."""
+    """The machine assumed by the extrapolation. Its cores are as fast as those of the measured machine."""
 
     cores: int = 8
     link_mbit: int = 10_000
@@ -71,7 +71,7 @@ class Hardware(msgspec.Struct, frozen=True):
 
 
 class Metered(ClusterSetup):
-    """A cluster whose processes are read from the kernel after each second of the measurement."""
+    """Samples the kernel's counters for each node process once per second during the measurement."""
 
     def __init__(self) -> None:
         self._nodes: list[NodeProcess] = []
@@ -82,7 +82,7 @@ class Metered(ClusterSetup):
         return self._nodes[-1]
 
     def on_event(self, event: dict[str, Any]) -> None:
-        # Not at `measured`: the clients close their connections soon after it, and the counts of bytes go with them.
+        # Do not sample at `measured`: clients disconnect soon after, and their sockets' counters are lost.
         if event["event"] == "progress":
             sockets = subprocess.run(["ss", "-tinpHO"], capture_output=True, text=True, check=True).stdout.splitlines()
             self.readings.append(
@@ -90,7 +90,7 @@ class Metered(ClusterSetup):
             )
 
     def for_a_command(self, name: str) -> list[float]:
-        """Return how much a count of each member has grown for each command, without the first and the last second."""
+        """Return each member's increase of a counter per command, excluding the first and last second."""
         pairs = zip(self.readings[0], self.readings[-2], strict=True)
         return [(late[name] - early[name]) / (late["commands"] - early["commands"]) for early, late in pairs]
 
@@ -101,7 +101,7 @@ def _read(pid: int, sockets: Sequence[str]) -> dict[str, float]:
     names = ("bytes_acked", "bytes_received", "write_bytes")
     counts = {name: sum(map(int, re.findall(rf"\b{name}: ?(\d+)", text))) for name in names}
     if (cpu_s := cpu_seconds(pid)) is None:
-        raise SystemExit("a member has ended during the measurement")
+        raise SystemExit("a member exited during the measurement")
     return {**counts, "cpu_us": 1e6 * cpu_s, "connections": len(own)}
 
 
@@ -123,7 +123,7 @@ def measure(plan: RunPlan) -> Cost:
 
 
 def measure_all(repeat: int) -> Measured:
-    """Measure all plans in turns, and return the median of each cost."""
+    """Measure all plans in alternation, and return the median of each cost."""
     machine = environment(Path.cwd())
     rounds = [{name: asdict(measure(plan)) for name, plan in PLANS.items()} for _ in range(repeat)]
     costs = {
@@ -135,7 +135,7 @@ def measure_all(repeat: int) -> Measured:
 
 
 def groups_for(cost: Cost, machines: int, hardware: Hardware) -> int:
-    """Return the most groups that leave each member a core."""
+    """Return the maximum number of groups for which every member has a dedicated core."""
     return min(MAX_GROUPS, machines * hardware.cores // cost.members)
 
 

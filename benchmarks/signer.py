@@ -1,8 +1,8 @@
-"""What a signer adds to the latency of a command: four PBFT members, each with its own, and one command at a time.
+"""Measure the latency added by remote signers, with four PBFT members and one command in flight.
 
     python -m benchmarks.signer [COMMANDS [VARIANT...]]
 
-The variant softhsm needs SoftHSM2 and the extra `hsm`. Set TMPDIR to a folder on the disk that is meant.
+The variant softhsm needs SoftHSM2 and the extra `hsm`. Set TMPDIR to a directory on the disk to measure.
 """
 
 import os

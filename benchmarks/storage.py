@@ -44,15 +44,15 @@ GROUPS: dict[Load, tuple[tuple[tuple[RecordKind, int], ...], ...]] = {
         ((RecordKind.STEP, 358),),
     ),
 }
-"""The records of one log position with their lengths in bytes; each inner tuple is synced at once."""
-MOST_BYTES = 256 * 1024 * 1024
-"""A measurement ends early once it has written so much."""
+"""The records of one log position, with sizes in bytes. The records of each inner tuple share one sync."""
+MAX_BYTES = 256 * 1024 * 1024
+"""Maximum number of bytes to write in one measurement."""
 SYNCS = Figure("syncs_s", "syncs", "syncs/s", "more", "Appends per second, each of them durable before the next.", 0)
 _IDENTITY = bytes(32)
 
 
 class _Meter:
-    """A log under one load."""
+    """Measures a write-ahead log under one load."""
 
     def __init__(self, load: Load, folder: Path) -> None:
         self.load, self.folder = load, folder
@@ -67,10 +67,10 @@ class _Meter:
         return Log.open(FileStorage(self.folder), "log", _IDENTITY, indexed_kinds=(RecordKind.BODY,))
 
     def run(self, seconds: float) -> None:
-        """Append and sync for some seconds."""
+        """Append and sync records for the given duration."""
         begin, cpu = time.perf_counter(), time.process_time()
         now = begin
-        while now - begin < seconds and self._bytes < MOST_BYTES:
+        while now - begin < seconds and self._bytes < MAX_BYTES:
             for kind, size in next(self._groups):
                 self._log.append(kind, 0, memoryview(self._content)[:size])
                 self._records += 1
@@ -116,7 +116,7 @@ class _Meter:
 
 
 def measure_storage(seconds: float, directory: Path | None, log: Callable[[str], None]) -> list[dict[str, Any]]:
-    """Measure a log under each load for some seconds, and return the figures of each load."""
+    """Measure the log under each load for the given duration, and return the results."""
     figures = []
     for load in GROUPS:
         log(f"{load} load: {seconds:.1f} s")
@@ -148,7 +148,7 @@ def storage_table(figures: Sequence[dict[str, Any]]) -> ReportTable:
 
 
 def storage_page(document: Mapping[str, Any]) -> str:
-    """Return the report of what `--json` prints."""
+    """Render the `--json` output as an HTML report."""
     loads = bars([SYNCS], [Bar(each["load"], [each["syncs_s"]]) for each in document["loads"]])
     summary = "One process appends to a log and syncs it."
     return page("Throughput of the log", [summary, Plot("loads", SYNCS.meaning, loads)], document["environment"])

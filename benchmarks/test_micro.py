@@ -1,6 +1,6 @@
 """Microbenchmarks of the steps that each vote passes: route, queue, decode, count, decide, append to the log.
 
-Run them with `uv run pytest benchmarks`. They are no part of the tests, as timings depend on the machine. CONTRIBUTING
+Run them with `uv run pytest benchmarks`. They are not in the test suite, as timings depend on the machine. CONTRIBUTING
 explains how to compare two runs.
 """
 

@@ -1,4 +1,4 @@
-"""What a small command of a typed class costs, beside the same command in bytes.
+"""Compare the cost of a small typed command with the same command as raw bytes.
 
 `uv run pytest benchmarks/test_typed.py`. The whole path of a command is measured: from the call in a program to its
 result, on a group of four replicas in memory.

@@ -48,7 +48,7 @@ def main() -> None:
         """Verify an aggregated signature of one statement. The cost does not depend on the number of signers."""
         point = G1Point.from_compressed_bytes(sent)
         if not GT.pairing_check([point, G1Point.hash_to_curve(STATEMENT, SUITE)], [minus_base, public]):
-            raise SystemExit("a signature does not hold")
+            raise SystemExit("BLS verification rejected a valid signature")
 
     figures = {
         "A vote: encode": fastest_us(lambda: codec.encode(vote), 200),

@@ -1,6 +1,6 @@
 """Variants of a node for measurements: each changes or disables one feature, such as batching, signatures or fsync.
 
-They are no part of the wheel, so no real node can select them. A variant sets options in the files of a temporary
+They are not part of the wheel, so no real node can select them. A variant sets options in the files of a temporary
 cluster, or replaces a component or function in the processes that `main` runs for the measurement.
 """
 
@@ -32,10 +32,10 @@ from bftkit.plugins import load_engine
 from bftkit.protocol.wire.auth import SignatureVerifier, SigningKey
 
 SMALLEST_CACHE = 2
-"""The smallest possible number of cached signatures: too few for any hit."""
+"""The minimum size of the signature cache, which is too small to produce any hits."""
 
 _BATCHES_PER_DECISION = ("batches_per_proposal", "batches_per_entry", "batches_per_block")
-"""The names of this option in different engines."""
+"""Names of the batches-per-decision option in the different engines."""
 
 
 def _unchanged(parts: NodeComponents) -> NodeComponents:
@@ -43,25 +43,25 @@ def _unchanged(parts: NodeComponents) -> NodeComponents:
 
 
 class Variant(msgspec.Struct, frozen=True, kw_only=True):
-    """One changed feature; the default changes nothing."""
+    """A modification of one node feature. The default instance changes nothing."""
 
     description: str = ""
     options: Mapping[tuple[str, ...], Any] = {}
-    """Options of the engine. Each key lists the names that engines have for one option."""
+    """Engine options to set. Each key lists the names of one option in the different engines."""
     is_insecure: bool = False
     """Whether connections are made without TLS."""
     is_unbatched: bool = False
     """Whether a batch has room for a single request only."""
     settings: Mapping[str, str] = {}
-    """Settings of each node's file, as TOML values."""
+    """Settings to write to each node's configuration file, as TOML values."""
     envelope_commands: int | None = None
-    """Commands that a client signs together; None: unchanged."""
+    """Number of commands that a client signs together, or None to keep the default."""
     replaced: tuple[tuple[Any, str, Any], ...] = ()
     """Functions to replace in the nodes' processes: a class or module, the function's name, and its substitute."""
     adapt: CustomizeComponents = _unchanged
     """Replaces components of a node."""
     figures: dict[str, Any] = {}
-    """Figures of a run that follow from the change and override what the nodes report."""
+    """Fields of `Run` that this variant determines, overriding what the nodes report."""
 
     def replace(self) -> None:
         """Replace the functions in this process, permanently."""
@@ -82,7 +82,11 @@ class Variant(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(plain, options=plain.options | options, insecure=self.is_insecure, limits=limits)
 
     def write_settings(self, directory: Path) -> None:
-        """Write the settings into the file of each node of a testnet; ConfigurationError if a setting is unknown."""
+        """Write the settings to the configuration file of each testnet node.
+
+        Raises:
+            ConfigurationError: If a setting does not occur exactly once in a file.
+        """
         for file in [folder / NODE_FILE for folder in node_folders(directory)]:
             text = file.read_text(encoding="utf-8")
             for name, value in self.settings.items():
@@ -108,7 +112,7 @@ class _AcceptEverySignature(SignatureVerifier):
 
 
 def _without_signing(parts: NodeComponents) -> NodeComponents:
-    # Another object: the node also proves its identity with the original when it connects.
+    # Use a separate key object, because the node still needs the real key for handshakes.
     key = SigningKey.generate()
     key.public_key = parts.key.public_key
     key.sign = lambda data: bytes(SIGNATURE_BYTES)
@@ -174,7 +178,7 @@ CHANGES: Mapping[str, Variant] = {
 
 
 class ChangedSetup(ClusterSetup):
-    """A cluster whose nodes all have the variant of one name."""
+    """Starts a cluster in which every node runs the named variant."""
 
     def __init__(self, name: str) -> None:
         self._name = name

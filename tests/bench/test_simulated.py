@@ -153,8 +153,8 @@ def test_a_result_holds_the_command_that_repeats_it_exactly(capsys, command):
 @pytest.mark.parametrize(
     ("options", "code", "words"),
     [
-        ("--prices sign=1", USAGE, "are no prices"),
-        ("--prices sign=1,verify=1,operation=nan,command=1,kib=1", USAGE, "each price"),
+        ("--prices sign=1", USAGE, "set all five"),
+        ("--prices sign=1,verify=1,operation=nan,command=1,kib=1", USAGE, "each value"),
         ("--engine raft --fault byzantine:n0:silent@0", USAGE, "no Byzantine"),
         ("--fault byzantine:n0+n1:silent@0", USAGE, "tolerates 1"),
         ("--engine raft --replicas 3 --sync-ms 200000", UNREACHABLE, "timeouts"),

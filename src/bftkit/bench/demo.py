@@ -1,4 +1,4 @@
-"""The demonstration: start a cluster under load, kill and restart its leader, swap the engine, check the outcome."""
+"""The demo: put a cluster under load, kill and restart its leader, hot-swap the engine, and check the outcome."""
 
 import tempfile
 from collections.abc import Callable, Sequence
@@ -22,28 +22,28 @@ from bftkit.errors import BftkitError
 from bftkit.host.platform import process_age_s
 from bftkit.plugins import load_engine
 
-# Times without another explanation count from the start of the process.
+# The `_AT_S` constants are measured from the start of the process.
 KILL_AT_S = 3.0
-"""When the leader is killed, at the earliest."""
+"""Earliest time at which the leader is killed."""
 RESTART_AT_S = 6.0
-"""When the killed leader is restarted, at the earliest."""
+"""Earliest time at which the killed leader is restarted."""
 DOWN_AT_LEAST_S = 2.0
-"""How long the killed leader stays down, if the others commit without it by then."""
+"""Minimum downtime of the killed leader."""
 DOWN_AT_MOST_S = 8.0
 SWAP_AT_S = 4.0
-"""When the engine is swapped at the earliest; after a kill, only once the killed replica has caught up."""
+"""Earliest time for the hot swap, which also waits for the killed replica to catch up."""
 SWAP_WITHOUT_VICTIM_AT_S = 10.0
-"""When the engine is swapped even if the killed replica has not caught up, but not before the planned end."""
+"""The hot swap stops waiting for the killed replica at this time or at the planned end, whichever is later."""
 LATE_S = 30.0
-"""How much longer than planned the load continues at most, if something has not happened yet."""
+"""Maximum time by which the demo may overrun its planned duration to complete its steps."""
 HOLD_S = 32.0
-"""The same limit in the load generator, from the end of its measurement."""
+"""Maximum time for which the load generator keeps running after its measurement."""
 BEFORE_AND_AFTER_S = 2.5
-"""How long start, last replies and the check of the state take together."""
+"""Estimated total time for startup, draining the last replies and checking the state."""
 MIN_LOGGED_PAUSE_MS = 300
-"""Later pauses between commits are reported from this length on."""
+"""After the failover, only commit pauses of at least this length are logged."""
 CAUGHT_UP_WITHIN = 64
-"""A replica has caught up if it is at most so many heights behind the highest: under load, it is never level."""
+"""Maximum lag, in heights, at which a replica counts as caught up. Under load there is always some lag."""
 
 Log = Callable[[float, str], None]
 """Receives the elapsed seconds and a line of narration."""
@@ -52,14 +52,14 @@ Show = Callable[[float, Sequence[dict[str, Any]], float], None]
 
 
 class DemoPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """What to show."""
+    """Settings of the demo."""
 
     engine: str = "pbft"
     replicas: int = 4
     seconds: float = 12.0
     kill: bool = True
     swap: str | None = ""
-    """The engine to swap to. Empty: choose one, None: do not swap."""
+    """The engine to swap to. An empty string selects one automatically; None disables the swap."""
     payload_bytes: int = 128
     outstanding: int = 6400
 
@@ -252,7 +252,7 @@ def run_demo(plan: DemoPlan, log: Log, show: Show) -> DemoResult:
 
 
 def no_kill_reason(plan: DemoPlan) -> str | None:
-    """Return why the leader is not killed, or None if it is."""
+    """Return the reason for not killing the leader, or None if the demo will kill it."""
     if not plan.kill:
         return "disabled by --no-kill"
     faults = Quorum.of(load_engine(plan.engine).fault_model, plan.replicas).faults
@@ -260,7 +260,7 @@ def no_kill_reason(plan: DemoPlan) -> str | None:
 
 
 def chosen_successor(plan: DemoPlan) -> tuple[str, str | None]:
-    """Return the engine to swap to, or an empty name and the reason."""
+    """Return `(engine, None)` with the target of the hot swap, or `("", reason)` if there will be no swap."""
     if plan.swap is None:
         return "", "disabled by --swap none"
     engine = plan.swap or successor_of(plan.engine, plan.replicas)
@@ -274,9 +274,10 @@ def newest_view(status: Sequence[dict[str, Any]]) -> tuple[int, str | None]:
 
 
 def what_is_missing(leader_kill: LeaderKill | None, outstanding: int) -> list[str]:
-    """List what a demonstration with a killed leader has not shown.
+    """List the failover steps that the demo failed to show.
 
-    Up to `outstanding` commands were in flight at the kill. More replies than that prove that new ones were committed.
+    Up to `outstanding` commands were in flight when the leader was killed. Only a larger number of later replies proves
+    that the cluster committed new commands.
     """
     if leader_kill is None:
         return ["no leader was killed"]
@@ -289,7 +290,7 @@ def what_is_missing(leader_kill: LeaderKill | None, outstanding: int) -> list[st
 
 
 def verdict_word(verdict: dict[str, Any], missing: Sequence[str]) -> str:
-    """Return "violated" after a safety violation, "incomplete" if something was not shown, else "ok"."""
+    """Return "violated" after a safety violation, "incomplete" if a step is missing, and "ok" otherwise."""
     if verdict["lost"] or verdict["duplicated"] or not verdict["equal_state"]:
         return "violated"
     return "incomplete" if missing else "ok"

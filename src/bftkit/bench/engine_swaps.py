@@ -1,7 +1,4 @@
-"""Engine swaps under load: request them, and measure what clients notice.
-
-`run_swaps` is one run of `bftkit bench swap`. The demonstration uses `Swapper` as well.
-"""
+"""Measure how long clients wait when a cluster under load hot-swaps its engine (`bftkit bench swap`)."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
@@ -25,24 +22,26 @@ from bftkit.errors import BftkitError
 from bftkit.plugins import installed_engines, load_engine
 
 ENGINES = ("hotstuff", "pbft", "raft")
-"""Engines to swap among, in order of preference."""
+"""Candidate engines for a hot swap, in order of preference."""
 WARM_UP_S = 0.5
 BETWEEN_S = 1.7
-"""From the start of an epoch to the next request. The next swap then starts more than 2 s after this one, which is how
-far `commit_gap_ms` looks."""
+"""Delay between the start of an epoch and the next swap request.
+
+Together with the time that a request takes, this keeps the next swap outside the 2 s window of `commit_gap_ms`.
+"""
 FALL_BACK_S = 60.0
-"""How long a new engine may commit nothing before the cluster returns to the old one; never reached here."""
+"""Time without a commit after which the cluster reverts to the old engine. Benchmarks should never reach it."""
 AFTER_SWAP_S = 2.0
 """How long the load continues after the last swap."""
 TIMEOUT_S = 60.0
-"""How long a swap, or an event of the load generator, may take beyond what is planned."""
+"""Extra load time allowed for each swap."""
 
 
 # --- Which engines to swap to ---------------------------------------------------------------------------------------
 
 
 def successor_of(engine: str, replicas: int) -> str | None:
-    """Return another engine that tolerates a fault with so many replicas; None if there is none."""
+    """Return a different engine that tolerates a fault at this group size, or None if there is no such engine."""
     return next((name for name in ENGINES if name != engine and _tolerates_a_fault(name, replicas)), None)
 
 
@@ -54,15 +53,15 @@ def _tolerates_a_fault(engine: str, replicas: int) -> bool:
 
 
 def through_all_pairs(replicas: int) -> list[str]:
-    """Return a cyclic route on which each engine follows each engine once, itself included.
+    """Return a cycle of engines that contains every ordered pair, including self-pairs, exactly once.
 
-    That is a de Bruijn sequence of order 2.
+    This is a de Bruijn sequence of order 2.
     """
     names = [name for name in ENGINES if _tolerates_a_fault(name, replicas)]
     return [
         each
-        for place, name in enumerate(names)
-        for each in (name, *(one for later in names[place + 1 :] for one in (name, later)))
+        for index, name in enumerate(names)
+        for each in (name, *(one for later in names[index + 1 :] for one in (name, later)))
     ]
 
 
@@ -70,10 +69,10 @@ def through_all_pairs(replicas: int) -> list[str]:
 
 
 class SwapPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """What to measure."""
+    """Settings of a hot swap benchmark."""
 
     route: Sequence[str]
-    """Engines to swap through, again and again. The cluster starts with the first."""
+    """The engines to cycle through, starting with the cluster's initial engine."""
     count: int = 5
     replicas: int = 4
     payload_bytes: int = 128
@@ -134,7 +133,7 @@ def swap_figures(swap: Swap, replies_ms: Sequence[int]) -> SwapFigures:
 
 
 def load_for(plan: SwapPlan, net: Path) -> LoadConfig:
-    """Return a load that continues until `LoadProcess.enough`, however long the swaps take."""
+    """Return a load configuration that outlasts the swaps, even if they are slow."""
     return LoadConfig(
         client=str(net),
         payload_bytes=plan.payload_bytes,
@@ -170,7 +169,7 @@ def _figures(plan: SwapPlan, swaps: Sequence[Swap], events: dict[str, dict[str, 
 
 
 def quantile(ordered: Sequence[int], share: float) -> int:
-    """Return the least of some sorted values that is greater than or equal to this share of them."""
+    """Return the nearest-rank quantile of sorted values; `share` is between 0 and 1."""
     return ordered[max(0, -(-round(share * 100) * len(ordered) // 100) - 1)]
 
 
@@ -185,9 +184,9 @@ def commit_gap_ms(replies_ms: Sequence[int], event_ms: int) -> int:
 
 
 def longest_pause_ms(replies_ms: Sequence[int], event_ms: int) -> int | None:
-    """Return the longest interval between replies that overlaps the window of `commit_gap_ms`, in full length.
+    """Return the full length of the longest reply gap that overlaps the window of `commit_gap_ms`.
 
-    None if no reply ended such an interval.
+    Return None if no such gap was ended by a reply.
     """
     begin, end = event_ms - MILLISECONDS, event_ms + 2 * MILLISECONDS
     pauses = [later - earlier for earlier, later in pairwise(replies_ms) if later > begin and earlier < end]

@@ -1,4 +1,4 @@
-"""What to send to a user's own application, and what the load generator has seen of it."""
+"""Workloads for a user's application, and the measurements specific to them."""
 
 from collections.abc import Sequence
 from hashlib import sha256
@@ -18,25 +18,25 @@ from bftkit.node.load_application import load_application
 from bftkit.protocol.wire.sanitize import printable
 
 KEY_PREFIX = "bftkit-bench/"
-"""Begins each key that a benchmark writes into a key-value store."""
+"""Prefix of every key that a benchmark writes to a key-value store."""
 GENERATED = 1_000
-"""How many commands are generated where the user names none."""
-MOST_BYTES = 64 << 20
-"""Bytes in all commands of `puts` or `fillers`. Each member of a running cluster would hold them in its state."""
+"""Number of commands to generate if the user specifies none."""
+MAX_BYTES = 64 << 20
+"""Maximum total size of the commands from `puts` or `fillers`, which every member may end up storing."""
 
 
 class UserLoad(msgspec.Struct, frozen=True):
-    """An application, and the commands that are submitted to it over and over."""
+    """An application and the commands that the benchmark submits to it in a loop."""
 
     application: str
-    """Its name, "package.module:Class"."""
+    """Import path of the application, as "package.module:Class"."""
     commands: Sequence[bytes]
     words: str
-    """What the commands are, for people."""
+    """Human-readable description of the commands."""
     afterwards: Sequence[bytes] = ()
-    """Commands that undo the others in a running cluster."""
+    """Cleanup commands that remove the benchmark's data from a running cluster."""
     genesis_arguments: dict[str, Any] = {}
-    """Those of the application's `@genesis`, for a new cluster."""
+    """Arguments for the application's `@genesis` method when a new cluster is created."""
 
     @property
     def payload_bytes(self) -> int:
@@ -49,7 +49,10 @@ class UserLoad(msgspec.Struct, frozen=True):
         return [group_of_call(machine, command, groups) for command in commands]
 
     def by_group(self, commands: Sequence[bytes], groups: int, only: int | None) -> dict[int | None, Sequence[bytes]]:
-        """Return the commands of each group that has any, or of `only` one; each gets those without a key."""
+        """Split commands by owning group, omitting groups that get no commands.
+
+        Commands without a shard key go to every group. If `only` is set, all other groups are omitted.
+        """
         if groups == 1:
             return {None: commands}
         owned = list(zip(commands, self.owners(commands, groups), strict=True))
@@ -60,33 +63,33 @@ class UserLoad(msgspec.Struct, frozen=True):
         }
 
     def settings(self) -> dict[str, str]:
-        """Return what must be equal for two runs to be comparable."""
+        """Return the workload settings that must match for two runs to be comparable."""
         compared = [*self.commands, *sorted(self.genesis_arguments.items())]
         digest = sha256(msgspec.msgpack.encode(compared)).hexdigest()[:12]
         return {"application": self.application, "commands_digest": digest}
 
 
 def _require_room(keys: int, payload_bytes: int) -> None:
-    if keys * payload_bytes > MOST_BYTES:
+    if keys * payload_bytes > MAX_BYTES:
         raise ConfigurationError(
-            f"{keys:,} keys of {payload_bytes:,} bytes are more than {MOST_BYTES >> 20} MiB: "
-            f"use --keys {MOST_BYTES // payload_bytes} or fewer"
+            f"{keys:,} keys of {payload_bytes:,} bytes are more than {MAX_BYTES >> 20} MiB: "
+            f"use --keys {MAX_BYTES // payload_bytes} or fewer"
         )
 
 
 def takes_puts(machine: object) -> bool:
-    """Return whether a state machine is the key-value store, whose `put` does no harm to other keys."""
+    """Return whether a state machine is a built-in key-value store, where writing benchmark keys is harmless."""
     return application_class(machine) in (Dict, Store)
 
 
 def puts(application: str, keys: int, payload_bytes: int) -> UserLoad:
-    """Return commands of this length for the key-value store, which write keys of their own."""
+    """Return a workload of `put` commands, each `payload_bytes` long, that write only keys under `KEY_PREFIX`."""
     _require_room(keys, payload_bytes)
     names = [f"{KEY_PREFIX}{number}" for number in range(keys)]
 
     def put(key: str) -> bytes:
         room = max(0, payload_bytes - len(encode_call(Dict.put, key, "")))
-        # A longer text has a longer header.
+        # A longer string needs a longer MessagePack header.
         excess = len(encode_call(Dict.put, key, "." * room)) - payload_bytes
         return encode_call(Dict.put, key, "." * max(0, room - excess))
 
@@ -95,21 +98,25 @@ def puts(application: str, keys: int, payload_bytes: int) -> UserLoad:
 
 
 def fillers(application: str, keys: int, payload_bytes: int) -> UserLoad:
-    """Return commands of this length for an application that says nothing about its commands."""
+    """Return a workload of padded dummy commands, for an application that has no `make_command`."""
     _require_room(keys, payload_bytes)
     commands = [(b"%08d" % number).ljust(payload_bytes, b".") for number in range(keys)]
     return UserLoad(application, commands, f"a number and dots, {payload_bytes} bytes: the class has no make_command")
 
 
 class _SmallNumbers(Random):
-    """Keeps integers between 1 and 20: tests want extreme arguments, which would be refused or overflow a sum."""
+    """Draws integers from 1 to 20. The extreme values used in tests would be rejected or would overflow a sum."""
 
     def randint(self, a: int, b: int) -> int:
         return super().randint(max(a, 1), min(b, 20))
 
 
 def generated(application: str, machine: Any) -> UserLoad:
-    """Return commands from a state machine's `make_command`, always the same; ConfigurationError if that fails."""
+    """Return a deterministic workload generated by a state machine's `make_command`.
+
+    Raises:
+        ConfigurationError: If `make_command` raises an exception or returns an invalid command.
+    """
     if isinstance(machine, TypedMachine) and machine.interface.own_commands is None:
         small, names = _SmallNumbers(0), [each.name for each in machine.interface.commands.procedures]
         commands = [machine.make_command(small) for _ in range(GENERATED)]
@@ -119,17 +126,21 @@ def generated(application: str, machine: Any) -> UserLoad:
     try:
         commands = [machine.make_command(random) for _ in range(GENERATED)]
     except Exception as error:
-        raise ConfigurationError(f"{maker} of {application} has raised {error!r}") from error
+        raise ConfigurationError(f"{maker} of {application} raised {error!r}") from error
     if not all(type(command) is bytes for command in commands) or not any(commands):
-        raise ConfigurationError(f"{maker} of {application} must return a command, as bytes")
-    # The client would refuse such a command itself, and all others of its envelope with it.
+        raise ConfigurationError(f"{maker} of {application} must return a non-empty command as bytes")
+    # The client would reject an oversized command together with the rest of its envelope.
     if (longest := max(map(len, commands))) > (limit := Limits().max_command_bytes):
-        raise ConfigurationError(f"{maker} of {application} has returned {longest} bytes; the limit is {limit}")
+        raise ConfigurationError(f"{maker} of {application} returned {longest} bytes; the limit is {limit}")
     return UserLoad(application, [*filter(None, commands)], f"commands from its {maker}")
 
 
 def own_figures(load: UserLoad | None, events: dict[str, dict[str, Any]]) -> dict[str, Any]:
-    """Return the figures that only such a run has; raise Rejected if every measured command was refused."""
+    """Return the `Run` fields that are specific to a user's application.
+
+    Raises:
+        Rejected: If the application refused every measured command.
+    """
     if load is None:
         return {}
     measured = events["measured"]
@@ -137,7 +148,7 @@ def own_figures(load: UserLoad | None, events: dict[str, dict[str, Any]]) -> dic
     if measured["commands"] and measured["refused"] == measured["commands"]:
         raise Rejected(
             f"all {measured['commands']:,} measured commands were refused, so there is no throughput to report. Most "
-            f"often: {reason}\nName commands that {load.application} accepts over and over, with --command or "
+            f"common reason: {reason}\nSpecify commands that {load.application} accepts repeatedly, with --command or "
             "--commands"
         )
     return {

@@ -1,6 +1,6 @@
-"""The results of the benchmarks and the demonstration. JSON, tables, CSV and pages are all made from these types.
+"""Result types of the benchmarks and the demo, from which JSON, tables, CSV and HTML reports are generated.
 
-A figure that was not measured is None. Each result names its `kind`, so `read_result` can read any of them again.
+Values that were not measured are None. Each result is tagged with its `kind`, so `read_result` can load any of them.
 """
 
 from pathlib import Path
@@ -14,11 +14,11 @@ from bftkit.errors import ConfigurationError
 
 Mode = Literal["clients", "cluster", "simulated"]
 FAILED_SWAP = "failed swap"
-"""The kind of the event for an engine change that did not take place."""
+"""The `RunEvent.kind` of a hot swap that did not complete."""
 
 
 class Latency(msgspec.Struct, frozen=True):
-    """Quantiles of a duration, in milliseconds; None without any sample."""
+    """Quantiles of a duration in milliseconds, or None if there were no samples."""
 
     p50: float | None = None
     p99: float | None = None
@@ -27,65 +27,65 @@ class Latency(msgspec.Struct, frozen=True):
 
 
 class Sample(msgspec.Struct, frozen=True):
-    """The replies within one interval of a timeline."""
+    """Throughput and latency during one interval of a timeline."""
 
     t_s: float
-    """The end of the interval, from the start of the measurement. It begins where the one before ends, or at 0."""
+    """End of the interval, relative to the start of the measurement. Intervals are contiguous and start at 0."""
     throughput_tx_s: float
     p50_ms: float | None
     p99_ms: float | None
 
 
 class RunEvent(msgspec.Struct, frozen=True):
-    """A fault or a change, as it happened."""
+    """A fault, recovery or hot swap that occurred during a run."""
 
     t_s: float
-    """On the clock of the timeline."""
+    """Seconds since the start of the measurement."""
     kind: str
-    """A short word, which marks the event in a plot: "kill", "restart", "swap"."""
+    """A short label for plots, such as "kill", "restart" or "swap"."""
     target: str = ""
-    """The members concerned, or the new engine."""
+    """The affected members, or the new engine."""
     commit_gap_ms: float | None = None
     """The longest time without a reply around the event."""
 
 
 class Traffic(msgspec.Struct, frozen=True):
-    """Messages or bytes that all members together send to each other for one decision, by purpose."""
+    """Total number of messages or bytes exchanged between members per decision, by purpose."""
 
     ordering: float
-    """The engine's messages."""
+    """Consensus messages of the engine."""
     spreading: float
-    """Batches of commands."""
+    """Dissemination of command batches."""
     other: float
 
 
 class Interval(msgspec.Struct, frozen=True):
-    """One figure over all repeats."""
+    """Median and confidence interval of one metric across repeated runs."""
 
     median: float
-    """A measured value: the lower of the two in the middle if the number of repeats is even."""
+    """Always a measured value: with an even number of runs, the lower of the two middle values."""
     low: float
     high: float
     values: list[float]
-    """One per repeat, in the order in which they ran: a steady rise is more than chance."""
+    """The value from each run, in chronological order so that drift is visible."""
 
 
 class Spread(msgspec.Struct, frozen=True):
-    """All figures of one combination over all repeats."""
+    """The variation of all metrics across repeated runs of one configuration."""
 
     repeats: int
     confidence: float
     """The probability that an interval contains the true median; 0 after a single run."""
     figures: dict[str, Interval | None]
-    """By key; None if a repeat lacks the figure."""
+    """The interval for each metric key, or None if any run lacks that metric."""
     timelines: list[list[Sample]] = []
-    """That of each repeat, if there are several."""
+    """The timeline of each run; empty if there was only one run."""
     events: list[list[RunEvent]] = []
-    """Those of each repeat, if there are several: the leader may differ."""
+    """The events of each run, which may affect different members; empty if there was only one run."""
 
 
 class CheckedResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What the check after a load has found, see `load.verdict.Verdict`; None where it cannot tell."""
+    """Outcome of the safety check after a run (see `load.verdict.Verdict`). None means undetermined."""
 
     lost: int | None
     duplicated: int | None
@@ -94,18 +94,18 @@ class CheckedResult(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_safe(self) -> bool:
-        """Whether no violation is known. A command of unknown outcome is none: no client was told of its execution."""
+        """Whether no violation was found. Commands with an unknown outcome were never acknowledged and do not count."""
         return not self.lost and not self.duplicated and self.equal_state is not False
 
 
 class GroupVerdict(CheckedResult, frozen=True, kw_only=True):
-    """The check of one group of a sharded cluster."""
+    """Outcome of the safety check for one group of a sharded cluster."""
 
     group: int
 
 
 class Observed(CheckedResult, frozen=True, kw_only=True):
-    """What every load on a cluster yields."""
+    """Measurements that all benchmarks and the demo have in common."""
 
     replicas: int
     committed: int
@@ -117,9 +117,10 @@ class Observed(CheckedResult, frozen=True, kw_only=True):
 
 
 class Run(Observed, frozen=True, kw_only=True):
-    """One combination of settings, real or simulated: see `RunPlan` for those, and `report.figures` for the figures.
+    """Settings and results of one real or simulated configuration.
 
-    Of several repeats it holds the median of each figure, the `spread`, and the violations of all.
+    `RunPlan` documents the settings and `report.figures` the metrics. For repeated runs, each metric is the median,
+    `spread` describes the variation, and violations are accumulated over all runs.
     """
 
     mode: Mode
@@ -138,13 +139,13 @@ class Run(Observed, frozen=True, kw_only=True):
     commands_digest: str | None = None
     signature_scheme: str | None = "ed25519"
     network: str | None = None
-    """The links in words, which differ for different networks; None: loopback."""
+    """A description that identifies the network topology, or None for plain loopback."""
     faults: tuple[str, ...] = ()
-    """As planned, in the words of `--fault`."""
+    """The planned faults, in `--fault` syntax."""
     engine_options: dict[str, Any] = {}
-    """Those that differ from the engine's defaults, such as timeouts that fit the network."""
+    """Engine options set by the benchmark, such as timeouts adapted to the network."""
     link_ms: float | None = None
-    """Of a simulated run, as the next two: the delay, if all links have the same."""
+    """The one-way delay if all links are equal. Like `sync_ms` and `seed`, it is set only for simulated runs."""
     sync_ms: float | None = None
     seed: int | None = None
 
@@ -152,11 +153,11 @@ class Run(Observed, frozen=True, kw_only=True):
     latency_ms: Latency
     low_load_latency_ms: Latency | None = None
     commit_gap_ms: float | None = None
-    """The longest of the `events`."""
+    """The longest reply gap around any of the `events`."""
     link_delays: float | None = None
     cpu_s_per_1000_tx: float | None = None
     relay_late_p99_ms: float | None = None
-    """How much longer than planned the links of a real run took, because the relay waited for a processor."""
+    """99th percentile of the unplanned link delay caused by the relay waiting for a CPU."""
     generator_cpu_share: float | None = None
     commands_per_block: float | None = None
     messages_per_block: float | None = None
@@ -165,9 +166,9 @@ class Run(Observed, frozen=True, kw_only=True):
     messages_per_decision: Traffic | None = None
     bytes_per_decision: Traffic | None = None
     within_limit: bool | None = None
-    """Of a trial of `bench saturation`."""
+    """Whether this `bench saturation` trial met the latency limit."""
     refused: int | None = None
-    """Commands that a user's application has refused, or that have failed; `refusal` is the most frequent reason."""
+    """Number of commands that were refused or failed in a user's application; `refusal` is the top reason."""
     refused_share: float | None = None
     refusal: str | None = None
     changed_state: bool | None = None
@@ -178,17 +179,17 @@ class Run(Observed, frozen=True, kw_only=True):
 
     @property
     def all_events(self) -> list[list[RunEvent]]:
-        """The events of each repeat; `events` are those of the median one."""
+        """The events of every repeated run, whereas `events` covers only the median run."""
         return (self.spread.events if self.spread else []) or [self.events]
 
     @property
     def is_too_short(self) -> bool:
-        """Whether replies took longer than the measurement: its throughput then depends on when it started."""
+        """Whether the median latency exceeded the measurement period, which makes the throughput unreliable."""
         return self.latency_ms.p50 is None or self.latency_ms.p50 > self.measured_s * 1000
 
 
 class LeftOut(msgspec.Struct, frozen=True):
-    """A combination that cannot run."""
+    """An engine and group size that were skipped, with the reason."""
 
     engine: str
     replicas: int
@@ -196,14 +197,18 @@ class LeftOut(msgspec.Struct, frozen=True):
 
 
 class Runs(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="runs"):
-    """The result of `bench run` or `bench simulate`. ValueError unless there are runs, and all have its `mode`."""
+    """The result of `bench run` or `bench simulate`.
+
+    Raises:
+        ValueError: If `runs` is empty or contains a run of a different `mode`.
+    """
 
     mode: Mode
     runs: list[Run]
     left_out: list[LeftOut] = []
     network: Topology | None = None
     notes: list[str] = []
-    """Sentences that a reader of the figures needs; they stand below the table and on the page."""
+    """Caveats that are printed below the table and included in the HTML report."""
     environment: dict[str, Any] = {}
     """The machine and its software, see `load.environment`."""
     command: str = ""
@@ -211,21 +216,21 @@ class Runs(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="run
 
     def __post_init__(self) -> None:
         if (modes := {run.mode for run in self.runs}) != {self.mode}:
-            raise ValueError(f"a result needs runs of the mode {self.mode} and no others, but has {sorted(modes)}")
+            raise ValueError(f"expected one or more runs, all in mode {self.mode}, but found modes {sorted(modes)}")
 
     @property
     def is_safe(self) -> bool:
-        """Whether all runs are."""
+        """Whether no run found a safety violation."""
         return all(run.is_safe for run in self.runs)
 
     @property
     def has_failed_swap(self) -> bool:
-        """Whether a planned engine change did not take place, in any repeat."""
+        """Whether a planned hot swap failed in any run."""
         return any(each.kind == FAILED_SWAP for run in self.runs for events in run.all_events for each in events)
 
 
 class Saturation(Runs, frozen=True, kw_only=True, tag="saturation"):
-    """The result of `bench saturation`; `runs` are the closed loop and every trial."""
+    """The result of `bench saturation`; `runs` contains the closed-loop run followed by the trials."""
 
     rate_tx_s: float | None
     exceeded_at_tx_s: float | None
@@ -235,7 +240,7 @@ class Saturation(Runs, frozen=True, kw_only=True, tag="saturation"):
 
 
 class SwapFigures(msgspec.Struct, frozen=True, kw_only=True):
-    """One engine swap."""
+    """Measurements of one hot swap."""
 
     before: str = msgspec.field(name="from")
     to: str
@@ -260,7 +265,7 @@ class Swaps(Observed, frozen=True, kw_only=True, tag_field="kind", tag="swaps"):
 
 
 class LeaderKill(msgspec.Struct, frozen=True, kw_only=True):
-    """What followed the kill in the demonstration."""
+    """Measurements of the failover after the demo killed the leader."""
 
     leader: str
     commit_gap_ms: int
@@ -271,7 +276,7 @@ class LeaderKill(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MemberReturn(msgspec.Struct, frozen=True):
-    """The return of the killed member."""
+    """The reply gap observed when the killed member rejoined."""
 
     member: str
     commit_gap_ms: int
@@ -299,15 +304,19 @@ Result = Runs | Saturation | Swaps | DemoResult
 
 
 def read_result(path: Path) -> Result:
-    """Read what a verb printed with `--json`; ConfigurationError if the file contains anything else."""
+    """Load a result that was saved from the `--json` output of a benchmark or the demo.
+
+    Raises:
+        ConfigurationError: If the file does not contain a result.
+    """
     try:
         content = msgspec.json.decode(path.read_bytes())
         match content:
             case {"error": reason}:
-                raise ConfigurationError(f"{path} contains no figures: that run failed with {reason!r}")
+                raise ConfigurationError(f"{path} contains no results because the run failed with {reason!r}")
             case {"runs": [{"mode": mode}, *_]}:
                 content = {"kind": "runs", "mode": mode} | content  # version 0.1 wrote neither
         result: Result = msgspec.convert(content, Result)
     except DECODE_ERRORS as error:
-        raise ConfigurationError(f"{path} is no output of `bftkit bench run --json` or the like: {error}") from error
+        raise ConfigurationError(f"{path} is not the --json output of a bftkit benchmark: {error}") from error
     return result

@@ -1,4 +1,4 @@
-"""Measure one combination of settings: start a new cluster, apply a load, return the figures, remove everything."""
+"""Measure one configuration: start a temporary cluster, apply a load, and collect the results."""
 
 import tempfile
 from collections.abc import Callable, Sequence
@@ -27,11 +27,15 @@ from bftkit.plugins import load_engine
 
 WARM_UP_S = 1.5
 SHARED_TIMEOUT_S = 30.0
-"""How long replicas may take to reply, and to reach equal states at the end, if several share a process."""
+"""Timeout for replies and for final state convergence when replicas share a process."""
 
 
 class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """What to measure; ConfigurationError if the network or the faults do not fit the rest."""
+    """Settings of one benchmark run.
+
+    Raises:
+        ConfigurationError: If the network or the faults are incompatible with the other settings.
+    """
 
     engine: str
     replicas: int
@@ -41,36 +45,36 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     rate: float | None
     seconds: float
     envelope_commands: int = ENVELOPE_COMMANDS
-    """The most commands that a client signs together."""
+    """Maximum number of commands that a client signs together."""
     callers: int | None = None
-    """So many clients share the commands in flight, each with its own connections; None: one client."""
+    """Number of independent clients that share the in-flight commands, or None for a single client."""
     groups: int = 1
-    """Each has `replicas` members, and an even share of `outstanding`."""
+    """Number of groups. Each group has `replicas` members and an equal share of `outstanding`."""
     processes: int = 0
-    """How many processes share the nodes; 0: as many as suit this machine."""
+    """Number of processes that host the nodes, or 0 to derive it from the number of cores."""
     load: UserLoad | None = None
-    """None: `Tally` and its commands."""
+    """A user's application and commands, or None for the built-in `Tally` workload."""
     network: Topology | None = None
-    """None: the nodes and the client connect directly."""
+    """The network to emulate, or None for direct loopback connections."""
     faults: tuple[TimedFault, ...] = ()
 
     def __post_init__(self) -> None:
         if self.is_experiment:
             if self.groups > 1 or self.processes:
                 raise ConfigurationError(
-                    "a network or faults need one group and a process for each member: "
-                    "leave out --groups and --processes"
+                    "network emulation and faults require a single group and one process per member; "
+                    "omit --groups and --processes"
                 )
             check_real_run(self.replicas, self.network, self.faults, self.seconds)
 
     @property
     def is_experiment(self) -> bool:
-        """Whether it has a network or faults, which only `run_once` provides."""
+        """Whether the run emulates a network or injects faults."""
         return self.network is not None or bool(self.faults)
 
     @property
     def application(self) -> str:
-        """What the nodes run, as "package.module:Class"."""
+        """Import path of the application that the nodes run, as "package.module:Class"."""
         return APPLICATION if self.load is None else self.load.application
 
     @property
@@ -79,7 +83,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
         return {} if self.load is None else self.load.genesis_arguments
 
     def settings(self) -> dict[str, Any]:
-        """Return the settings, as they stand in the figures of a run."""
+        """Return the settings as fields of a `Run`."""
         in_words = {"network": self.network and str(self.network), "faults": tuple(map(str, self.faults))}
         return {name: getattr(self, name) for name in PLAN_SETTINGS} | in_words
 
@@ -88,36 +92,39 @@ PLAN_SETTINGS: tuple[str, ...] = tuple(name for name in RunPlan.__struct_fields_
 
 
 class ClusterSetup:
-    """How the cluster of a measurement is written and started: as in production, unless a subclass changes it."""
+    """Creates and starts a benchmark cluster as in production. Subclasses customize either step."""
 
     def write(self, net: Path, cluster: NewCluster, plan: RunPlan) -> None:
-        """Write the files of the cluster into a new folder."""
+        """Write the cluster's files to the new directory `net`."""
         write_testnet(net, cluster)
 
     def host(self, folders: Sequence[Path]) -> NodeProcess:
-        """Return one process for the nodes of some folders."""
+        """Return a process that will host the nodes in the given directories."""
         return host(folders)
 
 
 class CountingSetup(ClusterSetup):
-    """Nodes that also count what they send, by purpose; not for the workers of several groups."""
+    """Starts nodes that count their outgoing traffic by purpose. Sharded clusters are not supported."""
 
     def host(self, folders: Sequence[Path]) -> NodeProcess:
-        """Return one process for the nodes of some folders."""
+        """Return a process that will host the nodes in the given directories."""
         return NodeProcess(folders[0], program=traffic, arguments=list(map(str, folders)))
 
 
 def load_config(plan: RunPlan, client: str, folder: Path, only: int | None = None) -> LoadConfig:
-    """Return the load generator's settings for a plan; `folder` takes a file that it reads.
+    """Return the load generator's settings for a plan, and write any custom commands to the given directory.
 
-    With `only`, the load goes to that group alone; ConfigurationError if none of the commands belongs to it.
+    If `only` is set, the load is restricted to that group.
+
+    Raises:
+        ConfigurationError: If no command belongs to the group `only`.
     """
     file = folder / "commands.msgpack"
     groups: tuple[int | None, ...] = tuple(range(plan.groups)) if plan.groups > 1 else (None,)
     if plan.load is not None:
         shares = plan.load.by_group(plan.load.commands, plan.groups, only)
         if not (groups := tuple(shares)):
-            raise ConfigurationError(f"no command has a key of group {only}: use more --keys, or other commands")
+            raise ConfigurationError(f"no command belongs to group {only}; increase --keys or use other commands")
         write_commands(file, [*shares.values()])
     return LoadConfig(
         client=client,
@@ -143,16 +150,18 @@ def run_once(
     setup: ClusterSetup | None = None,
     alone_s: float = 0.0,
 ) -> Run:
-    """Measure a cluster of processes and return its figures. Its files are in a temporary folder under `directory`.
+    """Measure a temporary cluster of node processes, with its files under `directory`.
 
-    With `alone_s`, the latency at low load is measured first, for so many seconds. NotReady if the cluster does not
-    start or the load generator fails.
+    If `alone_s` is set, low-load latency is measured first, for that many seconds.
+
+    Raises:
+        NotReady: If the cluster does not start or the load generator fails.
     """
     spec = load_engine(plan.engine)
     setup = setup or (ClusterSetup() if plan.groups > 1 else CountingSetup())
     processes = min(plan.processes, plan.replicas) or process_count(plan.replicas)
     if plan.groups > 1 or plan.is_experiment:
-        processes = plan.replicas  # each is the supervisor of a machine's workers, or can be killed alone
+        processes = plan.replicas  # each process supervises a node's workers, or must be killable on its own
     is_shared = processes < plan.replicas * plan.groups
     options = long_timeouts(spec) if is_shared else {}
     if plan.is_experiment:
@@ -172,7 +181,7 @@ def run_once(
         setup.write(net, cluster, plan)
         hosts = hosted_cluster(net, processes, setup.host)
         config = msgspec.structs.replace(load_config(plan, str(net), Path(folder)), alone_s=alone_s)
-        # Replicas that wait for each other's processor time reply late, and are not broken.
+        # Replicas that compete for CPU time reply late without being faulty.
         if is_shared:
             config = msgspec.structs.replace(config, settle_s=SHARED_TIMEOUT_S, status_s=SHARED_TIMEOUT_S)
         if plan.is_experiment:
@@ -182,7 +191,7 @@ def run_once(
             with hosts:
                 events = run_load(msgspec.structs.replace(config, pids=tuple(hosts.pids)), on_event)
         before, after = events["measured"]["before"], events["measured"]["after"]
-        # With faults, `after` may follow `before` at once: then the syncs of the warm-up count too.
+        # With an early fault, `after` may immediately follow `before`, so also count the warm-up's syncs.
         has_synced = all_synced([{}] * len(after) if plan.faults else before, after)
         settings |= own_figures(plan.load, events)
         figures = run_figures(settings, events, tls=all_use_tls(after), fsync=syncs_to_disk(net) and has_synced)

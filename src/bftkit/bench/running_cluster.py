@@ -1,4 +1,4 @@
-"""Measure a cluster that is running already, as one more of its clients."""
+"""Benchmark a cluster that is already running by connecting to it as a client."""
 
 import tempfile
 from collections.abc import Callable, Sequence
@@ -21,30 +21,32 @@ from bftkit.client.status.node_status import NodeStatus
 from bftkit.errors import ClientError, ConfigurationError, NotReady
 
 OPEN_S = 10.0
-UNDONE_TOGETHER = 1_000
+CLEANUP_BATCH = 1_000
 
 
 class RunningCluster(msgspec.Struct, frozen=True):
-    """How a client reaches the cluster: the arguments of `Client.open`."""
+    """A running cluster, identified by the arguments for `Client.open`."""
 
     folder: Path
     address: str = ""
     group: int | None = None
-    """The only group of a sharded cluster to measure; None: all."""
+    """The group of a sharded cluster to measure, or None for all groups."""
 
     @property
     def groups(self) -> int:
-        """The number of the cluster's groups."""
+        """Number of groups in the cluster."""
         return len(cluster_of(self.folder).groups) or 1
 
     def _client(self, group: int | None, **options: Any) -> Client:
         return Client.open(self.folder, address=self.address, group=group, **options)
 
     def look(self) -> tuple[NodeStatus, int]:
-        """Return the status of a member of the newest epoch, and the number of members; write nothing.
+        """Return the status of a member in the latest epoch and the group size, without writing to the cluster.
 
-        With several groups, the status names all their engines, and the number is that of the largest.
-        Raises NotReady if a group is not reached, or cannot decide.
+        For a sharded cluster, the status lists the engines of all groups, and the size is that of the largest group.
+
+        Raises:
+            NotReady: If a group is unreachable or cannot commit.
         """
         groups = range(self.groups) if self.group is None and self.groups > 1 else (self.group,)
         statuses, sizes = zip(*(anyio.run(self._look, group) for group in groups), strict=True)
@@ -60,12 +62,17 @@ class RunningCluster(msgspec.Struct, frozen=True):
         return max(answering, key=lambda status: status.epoch), len(statuses)
 
     def require_keys(self, load: UserLoad) -> None:
-        """Raise ConfigurationError if neither `group` nor its key says where a command may be written."""
+        """Raise ConfigurationError if a command has no shard key and no group of a sharded cluster was selected."""
         if self.group is None and self.groups > 1 and None in load.owners(load.commands, self.groups):
-            raise ConfigurationError("a command has no `shard_by`: name the group that it may change, with --group")
+            raise ConfigurationError("a command has no `shard_by` key; select its target group with --group")
 
     def measure(self, plan: RunPlan, on_event: Callable[[dict[str, Any]], None]) -> Run:
-        """Apply a load and return its figures; raises NotReady if the cluster stops, and as `own_figures`."""
+        """Apply a load and return the results.
+
+        Raises:
+            NotReady: If the cluster stops responding.
+            Rejected: If the application refuses every command.
+        """
         with tempfile.TemporaryDirectory(prefix="bftkit-bench-") as folder:
             config = load_config(plan, str(self.folder), Path(folder), self.group)
             events = run_load(msgspec.structs.replace(config, address=self.address), on_event)
@@ -73,22 +80,26 @@ class RunningCluster(msgspec.Struct, frozen=True):
         settings = {"mode": "cluster", **plan.settings(), "processes": None}
         if self.group is not None:
             settings |= {"groups": 1, "group": self.group}
-        # A member counts its syncs, but does not say whether they reach a disk.
+        # Members report how often they sync, but not whether their storage is a real disk.
         return run_figures(settings | own_figures(plan.load, events), events, tls=all_use_tls(answering), fsync=None)
 
     def undo(self, load: UserLoad) -> None:
-        """Remove what a load has written, if it says how; raises as `Client.submit_many`."""
+        """Submit the workload's cleanup commands, if it has any.
+
+        Raises:
+            ClientError: If the cleanup fails in any group.
+        """
         if load.afterwards:
             failures: list[ClientError] = []
             for group, commands in load.by_group(load.afterwards, self.groups, self.group).items():
                 try:
                     anyio.run(self._undo, group, commands)
                 except ClientError as error:
-                    failures.append(error)  # the other groups are cleaned nevertheless
+                    failures.append(error)  # still clean up the other groups
             if failures:
                 raise failures[0]
 
     async def _undo(self, group: int | None, commands: Sequence[bytes]) -> None:
         async with self._client(group) as client:
-            for first in range(0, len(commands), UNDONE_TOGETHER):
-                await client.submit_many(commands[first : first + UNDONE_TOGETHER], timeout=TIMEOUT_S)
+            for first in range(0, len(commands), CLEANUP_BATCH):
+                await client.submit_many(commands[first : first + CLEANUP_BATCH], timeout=TIMEOUT_S)

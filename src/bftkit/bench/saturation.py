@@ -1,7 +1,7 @@
-"""Find the highest rate at which a cluster keeps its latency within a limit, by binary search.
+"""Use binary search to find the highest rate at which a cluster meets a latency limit.
 
-A closed loop first measures the highest throughput. Each trial is then an open loop at a fixed rate, on a new cluster,
-so that no backlog of an earlier trial counts. If a rate is tried several times, the run with the median latency counts.
+A closed-loop run first measures peak throughput. Each trial then offers a fixed rate to a new cluster, so no backlog
+carries over between trials. If a rate is repeated, the run with the median latency is used.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,7 +15,7 @@ from bftkit.bench.results import Run, Saturation
 from bftkit.bench.run import RunPlan, run_once
 
 KEEPS_UP = 0.97
-"""Share of the due commands that must get replies. Below it a queue grows, and latency with the length of the trial."""
+"""Minimum fraction of the offered commands that must complete. Below this, the backlog grows without bound."""
 
 
 class Limit(msgspec.Struct, frozen=True):
@@ -23,10 +23,10 @@ class Limit(msgspec.Struct, frozen=True):
 
     milliseconds: float
     quantile: str = "p99"
-    """A key of `latency_ms`."""
+    """Name of a field of `Latency`."""
 
     def latency_of(self, run: Run) -> float:
-        """Return the quantile of a run to which the limit applies; infinite if there was no reply."""
+        """Return the limited latency quantile of a run, or infinity if there were no replies."""
         latency = getattr(run.latency_ms, self.quantile)
         return inf if latency is None else float(latency)
 
@@ -56,10 +56,12 @@ def find_saturation(
     directory: Path | None = None,
     repeat: int = 1,
 ) -> Saturation:
-    """Try some rates, `repeat` times each, and return the highest at which the limit held.
+    """Try `trials` rates, `repeat` times each, and report the highest rate that met the limit.
 
-    Only rates below the lowest one that failed count. `runs` contains the closed loop and every trial.
-    NotReady if a cluster does not start.
+    Rates above the lowest failing rate are ignored.
+
+    Raises:
+        NotReady: If a cluster does not start.
     """
 
     def measure(rate: float | None) -> list[Run]:
@@ -80,7 +82,7 @@ def find_saturation(
         latency = limit.latency_of(run)
         words = "no reply" if latency == inf else f"{limit.quantile} {latency:,.1f} ms"
         verdict = "ok" if held else "over the limit"
-        log(f"{rate:>10,.0f} tx/s due, {run.throughput_tx_s:>10,.0f} committed, {words}: {verdict}")
+        log(f"{rate:>10,.0f} tx/s offered, {run.throughput_tx_s:>10,.0f} committed, {words}: {verdict}")
     too_much = min((rate for rate, held in tried if not held), default=None)
     held_rates = [rate for rate, held in tried if held and (too_much is None or rate < too_much)]
     return Saturation(

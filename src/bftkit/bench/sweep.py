@@ -1,4 +1,4 @@
-"""Measure many combinations of settings, here or one at a time on each machine of a Dask cluster."""
+"""Measure many configurations, either locally or on the machines of a Dask cluster."""
 
 import sys
 import tempfile
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 
 
 class Measurement(msgspec.Struct, frozen=True, kw_only=True):
-    """How to measure each combination."""
+    """Where and how often to measure each configuration."""
 
     cluster: RunningCluster | None = None
-    """The cluster to measure, in place of a new one for each run."""
+    """A running cluster to measure, or None to start a new cluster for each run."""
     repeat: int = 1
     directory: Path | None = None
-    """For the data of the nodes; None: the machine's folder for temporary files."""
+    """Parent directory for node data, or None for the system's temporary directory."""
 
     def environment(self) -> dict[str, Any]:
         """Return the fingerprint of this machine."""
@@ -38,7 +38,11 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
         return {**environment(self.directory or Path(tempfile.gettempdir())), "isolation": isolation}
 
     def of(self, plan: RunPlan, on_event: Callable[[dict[str, Any]], None]) -> Run:
-        """Measure a combination in this process and return the median run; NotReady if a cluster does not start."""
+        """Measure a configuration from this machine and return the median run.
+
+        Raises:
+            NotReady: If a cluster does not start.
+        """
         if self.cluster is not None:
             return median_run([self.cluster.measure(plan, on_event) for _ in range(self.repeat)])
         repeats = [run.run_once(plan, on_event, self.directory) for _ in range(self.repeat)]
@@ -48,9 +52,12 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def measure_on_worker(how: tuple[Measurement, Mapping[str, Any]], plan: RunPlan) -> Run:
-    """Measure a combination; called on a Dask worker. ConfigurationError if its machine differs from the others.
+    """Measure a configuration on a Dask worker.
 
-    The worker may have joined after `environment_of_workers` compared them.
+    The worker may have joined after `environment_of_workers` ran, so its environment is checked again.
+
+    Raises:
+        ConfigurationError: If this worker's machine differs from the other machines.
     """
     measurement, expected = how
     expect_equal({"the others": expected, "a worker that joined later": measurement.environment()})
@@ -60,25 +67,30 @@ def measure_on_worker(how: tuple[Measurement, Mapping[str, Any]], plan: RunPlan)
 def environment_of_workers(measurement: Measurement, cluster: "DaskExecutor") -> dict[str, Any]:
     """Return the fingerprint that all machines of a Dask cluster share.
 
-    ConfigurationError if they differ, because figures of different machines cannot be compared, or if a machine has
-    several worker threads, because measurements on it would slow each other.
+    Raises:
+        ConfigurationError: If the machines differ, which makes their results incomparable, or if a machine has several
+            worker threads, whose measurements would interfere with each other.
     """
     environments = cluster.ask_workers(measurement.environment)
     machines = {host_key(urlsplit(address).hostname or "") for address in environments}
     if cluster.jobs > len(machines):
         raise ConfigurationError(
-            f"there are {cluster.jobs} worker threads on {len(machines)} machines, and each machine may only measure "
-            "one thing at a time: start one worker per machine, with --nworkers 1 --nthreads 1"
+            f"there are {cluster.jobs} worker threads on {len(machines)} machines, but concurrent measurements "
+            "on one machine interfere; start one worker per machine, with --nworkers 1 --nthreads 1"
         )
     return {**expect_equal(environments), "command": sys.argv[1:]}
 
 
 def expect_equal(environments: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:
-    """Return the first of some environments, by the worker's name; ConfigurationError if another one differs."""
+    """Return the environment shared by the named workers.
+
+    Raises:
+        ConfigurationError: If the environments differ.
+    """
     (first, expected), *others = environments.items()
     for name, found in others:
         if differences := environment_differences(expected, found):
             raise ConfigurationError(
-                f"figures from {first} and {name} cannot be compared: they differ in {', '.join(differences)}"
+                f"results from {first} and {name} cannot be compared: they differ in {', '.join(differences)}"
             )
     return expected

@@ -99,7 +99,7 @@ class PlainScreen:
         self._stream.flush()
 
     def show(self, at: float, status: Sequence[dict[str, Any]], rate: float) -> None:
-        """Do nothing."""
+        """Ignore status updates, because plain output has no live table."""
 
 
 class LiveScreen:

@@ -26,11 +26,11 @@ def test_a_file_gives_each_direction_its_link(tmp_path):
     ("line", "words"),
     [
         ("delay_ms = [[1, 2]]", "2 rows of 2"),
-        ("delay_ms = nan", "a delay of 0 to"),
+        ("delay_ms = nan", "delay must be 0 to"),
         ("mbit = -1", "at least"),
-        ('clients = "c"', "none of the regions"),
+        ('clients = "c"', "unknown region"),
         ("delay = 3", "unknown field"),
-        ("[", "describes no network"),
+        ("[", "not a valid network"),
     ],
 )
 def test_a_wrong_file_is_refused(tmp_path, line, words):
@@ -73,15 +73,15 @@ def test_a_pause_belongs_to_the_event_that_it_follows():
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ("--fault kill", "is no fault"),
-        ("--fault burn:n0@1", "kinds of faults"),
+        ("--fault kill", "invalid fault"),
+        ("--fault burn:n0@1", "unknown kind"),
         ("--fault stop:n0@3-2", "must end after"),
-        ("--fault kill:leader@20", "more --seconds"),
-        ("--fault kill:n5@1 --replicas 7,4", "names no member"),
+        ("--fault kill:leader@20", "increase --seconds"),
+        ("--fault kill:n5@1 --replicas 7,4", "matches no member"),
         ("--fault partition:n0+n1+n2+n3@1", "no member on the other side"),
         ("--fault byzantine:n0:silent@1", "only in the simulator"),
-        ("--fault kill:n0@1 --groups 1,2", "leave out --groups"),
-        ("--fault kill:n0@1 --processes 2", "a process for each member"),
+        ("--fault kill:n0@1 --groups 1,2", "omit --groups"),
+        ("--fault kill:n0@1 --processes 2", "one process per member"),
         ("--link-ms 5 --cluster .", "describes a new cluster"),
         ("--link-ms 5 --replicas 40", "up to 32 members"),
         ("--link-ms 5 --network five-regions", "describes all links"),

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from bftkit.bench.load.arrivals import MOST_MISSED, DueTimes, sleep_until
+from bftkit.bench.load.arrivals import MAX_MISSED, DueTimes, sleep_until
 
 
 def test_instants_begin_when_the_first_is_asked_for_and_wait_for_nobody():
@@ -20,7 +20,7 @@ def test_very_many_missed_times_are_grouped():
     dues = DueTimes(1 / 1024)
     dues.take(0.0)
     missed = list(dues.missed(float(1 << 20)))
-    assert len(missed) <= MOST_MISSED
+    assert len(missed) <= MAX_MISSED
     assert sum(many for _, many in missed) == (1 << 30) - 1
     assert missed[0][0] == 1 / 1024
     assert missed[1][0] == (1 + missed[0][1]) / 1024

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.network, pytest.mark.timeout(12
 def test_commands_not_yet_due_have_no_unknown_outcome(tmp_path: Path) -> None:
     net = tmp_path / "net"
     write_testnet(net, NewCluster(replicas=1, engine="raft", base_port=0, application=APPLICATION))
-    # Each lane is to send an envelope every 32 seconds.
+    # Each stream is to send an envelope every 32 seconds.
     config = LoadConfig(client=str(net), outstanding=3_200, rate=100.0, warm_up_s=0.0, seconds=1.0)
     with LocalCluster(net), LoadProcess(config) as load:
         while "done" not in load.events:

@@ -5,7 +5,7 @@ import pytest
 
 from bftkit.bench.load.tally import Tally
 from bftkit.bench.load.verdict import Verdict, compare_states, judge
-from bftkit.bench.load.workload import make_lanes
+from bftkit.bench.load.workload import make_streams
 from tests.cli.node_statuses import replica, silent
 
 pytestmark = pytest.mark.anyio
@@ -20,15 +20,15 @@ class Replicas:
         self.stores = [Tally() for _ in range(members)]
         self.names = tuple(f"n{index}" for index in range(members))
         self.down: set[str] = set()
-        self.lanes = make_lanes(3, PAYLOAD, 5)
+        self.streams = make_streams(3, PAYLOAD, 5)
 
     def execute(self, number, times=1, stores=None, commands=None):
-        lane = self.lanes[number]
+        stream = self.streams[number]
         for store in stores or self.stores:
             for _ in range(times):
-                for command in commands or lane.commands:
+                for command in commands or stream.commands:
                     store.apply(command)
-        lane.executed += 1
+        stream.executed += 1
 
     @property
     def admin(self):
@@ -46,7 +46,7 @@ class Replicas:
         return self.stores[0].query(request)
 
     async def judge(self, unknown=()):
-        return await judge(self, self.lanes, set(unknown), 0.05)
+        return await judge(self, self.streams, set(unknown), 0.05)
 
 
 async def test_all_is_well():
@@ -74,7 +74,7 @@ async def test_commands_executed_twice_are_duplicated():
 async def test_a_single_lost_command_is_found():
     replicas = Replicas()
     replicas.execute(0)
-    replicas.execute(0, commands=replicas.lanes[0].commands[:-1])
+    replicas.execute(0, commands=replicas.streams[0].commands[:-1])
     assert await replicas.judge() == Verdict(1, 0, True, 0, 4)
 
 
@@ -82,7 +82,7 @@ async def test_an_unknown_outcome_is_neither():
     replicas = Replicas()
     replicas.execute(0)
     replicas.execute(1)
-    replicas.lanes[1].executed -= 1
+    replicas.streams[1].executed -= 1
     assert await replicas.judge(unknown={1}) == Verdict(0, 0, True, 5, 4)
 
 

@@ -3,21 +3,21 @@
 import pytest
 
 from bftkit.bench.load.tally import Tally
-from bftkit.bench.load.workload import expected_root, make_lanes
+from bftkit.bench.load.workload import expected_root, make_streams
 from bftkit.errors import ConfigurationError
 
 
 @pytest.mark.parametrize("payload", [32, 64, 128, 200, 1024, 60_000])
 def test_commands_have_the_length_that_is_asked_for(payload):
-    lanes = make_lanes(12, payload, 100)
-    assert {len(command) for lane in lanes for command in lane.commands} == {payload}
-    assert len({command for lane in lanes for command in lane.commands}) == 1200
+    streams = make_streams(12, payload, 100)
+    assert {len(command) for stream in streams for command in stream.commands} == {payload}
+    assert len({command for stream in streams for command in stream.commands}) == 1200
 
 
 @pytest.mark.parametrize("payload", [31, 60_001])
 def test_other_payloads_are_refused(payload):
     with pytest.raises(ConfigurationError):
-        make_lanes(1, payload, 1)
+        make_streams(1, payload, 1)
 
 
 @pytest.mark.parametrize(
@@ -30,21 +30,21 @@ def test_other_payloads_are_refused(payload):
     ],
 )
 def test_the_expected_root_is_that_of_executing_each_once(script, is_expected):
-    """A script is a list of lanes, and how often each executes an envelope."""
-    lanes, tally = make_lanes(3, 64, 10), Tally()
+    """A script is a list of streams, and how often each executes an envelope."""
+    streams, tally = make_streams(3, 64, 10), Tally()
     for number, times in script:
-        for command in lanes[number].commands * times:
+        for command in streams[number].commands * times:
             tally.apply(command)
-        lanes[number].executed += 1
-    assert (expected_root(lanes) == tally.state_root()) is is_expected
+        streams[number].executed += 1
+    assert (expected_root(streams) == tally.state_root()) is is_expected
 
 
 def test_a_single_missing_command_shows_in_the_root():
-    (lane,), tally = make_lanes(1, 64, 10), Tally()
-    lane.executed = 1
-    for command in lane.commands[:-1]:
+    (stream,), tally = make_streams(1, 64, 10), Tally()
+    stream.executed = 1
+    for command in stream.commands[:-1]:
         tally.apply(command)
-    assert expected_root([lane]) != tally.state_root()
+    assert expected_root([stream]) != tally.state_root()
 
 
 def test_a_restored_tally_goes_on_counting():

@@ -6,7 +6,7 @@ import pytest
 
 from bftkit.bench.report.comparison import compare, environment_differences, judge, read_document
 from bftkit.bench.report.figures import FIGURES, THROUGHPUT
-from bftkit.bench.report.settings import combination_words
+from bftkit.bench.report.settings import describe_settings
 from bftkit.bench.results import Interval
 from bftkit.errors import ConfigurationError
 from tests.bench.report.measured import ENVIRONMENT, PLAN, document, entry, result
@@ -63,16 +63,16 @@ def test_only_equal_modes_and_numbers_of_processes_are_compared():
     for other in ({"mode": "cluster", "processes": 1}, {"processes": 2}):
         with pytest.raises(ConfigurationError, match="nothing to compare"):
             compare(result(clients), result(entry([10, 11, 12], **other)))
-    assert combination_words(clients) == "pbft, 4 replicas, 128 bytes, batch, 6,400 outstanding, 10 s"
+    assert describe_settings(clients) == "pbft, 4 replicas, 128 bytes, batch, 6,400 outstanding, 10 s"
     shared = entry([1], replicas=16, mode="cluster")
-    assert combination_words(shared).startswith("cluster, pbft, 16 replicas")
-    assert combination_words(shared).endswith("processes 4")
+    assert describe_settings(shared).startswith("cluster, pbft, 16 replicas")
+    assert describe_settings(shared).endswith("processes 4")
 
 
 def test_how_many_commands_are_signed_together_is_said_however_they_are_submitted():
     for submit in ("batch", "single"):
-        assert combination_words(entry([1], submit=submit, envelope_commands=10)).endswith("10 signed together")
-        assert "signed" not in combination_words(entry([1], submit=submit, envelope_commands=100))
+        assert describe_settings(entry([1], submit=submit, envelope_commands=10)).endswith("10 signed together")
+        assert "signed" not in describe_settings(entry([1], submit=submit, envelope_commands=100))
 
 
 def test_too_few_repeats_give_no_verdict():
@@ -112,14 +112,14 @@ def test_environments_differ_only_in_what_affects_figures():
 @pytest.mark.parametrize(
     ("content", "reason"),
     [
-        ("", "is no output of `bftkit bench run --json`"),
-        ("throughput: much", "is no output of"),
+        ("", "is not the --json output"),
+        ("throughput: much", "is not the --json output"),
         ("[]", "Expected `object`"),
         (json.dumps({"swaps": 5}), "missing required field `kind`"),
         (json.dumps(document(entry([1])) | {"runs": [PLAN]}), "missing required field `lost`"),
-        (json.dumps(document(entry([1])) | {"runs": []}), "needs runs"),
-        (json.dumps(document(entry([1])) | {"mode": "simulated"}), "of the mode simulated and no others"),
-        (json.dumps({"error": "no such engine", "kind": "EngineError"}), "that run failed with 'no such engine'"),
+        (json.dumps(document(entry([1])) | {"runs": []}), "one or more runs"),
+        (json.dumps(document(entry([1])) | {"mode": "simulated"}), "all in mode simulated"),
+        (json.dumps({"error": "no such engine", "kind": "EngineError"}), "the run failed with 'no such engine'"),
     ],
 )
 def test_files_that_hold_something_else_are_refused(content, reason, tmp_path):

@@ -82,7 +82,7 @@ def test_the_page_of_the_demonstration_has_its_timeline():
         ({"rate": 200}, "only every 500 ms"),
         ({"rate": 20_000}, "limit of 6,400 commands in flight"),
         ({"timeline": [Sample(1.0, 0.0, None, None)]}, "replies had not resumed"),
-        ({"events": [RunEvent(0.0, "failed swap")]}, "an engine change has failed"),
+        ({"events": [RunEvent(0.0, "failed swap")]}, "a hot swap failed"),
     ],
 )
 def test_figures_that_would_mislead_get_a_warning(fields, words):

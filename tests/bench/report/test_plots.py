@@ -91,5 +91,5 @@ def test_simulated_plots_say_so_and_hold_no_real_run():
     for name, plot in drawn(simulated).items():
         assert name.startswith("simulated-")
         assert "simulated" in plot.canvas.get_supxlabel()
-    with pytest.raises(ValueError, match="no others"):
+    with pytest.raises(ValueError, match="all in mode"):
         result(simulated, entry([5]))

@@ -80,7 +80,7 @@ def test_a_document_without_kind_and_mode_is_read(compare):
 
 def test_an_invalid_document_is_named(compare, capsys):
     assert compare(BASE, {"swaps": 5}) == USAGE
-    assert "after.json is no output of `bftkit bench run --json`" in capsys.readouterr().err
+    assert "after.json is not the --json output" in capsys.readouterr().err
 
 
 def test_simulated_results_need_equal_prices_but_no_equal_machine(compare, capsys):

@@ -90,7 +90,7 @@ def test_only_groups_with_commands_get_load(tmp_path):
     plan = bench.RunPlan(engine="raft", replicas=1, groups=2, load=load, **shape)
     assert bench.load_config(plan, "net", tmp_path).groups == (owner,)
     assert bench.load_config(replace(plan, load=fillers(APPLICATION, 1, 128)), "net", tmp_path).groups == (0, 1)
-    with pytest.raises(ConfigurationError, match="no command has a key of group"):
+    with pytest.raises(ConfigurationError, match="no command belongs to group"):
         bench.load_config(plan, "net", tmp_path, only=1 - owner)
 
 

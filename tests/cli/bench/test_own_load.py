@@ -103,7 +103,7 @@ def test_refused_commands_are_counted_and_are_no_throughput_by_themselves(capsys
     assert "(50.0%) were refused" in shown
     assert max(map(len, shown.splitlines())) <= 80
     arguments = [*BANK, *ONE_NODE, "--command", "deposit eve 0"]
-    assert "Most often: an amount is positive" in measure(capsys, *arguments, code=CHECK_FAILED)[0]["error"]
+    assert "Most common reason: an amount is positive" in measure(capsys, *arguments, code=CHECK_FAILED)[0]["error"]
 
 
 @pytest.mark.processes
@@ -120,7 +120,7 @@ def test_a_genesis_gets_its_arguments(capsys):
 @pytest.mark.network
 def test_commands_without_an_effect_are_reported(capsys):
     assert run(["bench", "run", "--application", "own_bank:Deaf", *ONE_NODE]) == FINE
-    assert "the state is as it was before the load" in capsys.readouterr().out
+    assert "the load did not change the state" in capsys.readouterr().out
 
 
 @pytest.mark.processes
@@ -177,7 +177,7 @@ def test_the_environment_does_not_choose_a_cluster_to_write_to(monkeypatch, caps
         ([*BANK, "--command", "balance eve"], "balance is a query"),
         (["--application", "own_bank:Deaf", "--command", " "], "at least one command"),
         (["--keys", "5"], "--keys needs"),
-        (["--application", "own_bank:Wordy"], "has returned 70000 bytes; the limit is 65536"),
+        (["--application", "own_bank:Wordy"], "returned 70000 bytes; the limit is 65536"),
         (["--application", "own_bank:Deaf", "--keys", "100000", "--payload", "1024"], "use --keys 65536 or fewer"),
     ],
 )

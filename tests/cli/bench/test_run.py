@@ -44,9 +44,9 @@ def test_impossible_group_sizes_are_reported_as_left_out(measured, capsys):
     assert run(arguments) == FINE
     assert measured == [("raft", 3), ("raft", 4), ("pbft", 4)]
     shown = capsys.readouterr().out.splitlines()
-    place = next(place for place, line in enumerate(shown) if line.startswith("engine"))
-    assert [line.split()[:2] for line in shown[place + 1 : place + 4]] == [["raft", "3"], ["raft", "4"], ["pbft", "4"]]
-    assert shown[place + 4] == "left out: pbft needs at least 4 members, not 3"
+    index = next(index for index, line in enumerate(shown) if line.startswith("engine"))
+    assert [line.split()[:2] for line in shown[index + 1 : index + 4]] == [["raft", "3"], ["raft", "4"], ["pbft", "4"]]
+    assert shown[index + 4] == "left out: pbft needs at least 4 members, not 3"
     assert run([*arguments, "--json"]) == FINE
     document = json.loads(capsys.readouterr().out)
     assert [(each["engine"], each["replicas"]) for each in document["runs"]] == [("raft", 3), ("raft", 4), ("pbft", 4)]
@@ -56,7 +56,7 @@ def test_impossible_group_sizes_are_reported_as_left_out(measured, capsys):
 def test_all_engines_and_loads_share_one_table(measured, capsys):
     assert run(["bench", "run", "--engine", "raft,pbft,hotstuff", "--outstanding", "1,6400"]) == FINE
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
-    head = next(place for place, line in enumerate(lines) if line[0] == "engine")
+    head = next(index for index, line in enumerate(lines) if line[0] == "engine")
     assert [(row[0], row[3]) for row in lines[head + 1 : head + 7]] == [
         (engine, load) for engine in ("raft", "pbft", "hotstuff") for load in ("1", "6,400")
     ]

@@ -1,1 +1,5 @@
-"""The networks and faults of an experiment; real and simulated runs take the same description."""
+"""Network conditions and fault injection for benchmarks.
+
+Start with `runner.py`, which drives every real run. `faults.py`, `network.py` and `injector.py` are shared with
+simulated runs.
+"""

@@ -1,4 +1,4 @@
-"""Faults and engine changes at given times, written as KIND:TARGET[:DETAIL]@SECOND[-SECOND]."""
+"""Scheduled faults and hot swaps, written as KIND:TARGET[:DETAIL]@SECOND[-SECOND]."""
 
 import re
 from collections.abc import Collection, Sequence
@@ -12,32 +12,36 @@ from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engine
 
 Kind = Literal["kill", "stop", "restart", "partition", "slow", "byzantine", "engine"]
-"""`kill` ends a member at once. `stop` freezes it with its connections open, as SIGSTOP does. `restart` brings back a
-killed or stopped member, and kills and starts a running one. `partition` cuts the targets off from the other members,
-not from clients. `slow` delays all that a member sends. `byzantine` is for simulated runs. `engine` is a swap."""
+"""The supported kinds of fault.
+
+`kill` terminates a member immediately. `stop` freezes it with its connections open, like SIGSTOP. `restart` brings back
+a killed or stopped member; a running member is killed first. `partition` isolates the targets from the other members,
+but not from clients. `slow` delays everything that a member sends. `byzantine` is available only in simulated runs.
+`engine` is a hot swap.
+"""
 OUTAGES = ("kill", "stop")
-"""A member is down until the last such fault of it ends, or until a restart."""
+"""Faults that take a member down. It stays down until all of its outages have ended or it is restarted."""
 ROLES = ("leader", "follower")
 SLOW_MS = 200.0
-"""The delay of a slow member, unless the fault names one."""
+"""Default delay of a `slow` fault."""
 
 _NUMBER = r"\d+(?:\.\d+)?"
 _FORM = re.compile(rf"(\w+):([^:@]+)(?::([^:@]+))?@({_NUMBER})(?:-({_NUMBER}))?")
 
 
 class TimedFault(msgspec.Struct, frozen=True, kw_only=True):
-    """One fault or change. Times are seconds from the start of the measurement."""
+    """A scheduled fault or hot swap. Times are in seconds from the start of the measurement."""
 
     kind: Kind
     target: str
     """`leader`, `follower`, a member or a region, or several joined by `+`; for a swap, the next engine."""
     at_s: float
     until_s: float | None = None
-    """When the fault is undone; None: after the measurement, before the verdict."""
+    """When the fault ends. If None, it ends after the measurement and before the safety check."""
     delay_ms: float = 0.0
-    """Of a slow member."""
+    """Delay that a `slow` fault adds to outgoing messages."""
     behaviour: str = ""
-    """Of a Byzantine member: a key of `BEHAVIOURS`."""
+    """For a `byzantine` fault, the member's behaviour as a key of `BEHAVIOURS`."""
 
     def __str__(self) -> str:
         detail = f"{self.delay_ms:g}" if self.kind == "slow" else self.behaviour.replace(" ", "-")
@@ -45,10 +49,13 @@ class TimedFault(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.kind}:{self.target}{detail and ':'}{detail}@{self.at_s:g}{end}"
 
     def members(self, replicas: int, network: Topology | None, leader: int, down: Collection[int] = ()) -> list[int]:
-        """Return the indexes of the targets; ConfigurationError if there is no such member.
+        """Return the indexes of the targeted members.
 
-        A follower is the last member that neither leads nor is `down`. For a restart, a role means the members that
-        are down, if there are any: the killed leader no longer leads.
+        `follower` selects the last member that is neither the leader nor `down`. For a restart, either role selects the
+        members that are down, if any, because a killed leader is no longer the leader.
+
+        Raises:
+            ConfigurationError: If a target matches no member.
         """
         found: list[int] = []
         for name in self.target.split("+"):
@@ -64,27 +71,31 @@ class TimedFault(msgspec.Struct, frozen=True, kw_only=True):
                 named = [each for each in range(replicas) if network and network.region_of(each) == name]
             if not named:
                 raise ConfigurationError(
-                    f"{self}: {name!r} names no member; use leader, follower, n0 to n{replicas - 1}, or their regions"
+                    f"{self}: {name!r} matches no member; use leader, follower, n0 to n{replicas - 1}, or a region"
                 )
             found += named
         return sorted(set(found))
 
 
 def parse_fault(text: str) -> TimedFault:
-    """Return the fault that `str` writes like this; ConfigurationError if there is none."""
+    """Parse a fault in `--fault` syntax.
+
+    Raises:
+        ConfigurationError: If the string is not a valid fault.
+    """
     if (match := _FORM.fullmatch(text)) is None:
-        raise ConfigurationError(f"{text!r} is no fault; write kill:leader@20, slow:n1:300@5-10 or engine:raft@8")
+        raise ConfigurationError(f"invalid fault {text!r}; examples: kill:leader@20, slow:n1:300@5-10 or engine:raft@8")
     kind, target, detail, at, until = match.groups()
     if kind not in get_args(Kind):
-        raise ConfigurationError(f"{text}: the kinds of faults are {', '.join(get_args(Kind))}")
+        raise ConfigurationError(f"{text}: unknown kind of fault; choose from {', '.join(get_args(Kind))}")
     if until and kind in ("restart", "engine"):
-        raise ConfigurationError(f"{text}: `{kind}` has one time, and no end")
+        raise ConfigurationError(f"{text}: `{kind}` takes a single time, not a range")
     if until and float(until) <= float(at):
         raise ConfigurationError(f"{text}: a fault must end after it starts")
     fields = {"kind": kind, "target": target, "at_s": float(at), "until_s": float(until) if until else None}
     if kind == "slow":
         if detail and not (re.fullmatch(_NUMBER, detail) and 0 < float(detail) <= LONGEST_DELAY_MS):
-            raise ConfigurationError(f"{text}: the delay is a number of milliseconds, up to {LONGEST_DELAY_MS:g}")
+            raise ConfigurationError(f"{text}: the delay must be above 0 and at most {LONGEST_DELAY_MS:g} milliseconds")
         fields["delay_ms"] = float(detail or SLOW_MS)
     elif kind == "byzantine":
         fields["behaviour"] = _behaviour(text, detail or "")
@@ -98,17 +109,22 @@ def _behaviour(text: str, detail: str) -> str:
 
     known = {name.replace(" ", "-"): name for name in BEHAVIOURS}
     if (found := known.get(detail.replace(" ", "-"))) is None:
-        raise ConfigurationError(f"{text}: write byzantine:TARGET:BEHAVIOUR@SECOND, with one of {', '.join(known)}")
+        raise ConfigurationError(f"{text}: expected byzantine:TARGET:BEHAVIOUR@SECOND, with one of {', '.join(known)}")
     return found
 
 
 def check_faults(faults: Sequence[TimedFault], replicas: int, network: Topology | None, seconds: float) -> None:
-    """Raise ConfigurationError unless each fault fits a run of this size and length; EngineError for no engine."""
+    """Validate faults against the group size and duration of a run.
+
+    Raises:
+        ConfigurationError: If a fault cannot be injected in this run.
+        EngineError: If a hot swap targets an unknown engine.
+    """
     for fault in faults:
         if fault.at_s >= seconds or (fault.until_s or 0) > seconds:
-            raise ConfigurationError(f"{fault} does not fit a run of {seconds:g} s: use more --seconds")
+            raise ConfigurationError(f"{fault} extends beyond the {seconds:g} s run; increase --seconds")
         if fault.kind == "engine":
             if problem := size_problem(load_engine(fault.target), replicas):
                 raise ConfigurationError(f"{fault}: {problem}")
         elif len(fault.members(replicas, network, leader=0)) == replicas and fault.kind == "partition":
-            raise ConfigurationError(f"{fault} leaves no member on the other side")
+            raise ConfigurationError(f"{fault} leaves no member on the other side; target fewer members")

@@ -1,4 +1,4 @@
-"""Cause the faults of a real run at their times, undo them before the verdict, and record what has happened."""
+"""Fault bookkeeping shared by real and simulated runs: which faults are active, and what happened when."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -14,17 +14,17 @@ SAME_MOMENT_S = 0.25
 
 
 class FaultRecord(NamedTuple):
-    """An event, on the clock of the replies."""
+    """A fault, recovery or hot swap, timestamped with the same clock as the replies."""
 
     at_s: float
     kind: str
     target: str
     took_s: float = 0.0
-    """Since the request of a swap. Its pause may be over before the operator learns of the new engine."""
+    """Time since the hot swap was requested. The pause may end before the operator sees the new engine."""
 
 
 def pause_after_ms(at_s: float, events_s: Sequence[float], replies_ms: Sequence[int]) -> int | None:
-    """Return the whole length of the pause between replies that takes most of the time from one event to the next."""
+    """Return the full length of the reply gap that overlaps most with the period from `at_s` to the next event."""
     begin, end = at_s * 1000, min((each for each in events_s if each > at_s + SAME_MOMENT_S), default=inf) * 1000
     pauses = ((min(later, end) - max(earlier, begin), later - earlier) for earlier, later in pairwise(replies_ms))
     overlap, length = max(pauses, default=(0, 0))
@@ -34,7 +34,7 @@ def pause_after_ms(at_s: float, events_s: Sequence[float], replies_ms: Sequence[
 def with_pauses(
     happened: Sequence[FaultRecord], began: float, ended: float, replies_ms: Sequence[int]
 ) -> list[RunEvent]:
-    """Return the events of a measurement. If replies never resume, the pause lasts until its end."""
+    """Convert fault records to events with reply gaps. If replies never resume, the gap extends to `ended`."""
     times = [ended, *(each.at_s - each.took_s for each in happened)]
     replies_ms = [*replies_ms, max([round(ended * 1000), *replies_ms[-1:]])]
     return [

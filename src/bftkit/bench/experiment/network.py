@@ -1,4 +1,4 @@
-"""Regions, the delay and bandwidth of the links between them, and engine timeouts that fit."""
+"""Network topologies: regions, the delay and bandwidth between them, and matching engine timeouts."""
 
 from math import ceil, isfinite
 from pathlib import Path
@@ -12,37 +12,38 @@ from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 
 LONGEST_DELAY_MS = 1_000.0
-LEAST_MBIT = 0.1
+MIN_MBIT = 0.1
 TIMEOUT_DELAYS = 10
-"""A leader's timeout is at least so many of the longest one-way delay: a decision takes up to seven."""
+"""Minimum leader timeout, as a multiple of the longest one-way delay. A decision takes up to seven delays."""
 TIMEOUT_OPTIONS = ("view_timeout_ms", "election_timeout_ms")
-"""The names of that timeout among the engines' options."""
+"""Names of the leader timeout option in the different engines."""
 
 
 class Link(msgspec.Struct, frozen=True):
-    """One direction between two machines. Each pair of machines has the whole bandwidth for itself."""
+    """A one-way link between two machines. Bandwidth is not shared with other links."""
 
     delay_ms: float = 0.0
     mbit: float = 0.0
-    """Megabits per second; 0: unlimited."""
+    """Bandwidth in megabits per second, or 0 for unlimited."""
 
     def sending_s(self, size: int) -> float:
-        """Return for how many seconds so many bytes occupy the link."""
+        """Return the transmission time of `size` bytes, in seconds."""
         return size * 8 / (self.mbit * 1e6) if self.mbit else 0.0
 
 
 class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Where members and clients stand, and what connects them; the fields are the keys of a TOML file.
+    """The regions of members and clients, and the links between them. The fields are also the TOML keys.
 
-    ConfigurationError if the fields do not fit together.
+    Raises:
+        ConfigurationError: If the fields are inconsistent or out of range.
     """
 
     name: str = ""
     regions: tuple[str, ...]
     delay_ms: float | tuple[tuple[float, ...], ...] = 0.0
-    """One-way delay of every link, or a row for each sending region with a column for each receiving one."""
+    """One-way delay: a single value for all links, or a matrix indexed by sending and then receiving region."""
     mbit: float | tuple[tuple[float, ...], ...] = 0.0
-    """Bandwidth, in the same shape; 0: unlimited."""
+    """Bandwidth in Mbit/s, in the same format as `delay_ms`; 0 means unlimited."""
     members: tuple[str, ...] = ()
     """The regions of n0, n1, ..., repeated as often as needed; by default `regions`."""
     clients: str = ""
@@ -51,18 +52,18 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def __post_init__(self) -> None:
         count = len(self.regions)
         if not count or len(set(self.regions)) < count:
-            raise ConfigurationError("`regions` needs at least one name, and each name once")
+            raise ConfigurationError(f"`regions` must be a non-empty list of unique names, not {list(self.regions)}")
         for region in (*self.members, self.region_of(None)):
             if region not in self.regions:
-                raise ConfigurationError(f"{region!r} is none of the regions {', '.join(self.regions)}")
+                raise ConfigurationError(f"unknown region {region!r}; choose from {', '.join(self.regions)}")
         for name, rows in (("delay_ms", self.delay_ms), ("mbit", self.mbit)):
             if isinstance(rows, tuple) and [len(row) for row in rows] != [count] * count:
-                raise ConfigurationError(f"`{name}` is one number, or {count} rows of {count}: one for each region")
+                raise ConfigurationError(f"`{name}` must be a number, or {count} rows of {count} (one per region)")
         for link in self._links():
             if not 0 <= link.delay_ms <= LONGEST_DELAY_MS:
-                raise ConfigurationError(f"a link has a delay of 0 to {LONGEST_DELAY_MS:g} ms, not {link.delay_ms:g}")
-            if link.mbit and not (isfinite(link.mbit) and link.mbit >= LEAST_MBIT):
-                raise ConfigurationError(f"a link has at least {LEAST_MBIT} Mbit/s (0: no limit), not {link.mbit:g}")
+                raise ConfigurationError(f"link delay must be 0 to {LONGEST_DELAY_MS:g} ms, not {link.delay_ms:g}")
+            if link.mbit and not (isfinite(link.mbit) and link.mbit >= MIN_MBIT):
+                raise ConfigurationError(f"bandwidth must be 0 or at least {MIN_MBIT} Mbit/s, not {link.mbit:g}")
 
     def __str__(self) -> str:
         return self.name or f"{len(self.regions)} regions"
@@ -73,22 +74,22 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return max(link.delay_ms for link in self._links())
 
     def region_of(self, member: int | None) -> str:
-        """Return the region of a member, by its index; None stands for a client."""
+        """Return the region of the member with this index, or the clients' region for None."""
         if member is None:
             return self.clients or self.regions[0]
-        places = self.members or self.regions
-        return places[member % len(places)]
+        regions = self.members or self.regions
+        return regions[member % len(regions)]
 
     def link(self, sender: int | None, receiver: int | None) -> Link:
-        """Return the link from one member to another, by their indexes; None stands for a client."""
+        """Return the link between two endpoints, each of which is a member index or None for a client."""
         return self._between(self.regions.index(self.region_of(sender)), self.regions.index(self.region_of(receiver)))
 
     def _between(self, row: int, column: int) -> Link:
         return Link(*(each[row][column] if isinstance(each, tuple) else each for each in (self.delay_ms, self.mbit)))
 
     def _links(self) -> list[Link]:
-        places = range(len(self.regions))
-        return [self._between(row, column) for row in places for column in places]
+        indexes = range(len(self.regions))
+        return [self._between(row, column) for row in indexes for column in indexes]
 
 
 FIVE_REGIONS = Topology(
@@ -103,39 +104,43 @@ FIVE_REGIONS = Topology(
     ),
     mbit=100.0,
 )
-"""A model with round figures: about half the round trips that are usual between data centres in these places."""
+"""A built-in topology whose delays are roughly half the typical round-trip times between these data centres."""
 
 
 def even_network(regions: int = 1, link_ms: float = 0.0, link_mbit: float = 0.0) -> Topology:
-    """Return regions at equal distances, without delay inside them. With one region, every link has the delay."""
-    places = range(regions)
-    rows = tuple(tuple(0.0 if row == column else link_ms for column in places) for row in places)
+    """Return equidistant regions with no internal delay. With a single region, the delay applies to every link."""
+    indexes = range(regions)
+    rows = tuple(tuple(0.0 if row == column else link_ms for column in indexes) for row in indexes)
     name = f"{link_ms:g} ms on every link" if regions == 1 else f"{regions} regions {link_ms:g} ms apart"
     return Topology(
         name=name + (f" at {link_mbit:g} Mbit/s" if link_mbit else ""),
-        regions=tuple(f"r{place}" for place in places),
+        regions=tuple(f"r{index}" for index in indexes),
         delay_ms=link_ms if regions == 1 else rows,
         mbit=link_mbit,
     )
 
 
 def load_network(source: str) -> Topology:
-    """Return the built-in network of this name, or that of a TOML file; ConfigurationError if it is neither."""
+    """Load a built-in topology by name, or a custom topology from a TOML file.
+
+    Raises:
+        ConfigurationError: If the file is unreadable or invalid.
+    """
     if source == FIVE_REGIONS.name:
         return FIVE_REGIONS
     try:
         network = msgspec.toml.decode(Path(source).read_bytes(), type=Topology)
     except OSError as error:
-        raise ConfigurationError(f"{source}: {error.strerror}; give a TOML file, or {FIVE_REGIONS.name}") from None
+        raise ConfigurationError(f"{source}: {error.strerror}; expected a TOML file or {FIVE_REGIONS.name}") from None
     except (ConfigurationError, *DECODE_ERRORS) as error:
-        raise ConfigurationError(f"{source} describes no network: {error}") from None
-    # Results are compared by this name, so an edited file must get another one.
+        raise ConfigurationError(f"{source} is not a valid network description: {error}") from None
+    # Results are matched by network name, so the name must change when the file does.
     checksum = crc32(msgspec.json.encode(network))
     return msgspec.structs.replace(network, name=f"{network.name or Path(source).stem} ({checksum:08x})")
 
 
 def fitting_options(spec: EngineSpec, network: Topology | None) -> dict[str, Any]:
-    """Return an engine's leader timeout by its option's name: the default, or `TIMEOUT_DELAYS` of the slowest link."""
+    """Return the engine's leader timeout option, raised above its default if the slowest link requires it."""
     least = ceil(TIMEOUT_DELAYS * network.longest_delay_ms) if network else 0
     defaults = spec.options_type()
     return {name: max(least, getattr(defaults, name)) for name in TIMEOUT_OPTIONS if hasattr(defaults, name)}

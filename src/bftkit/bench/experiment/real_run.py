@@ -1,4 +1,4 @@
-"""Run a load on node processes behind a relay, with faults."""
+"""Benchmark real node processes with network emulation and fault injection."""
 
 import signal
 from collections import deque
@@ -22,63 +22,67 @@ from bftkit.host.platform import allowed_cores
 from bftkit.node.safety.data_folder import raise_open_files
 from bftkit.plugins import load_engine
 
-MOST_MEMBERS = 32
-"""Each has a process, and the relay has a port for each ordered pair."""
+MAX_REAL_MEMBERS = 32
+"""Maximum group size. Each member needs a process, and the relay needs a port for each ordered pair."""
 LONGEST_LINK_MS = 500
-"""A handshake takes several round trips, and members allow it five seconds."""
+"""Maximum one-way delay. A handshake takes several round trips and times out after five seconds."""
 RECOVERY_S = 60.0
-"""How long members may take for a swap, for the last replies, and to catch up for the verdict."""
+"""Timeout for pending hot swaps, the last replies, and catching up before the safety check."""
 LOOK_AHEAD_S = 0.2
 """Member status is requested this long, plus one round trip, before a fault."""
 LATE_MS = 10.0
-"""If the relay is later than this, the results get a note."""
+"""Relay lateness above which the report includes a warning."""
 MEMBERS_PER_CORE = 4
 CROWDED_TIMEOUT_MS = 3_000
-"""With more members for each core, a view change may otherwise take longer than the timeout for it."""
-PATIENT = SessionPolicy(retry_after_ms=10_000, open_retry_ms=10_000)
-"""For the clients of such members. A client sends a late request to all members, and each puts it into
-a batch. On shared cores that makes the next requests late too: 16 members on two cores never recovered."""
+"""Minimum leader timeout above `MEMBERS_PER_CORE`, where a view change may outlast the default timeout."""
+SLOW_RETRIES = SessionPolicy(retry_after_ms=10_000, open_retry_ms=10_000)
+"""Client retry policy for an oversubscribed machine.
+
+A client resends a late request to all members, and each member batches it. On shared cores, this extra work delays the
+following requests as well: with the default policy, 16 members on two cores never recovered.
+"""
 
 
 def is_crowded(replicas: int) -> bool:
-    """Return whether this machine has too few cores for so many members with the usual timeouts."""
+    """Return whether this machine has too few cores to run `replicas` members with the default timeouts."""
     return replicas > MEMBERS_PER_CORE * allowed_cores()
 
 
 def engine_options(spec: EngineSpec, network: Topology | None, replicas: int) -> dict[str, Any]:
-    """Return the timeouts that fit the network, or longer ones on a crowded machine."""
+    """Return engine timeouts that suit the network, extended if the machine is oversubscribed."""
     least = CROWDED_TIMEOUT_MS if is_crowded(replicas) else 0
     return {name: max(least, timeout) for name, timeout in fitting_options(spec, network).items()}
 
 
 def check_real_run(replicas: int, network: Topology | None, faults: Sequence[TimedFault], seconds: float) -> None:
-    """Raise ConfigurationError for an experiment that processes on one machine cannot carry out."""
+    """Raise ConfigurationError if an experiment cannot be run with real processes on one machine."""
     check_faults(faults, replicas, network, seconds)
     if any(fault.kind == "byzantine" for fault in faults):
         raise ConfigurationError("Byzantine members exist only in the simulator: use `bftkit bench simulate`")
-    if replicas > MOST_MEMBERS or (network and network.longest_delay_ms > LONGEST_LINK_MS):
+    if replicas > MAX_REAL_MEMBERS or (network and network.longest_delay_ms > LONGEST_LINK_MS):
         raise ConfigurationError(
-            f"real runs with a network or faults take up to {MOST_MEMBERS} members and links of {LONGEST_LINK_MS} ms: "
-            "use `bftkit bench simulate`"
+            f"real network and fault experiments support up to {MAX_REAL_MEMBERS} members and links of "
+            f"{LONGEST_LINK_MS} ms; use `bftkit bench simulate`"
         )
 
 
 def experiment_notes(runs: Sequence[Run], network: Topology | None) -> list[str]:
-    """Return what a reader of runs with a network or faults must know."""
+    """Return the caveats to print with the results of network or fault experiments."""
     notes = []
     if network is not None and len(network.regions) > 1:
         notes.append(
-            f"members stand in {', '.join(network.members or network.regions)} in turn, and clients in "
+            f"members are placed in {', '.join(network.members or network.regions)} round-robin, and clients in "
             f"{network.region_of(None)}; the longest link takes {network.longest_delay_ms:g} ms one way"
         )
     if runs[0].faults:
-        notes.append("processor time, messages and bytes are those before the first fault")
+        notes.append("CPU time, messages and bytes are measured before the first fault")
     shaped = [run for run in runs if network or run.faults]
     longer = [run for run in shaped if run.engine_options != fitting_options(load_engine(run.engine), network)]
     if longer:
         notes.append(
-            f"from {min(run.replicas for run in longer)} members on, cores were few, so leaders had a timeout of at "
-            f"least {CROWDED_TIMEOUT_MS / 1000:g} s and clients one of {PATIENT.retry_after_ms / 1000:g} s: "
+            f"with {min(run.replicas for run in longer)} or more members, cores were scarce: the leader timeout was at "
+            f"least {CROWDED_TIMEOUT_MS / 1000:g} s and the client timeout "
+            f"{SLOW_RETRIES.retry_after_ms / 1000:g} s: "
             "pauses after faults are longer for that reason"
         )
     late = (f"{run.engine} with {run.replicas}" for run in runs if (run.relay_late_p99_ms or 0) > LATE_MS)
@@ -148,9 +152,12 @@ def run_experiment(
     faults: Sequence[TimedFault],
     on_event: Callable[[dict[str, Any]], None],
 ) -> tuple[dict[str, dict[str, Any]], dict[str, Any]]:
-    """Start and measure a new cluster with a process for each member; NotReady if one fails, or the run does not end.
+    """Start and measure a cluster with one process per member.
 
-    Return the load generator's events by name, and the fields that an experiment adds to a `Run`.
+    Return the load generator's events by name, and the additional `Run` fields of an experiment.
+
+    Raises:
+        NotReady: If a node, the relay or the load generator fails.
     """
     nodes = list(cluster.nodes.values())
     raise_open_files(len(nodes) ** 2)
@@ -160,12 +167,12 @@ def run_experiment(
             relay.route([node.folder for node in nodes])
         stack.enter_context(cluster)
         for node in nodes:
-            stack.callback(node.signal, signal.SIGKILL)  # without links, a leader could not hand over
+            stack.callback(node.signal, signal.SIGKILL)  # leadership transfer cannot work once the relay stops
         injector = _Experiment(faults, cluster, network, relay)
         config = msgspec.structs.replace(
             config,
             pids=tuple(cluster.pids),
-            policy=PATIENT if is_crowded(len(nodes)) else config.policy,
+            policy=SLOW_RETRIES if is_crowded(len(nodes)) else config.policy,
             awaits_links=True,
             looks_s=injector.looks_s,
             hold_s=RECOVERY_S,

@@ -1,7 +1,7 @@
-"""Give the connections of a cluster on this machine the delay and bandwidth of a network, without root.
+"""Emulate network delay and bandwidth for a local cluster, without root privileges.
 
-The relay has a port for each pair of caller and member, and passes the encrypted bytes on when they are due. It uses a
-plain selector: an event loop's task switches for each message would take processor time from the members.
+The relay listens on one port per caller and member, and forwards the encrypted bytes when they are due. It uses a plain
+selector because an event loop's per-message task switches would take CPU time from the members.
 """
 
 import selectors
@@ -26,16 +26,16 @@ from bftkit.node.monitoring.histograms import LogLinearHistogram
 from bftkit.plugins import load_engines
 
 WINDOW_BYTES = 8 << 20
-"""The most bytes under way in one direction of a connection, like the window of TCP."""
+"""Maximum number of bytes in flight in one direction of a connection, like a TCP window."""
 READ_BYTES = 256 << 10
 RECORD_BYTES = 16 << 10
-"""What is read at once from a link of limited bandwidth: a TLS record is of no use before its last byte."""
+"""Read size on bandwidth-limited links. It matches a TLS record, which is unusable until it is complete."""
 QUEUE_S = 0.02
-"""A link that is busy for longer takes no more bytes, so the sender feels backpressure."""
+"""Queueing delay at which a link stops accepting bytes and applies backpressure to the sender."""
 RETRY_S = 0.01
-"""Pause before the relay looks again at a cut link, a full window or a receiver that does not read."""
+"""Retry interval for a partitioned link, a full window or a blocked receiver."""
 EARLY_S = 0.0005
-"""Selectors round a timeout up to whole milliseconds. Timers run so much earlier, and are right on average."""
+"""How early timers may fire, to compensate for selectors rounding timeouts up to whole milliseconds."""
 
 End = int | None
 """A member's index; None for the clients, which share one machine."""
@@ -47,7 +47,7 @@ class _Flow:
     def __init__(self, source: socket.socket, sink: socket.socket, ends: tuple[End, End], link: Link) -> None:
         self.source, self.sink, self.ends, self.link = source, sink, ends, link
         self.chunks: deque[tuple[float, bytes]] = deque()
-        """Each with the time of its arrival; an empty one is the end of the stream."""
+        """Pending data with its delivery time. An empty chunk marks the end of the stream."""
         self.held_bytes = 0
 
 
@@ -56,11 +56,11 @@ class Relay:
 
     def __init__(self, network: Topology) -> None:
         self.partitions: tuple[frozenset[int], ...] = ()
-        """Sets of members that are cut off from the others. Their bytes wait, as TCP would send them again."""
+        """Sets of members that are isolated from the rest. Their data is held back, as TCP would retransmit it."""
         self.slow_ms: dict[End, float] = {}
-        """Further delay of all that a member sends. Any thread may replace this and `partitions`."""
+        """Additional outgoing delay per member. Any thread may replace this attribute and `partitions`."""
         self.late_us: LogLinearHistogram = LogLinearHistogram()
-        """How much later than planned the relay has run its timers, while `is_timed`."""
+        """Histogram of timer lateness, recorded while `is_timed` is set."""
         self.is_timed: bool = False
         self._network = network
         self._selector = selectors.DefaultSelector()
@@ -70,7 +70,7 @@ class Relay:
         self._order = count()
 
     def listen(self, caller: End, member: int, member_port: int, port: int = 0) -> int:
-        """Open a port through which a caller reaches a member's port, and return it."""
+        """Listen for a caller's connections, forward them to `member_port`, and return the listening port."""
         listener = socket.create_server((HOST, port), backlog=socket.SOMAXCONN)
         listener.setblocking(False)
         self._sockets.add(listener)
@@ -79,9 +79,10 @@ class Relay:
         return int(listener.getsockname()[1])
 
     def route(self, folders: Sequence[Path]) -> None:
-        """Lead all connections of a new testnet's members, given in their order, through the relay.
+        """Reconfigure a new testnet so that all connections go through the relay.
 
-        The members move to ports that they do not announce, so no connection can go around it.
+        The node directories must be in member order. Members are moved to unadvertised ports, so no connection can
+        bypass the relay.
         """
         ports, engines = choose_ports(0, 2 * len(folders)), load_engines()
         for own, folder in enumerate(folders):
@@ -96,7 +97,7 @@ class Relay:
 
     @contextmanager
     def running(self) -> Iterator[Future[None]]:
-        """Serve in a thread; the future is done early, with the error, if that fails."""
+        """Run the relay in a thread, and yield a future that receives the exception if the thread fails."""
         enough = threading.Event()
         with ThreadPoolExecutor(1, "relay") as thread:
             try:
@@ -182,7 +183,7 @@ class Relay:
             except BlockingIOError:
                 break
             except OSError:
-                written = len(data)  # The receiver has gone. The other direction ends the connection, after its delay.
+                written = len(data)  # The receiver is gone; the reverse flow will close the connection.
             flow.held_bytes -= written
             chunks.popleft()
             if written < len(data):

@@ -1,6 +1,6 @@
-"""Count what members send to each other, by purpose, in files that the load generator reads.
+"""Count the traffic between members by purpose, in files that the load generator reads.
 
-``python -m bftkit.bench.experiment.traffic [--parent PID] FOLDER...`` runs nodes that do so.
+``python -m bftkit.bench.experiment.traffic [--parent PID] DIRECTORY...`` runs nodes with counting enabled.
 """
 
 import mmap
@@ -21,16 +21,16 @@ from bftkit.protocol.wire.framing import TYPE_PLACE, FrameType
 ORDERING, SPREADING, OTHER = range(3)
 PURPOSES: dict[int, int] = {FrameType.VOTE: ORDERING, FrameType.PROPOSAL: ORDERING, FrameType.BODY: SPREADING}
 _COUNTS = Layout("6q")
-"""Messages and bytes, in turn, for each field of `Traffic`."""
+"""Layout of a counter file: a message count and a byte count for each field of `Traffic`."""
 
 
 def purpose_of(frame: bytes | memoryview) -> int:
-    """Return the index of the field of `Traffic` that counts a frame, given at least its header."""
+    """Classify a frame by its header, and return the index of the matching `Traffic` field."""
     return PURPOSES.get(frame[TYPE_PLACE], OTHER)
 
 
 class CountingTransport:
-    """A `Transport` that counts the frames that another one accepts. The file is mapped, so this needs no write."""
+    """Wraps a `Transport` and counts sent frames in a memory-mapped file, which avoids system calls."""
 
     def __init__(self, inner: Transport, file: Path) -> None:
         self._inner = inner
@@ -42,24 +42,25 @@ class CountingTransport:
         return getattr(self._inner, name)
 
     def send(self, peer: str, priority: int, buffers: Sequence[bytes | memoryview]) -> bool:
-        """Send one frame; False if it was dropped."""
+        """Send and count one frame. Return False if the frame was dropped."""
         if is_sent := self._inner.send(peer, priority, buffers):
-            place = 2 * purpose_of(buffers[0])
-            self._counts[place] += 1
-            self._counts[place + 1] += sum(map(len, buffers))
+            index = 2 * purpose_of(buffers[0])
+            self._counts[index] += 1
+            self._counts[index + 1] += sum(map(len, buffers))
         return is_sent
 
 
 def read_counts(net: Path) -> list[int]:
-    """Return the sums over all members of a testnet that count; zeros if none does."""
+    """Return the traffic counters summed over a testnet's members, or zeros if counting is disabled."""
     rows = [_COUNTS.unpack(file.read_bytes().ljust(_COUNTS.size, b"\0")) for file in net.glob("*.traffic")]
-    return [sum(row[place] for row in rows) for place in range(6)]
+    return [sum(row[index] for row in rows) for index in range(6)]
 
 
 def per_decision(counts: Sequence[int], messages_per_decision: float | None) -> tuple[Traffic | None, Traffic | None]:
-    """Return messages and bytes for one decision, from the growth of `read_counts`.
+    """Return the messages and bytes per decision, given the increase in `read_counts` during a run.
 
-    The total comes from the members' status, which has messages and decisions of the same moment.
+    The counts are scaled to `messages_per_decision`, which is more accurate because a member's status samples messages
+    and decisions at the same moment.
     """
     if not messages_per_decision or not any(counts):
         return None, None
@@ -68,7 +69,7 @@ def per_decision(counts: Sequence[int], messages_per_decision: float | None) -> 
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the nodes of some folders of one testnet, and return the exit code."""
+    """Run the nodes in the given directories with traffic counting, and return the exit code."""
 
     def adapt(parts: NodeComponents) -> NodeComponents:
         file = Path(arguments[-1]).with_name(f"{parts.settings.name}.traffic")

@@ -1,1 +1,4 @@
-"""Clusters on this machine that the live page controls: `bftkit up --web` and `bftkit demo --web`."""
+"""Local clusters that are controlled from the live page (`bftkit up --web` and `bftkit demo --web`).
+
+Start with `owner.py`; `demo.py` adds the guided tour.
+"""

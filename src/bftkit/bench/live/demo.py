@@ -1,4 +1,4 @@
-"""The demonstration in a browser: it begins when the page is opened, goes slowly, and then hands over to the viewer."""
+"""The browser demo: a guided tour that starts when the page is opened and then gives control to the viewer."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -10,7 +10,7 @@ import msgspec
 from bftkit.admin.processes.cluster import LocalCluster, temporary_testnet
 from bftkit.bench.demo import DemoPlan, chosen_successor, newest_view, no_kill_reason
 from bftkit.bench.live.owner import ProcessOwner, serving_page
-from bftkit.bench.live.payments import APPLICATION, AT_ONCE, PAYERS, RATE, PaymentLoad
+from bftkit.bench.live.payments import APPLICATION, PAYERS, PAYMENTS_PER_CALL, RATE, PaymentLoad
 from bftkit.client.client import Client
 from bftkit.client.status.causes import diagnose
 from bftkit.errors import BftkitError
@@ -18,7 +18,7 @@ from bftkit.host.platform import process_age_s
 from bftkit.web import Tour
 
 READ_S = 5.0
-"""How long the viewer gets for the outcome of each step."""
+"""Time that the viewer gets to read the outcome of each step."""
 POLL_S = 0.25
 OPEN_S = 90.0
 """How long the members may take to start."""
@@ -29,17 +29,17 @@ INVITATION = "Stop members until the quorum is lost, start them again, or change
 
 @contextmanager
 def demo_cluster(plan: DemoPlan) -> Iterator[LocalCluster]:
-    """Run the members in a temporary folder. Enter this outside an event loop: they start as forks."""
+    """Run a temporary cluster. The nodes are forked, so enter this context outside an event loop."""
     testnet = temporary_testnet("demo", replicas=plan.replicas, engine=plan.engine, application=APPLICATION)
     with testnet as net, LocalCluster(net) as cluster:
         yield cluster
 
 
 class WebDemo(ProcessOwner):
-    """The owner of the demonstration's cluster. The viewer's first action ends the tour."""
+    """Controls the demo cluster and runs the tour. The viewer's first action ends the tour."""
 
     def __init__(self, plan: DemoPlan, cluster: LocalCluster, log: Callable[[float, str], None]) -> None:
-        """`log` receives each line, with the seconds since the start of the process."""
+        """Prepare the tour. `log` is called with the elapsed seconds and each caption."""
         super().__init__(cluster.directory, list(cluster.nodes.values()))
         self.load: PaymentLoad = PaymentLoad()
         self._plan = plan
@@ -56,10 +56,10 @@ class WebDemo(ProcessOwner):
         self._tour: anyio.CancelScope | None = None
 
     async def run(self, port: int, announce: Callable[[str], None]) -> None:
-        """Serve the page and keep up the load until cancelled; `announce` gets the page's address."""
+        """Serve the page and generate load until cancelled. `announce` is called with the page's URL."""
         async with Client.open(self._cluster, sessions=min(self._plan.replicas, 4), open_timeout_s=OPEN_S) as client:
-            with anyio.move_on_after(OPEN_S):  # the page then says what is wrong
-                await _all_take_part(client)
+            with anyio.move_on_after(OPEN_S):  # after a timeout, the page shows the problem
+                await _wait_until_healthy(client)
             async with serving_page(self._cluster, self, port) as address, anyio.create_task_group() as tasks:
                 tasks.start_soon(self.load.run, client)
                 with anyio.CancelScope() as self._tour:
@@ -68,7 +68,7 @@ class WebDemo(ProcessOwner):
                 self._tour = None
 
     def on_view(self) -> Tour:
-        """Let the tour begin, and return its progress."""
+        """Start the tour if necessary, and return its progress."""
         self._is_viewed = True
         return Tour(self._steps, self._steps.index(self._step), self._caption, str(self.load))
 
@@ -108,7 +108,7 @@ class WebDemo(ProcessOwner):
             if SWAP in self._steps:
                 await self._swap(self._plan.engine, self._successor)
         except BftkitError as error:
-            self._say(PLAY, f"The tour has failed: {error}")
+            self._say(PLAY, f"The tour failed: {error}")
         else:
             self._say(PLAY, INVITATION)
 
@@ -122,10 +122,10 @@ class WebDemo(ProcessOwner):
         await self._new_commits()
         self._say(KILL, f"The leader {leader} was killed. The others have taken over, and commit without it.")
         await anyio.sleep(READ_S)
-        self._say(RETURN, f"{leader} starts again from its disk, and fetches the blocks that it has missed.")
+        self._say(RETURN, f"{leader} restarts from its disk and fetches the blocks it missed.")
         await super().start(leader)
-        await _all_take_part(client)
-        self._say(RETURN, f"{leader} is back: it has fetched the blocks that it had missed, and votes again.")
+        await _wait_until_healthy(client)
+        self._say(RETURN, f"{leader} is back: it has caught up and is voting again.")
         await anyio.sleep(READ_S)
 
     async def _swap(self, old: str, new: str) -> None:
@@ -136,13 +136,13 @@ class WebDemo(ProcessOwner):
         await anyio.sleep(READ_S)
 
     async def _new_commits(self) -> None:
-        """Wait for more results than there are commands under way."""
-        enough = self.load.committed + AT_ONCE * len(PAYERS)
+        """Wait for more replies than can be in flight, which proves that new commands are being committed."""
+        enough = self.load.committed + PAYMENTS_PER_CALL * len(PAYERS)
         while self.load.committed <= enough:
             await anyio.sleep(POLL_S)
 
 
-async def _all_take_part(client: Client) -> None:
+async def _wait_until_healthy(client: Client) -> None:
     while True:
         statuses = await client.admin.status()
         if not diagnose(statuses).causes and all(getattr(each, "activity", True) is None for each in statuses):

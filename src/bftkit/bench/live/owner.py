@@ -1,4 +1,4 @@
-"""Serve the live page for node processes that are children of this one, and carry out what its viewer asks."""
+"""Serve the live page for this process's child nodes, and execute the viewer's actions."""
 
 import signal
 from collections.abc import AsyncIterator
@@ -18,10 +18,10 @@ POLL_S = 0.01
 
 
 class ProcessOwner:
-    """The `ClusterOwner` of some node processes. Its caller stops them at the end."""
+    """A `ClusterOwner` for local node processes. The caller is responsible for stopping them."""
 
     def __init__(self, cluster: Path, nodes: list[NodeProcess]) -> None:
-        """`cluster` has the operator's keys. The caller may remove nodes from the list later."""
+        """Control `nodes`, a list that the caller may shrink later, using the operator keys in `cluster`."""
         self.killed: set[str] = set()
         self._cluster = cluster
         self._nodes = nodes
@@ -32,9 +32,13 @@ class ProcessOwner:
         return {node.name: node for node in self._nodes}
 
     async def stop(self, member: str) -> None:
-        """Kill a member, and wait for its end; raise Rejected if it is stopped already."""
+        """Kill a member and wait for it to exit.
+
+        Raises:
+            Rejected: If the member is already stopped.
+        """
         if member in self.killed:
-            raise Rejected(f"{member} is stopped already")
+            raise Rejected(f"{member} is already stopped")
         node = self.members[member]
         self.killed.add(member)
         node.signal(signal.SIGKILL)
@@ -42,30 +46,35 @@ class ProcessOwner:
             await anyio.sleep(POLL_S)
 
     async def start(self, member: str) -> None:
-        """Start a member again; raise Rejected if it runs."""
+        """Restart a killed member.
+
+        Raises:
+            Rejected: If the member is already running.
+        """
         node = self.members[member]
         if node.is_running or member not in self.killed:
-            raise Rejected(f"{member} is running already")
+            raise Rejected(f"{member} is already running")
         # A fork would inherit the running event loop, and the sockets of the gateway.
         node.start(may_fork=False)
         self.killed.remove(member)
 
     async def change_engine(self, engine: str, *, allow_downgrade: bool, group: int | None = None) -> None:
-        """Change the engine, without waiting for members that were killed; raises as `Operator.swap`."""
+        """Hot-swap the engine without waiting for killed members. Errors from `Operator.swap` propagate."""
         request = SwapRequest(engine=engine, allow_downgrade=allow_downgrade, allow_missing=bool(self.killed))
         async with Operator.open(self._cluster, group=group) as operator:
             await operator.swap(request)
 
     def on_view(self) -> Tour | None:
-        """Return None: there is no demonstration."""
+        """Return None, because this owner has no guided tour."""
         return None
 
 
 @asynccontextmanager
 async def serving_page(cluster: Path, owner: ClusterOwner, port: int) -> AsyncIterator[str]:
-    """Serve the gateway on loopback, and yield the page's address, with a token that has all rights.
+    """Serve the gateway on loopback and yield the page's URL, including a token with all rights.
 
-    The token stands in the fragment, which a browser sends to no server. Raises as `Client.open` and `serving`.
+    The token is in the URL fragment, which browsers do not send to servers. Errors from `Client.open` and `serving`
+    propagate.
     """
     tokens = Tokens.of_client(cluster)
     token = tokens.lend("page", Right)

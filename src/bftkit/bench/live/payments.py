@@ -1,4 +1,4 @@
-"""The application of `bftkit demo --web`, and a steady load that notices each lost or repeated command."""
+"""The application behind `bftkit demo --web`, and a steady load that detects lost or duplicated commands."""
 
 from random import Random
 
@@ -16,14 +16,14 @@ from bftkit.errors import OutcomeUnknown, Overloaded
 
 APPLICATION = "bftkit.bench.live.payments:Payments"
 PAYERS = ("ada", "bo", "cy", "dee")
-AT_ONCE = 25
-"""Payments that a payer submits together."""
+PAYMENTS_PER_CALL = 25
+"""Number of payments that a payer submits in one request."""
 EVERY_S = 0.2
-"""How often each payer does so."""
-RATE = round(len(PAYERS) * AT_ONCE / EVERY_S)
-"""Commands a second: so few that a laptop bears them for hours, and that only events show in the chart."""
-PATIENCE_S = 86_400.0
-"""How long a payment waits: the user may leave the cluster without a quorum."""
+"""Interval between two requests of the same payer."""
+RATE = round(len(PAYERS) * PAYMENTS_PER_CALL / EVERY_S)
+"""Commands per second: low enough for a laptop to sustain for hours, and for faults to stand out in the chart."""
+TIMEOUT_S = 86_400.0
+"""Timeout for a payment. It is long because the viewer may leave the cluster without a quorum."""
 
 
 class Credited(msgspec.Struct, frozen=True):
@@ -41,7 +41,7 @@ class Payments(Replicated, events=[Credited]):
 
     @command
     def pay(self, payer: str, to: str, amount: int) -> int:
-        """Move an amount; return how many payments this client has made for this payer."""
+        """Transfer an amount, and return the number of payments that this client has made for the payer."""
         self.balances[payer] = self.balances.get(payer, 0) - amount
         self.balances[to] = balance = self.balances.get(to, 0) + amount
         emit(Credited(to, balance))
@@ -55,7 +55,7 @@ class Payments(Replicated, events=[Credited]):
 
 
 class PaymentLoad:
-    """Pays until it is cancelled. Each result must be one more than the payer's last one."""
+    """Submits payments continuously and checks that each payer's counter increases by exactly one each time."""
 
     def __init__(self) -> None:
         self.committed: int = 0
@@ -68,7 +68,7 @@ class PaymentLoad:
         return f"{self.committed:,} commands committed, {self.lost:,} lost, {self.duplicated:,} duplicated"
 
     def note(self, payer: str, made: int) -> None:
-        """Count the result of a payer's next payment."""
+        """Record the counter that a payment returned, and count any lost or duplicated payments."""
         surplus = made - self._made.get(payer, made - 1) - 1
         self._made[payer] = made
         self.committed += 1
@@ -76,7 +76,7 @@ class PaymentLoad:
         self.duplicated += max(0, surplus)
 
     async def run(self, client: Client) -> None:
-        """Let all payers pay."""
+        """Submit payments for all payers until cancelled."""
         async with anyio.create_task_group() as tasks:
             for payer in PAYERS:
                 tasks.start_soon(self._pay, client, payer)
@@ -85,13 +85,14 @@ class PaymentLoad:
         random, others = Random(payer), [name for name in PAYERS if name != payer]
         phase = EVERY_S * PAYERS.index(payer) / len(PAYERS)
         while True:
-            # The payers take turns, and make up for no turn that they have missed.
+            # Payers are staggered, and skip any intervals that they missed.
             await anyio.sleep((phase - anyio.current_time()) % EVERY_S)
             calls = [
-                encode_call(Payments.pay, payer, random.choice(others), random.randint(1, 99)) for _ in range(AT_ONCE)
+                encode_call(Payments.pay, payer, random.choice(others), random.randint(1, 99))
+                for _ in range(PAYMENTS_PER_CALL)
             ]
             try:
-                receipts = await client.submit_many(calls, timeout=PATIENCE_S)
+                receipts = await client.submit_many(calls, timeout=TIMEOUT_S)
             except (Overloaded, OutcomeUnknown):  # some of them may have been executed
                 self._made.pop(payer, None)
                 continue

@@ -1,1 +1,1 @@
-"""Starts the processes of a cluster, loads it with commands, and checks the outcome."""
+"""The load generator, its workload, and the safety check after a run. Start with `generator.py`."""

@@ -1,4 +1,4 @@
-"""The times at which an open loop must send commands."""
+"""The send schedule of an open-loop load."""
 
 import time
 from collections.abc import Iterator
@@ -6,12 +6,12 @@ from math import ceil
 
 import anyio
 
-MOST_MISSED = 10_000
-"""`missed` yields no more groups than this: a rate far too high misses hundreds of millions of times."""
+MAX_MISSED = 10_000
+"""Maximum number of buckets that `missed` yields. An excessive rate can miss hundreds of millions of sends."""
 
 
 class DueTimes:
-    """Times at equal intervals."""
+    """A schedule of evenly spaced send times."""
 
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s
@@ -19,16 +19,16 @@ class DueTimes:
         self._taken = 0
 
     def take(self, now: float) -> float:
-        """Return the next time. The first call starts the series at `now`."""
+        """Return the next send time. The first call starts the schedule at `now`."""
         if not self._taken:
             self._first = now
         self._taken += 1
         return self._due(self._taken - 1)
 
     def missed(self, now: float) -> Iterator[tuple[float, int]]:
-        """Yield the times before `now` that were not taken, in groups: the first time of each, and how many it has."""
+        """Yield the send times missed before `now`, in buckets of (earliest time, count)."""
         end = ceil((now - self._first) / self._interval_s) if self._taken else 0
-        together = max(1, ceil((end - self._taken) / MOST_MISSED))
+        together = max(1, ceil((end - self._taken) / MAX_MISSED))
         for number in range(self._taken, end, together):
             yield self._due(number), min(together, end - number)
 

@@ -1,4 +1,4 @@
-"""Describe the machine and the software of a measurement, so that only comparable figures are compared."""
+"""Describe the hardware and software used for a measurement, to detect results that are not comparable."""
 
 import hashlib
 import json
@@ -14,12 +14,22 @@ from typing import Any
 from bftkit.host.platform import IN_MEMORY, allowed_cores, cpu_limit, cpu_model, file_system, memory_and_load
 
 LIBRARIES = ("bftkit", "anyio", "msgspec", "cryptography", "uvloop")
-PLACE = ("cpu", "cores", "cores_usable", "cpu_limit", "system", "python", "libraries", "openssl", "file_system")
-"""What must be equal for figures to be comparable, except the version of bftkit itself."""
+COMPARED_FIELDS = (
+    "cpu",
+    "cores",
+    "cores_usable",
+    "cpu_limit",
+    "system",
+    "python",
+    "libraries",
+    "openssl",
+    "file_system",
+)
+"""Environment fields that must match for results to be comparable. The bftkit version may differ."""
 
 
 def environment(data: Path) -> dict[str, Any]:
-    """Return the description of this machine, with the file system of the path `data`."""
+    """Describe this machine, including the file system that holds `data`."""
     memory_bytes, load_average = memory_and_load()
     found = {
         "measured_at": datetime.now(UTC).isoformat(timespec="seconds"),
@@ -40,16 +50,16 @@ def environment(data: Path) -> dict[str, Any]:
     return {**found, "digest": digest_of(found)}
 
 
-def place_of(environment: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the part of an environment that affects figures, with each library by its own name."""
-    place = {name: environment.get(name) for name in PLACE if name != "libraries"}
+def comparable_fields(environment: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the environment fields that affect results, with library versions as top-level keys."""
+    fields = {name: environment.get(name) for name in COMPARED_FIELDS if name != "libraries"}
     libraries = environment.get("libraries") or {}
-    return place | {name: libraries.get(name) for name in LIBRARIES if name != "bftkit"}
+    return fields | {name: libraries.get(name) for name in LIBRARIES if name != "bftkit"}
 
 
 def digest_of(environment: Mapping[str, Any]) -> str:
-    """Return 12 hexadecimal digits that are equal if and only if `place_of` is."""
-    text = json.dumps(place_of(environment), sort_keys=True)
+    """Return a 12-digit hexadecimal fingerprint of the environment fields that affect results."""
+    text = json.dumps(comparable_fields(environment), sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 

@@ -1,8 +1,9 @@
-"""The load generator, a process that reads its configuration as JSON and reports events as lines of JSON.
+"""The load generator, a process that takes a JSON configuration and reports events as JSON lines.
 
-``python -m bftkit.bench.load.generator CONFIG``. A closed loop keeps a fixed number of commands in flight. In an open
-loop (`rate`), envelopes are due at fixed times, and latency is measured from then, even if the envelope was sent later.
-So a stall counts for every command that it delayed, which avoids coordinated omission.
+Run it with ``python -m bftkit.bench.load.generator CONFIG``. A closed loop keeps a fixed number of commands in flight.
+An open loop (`rate`) schedules envelopes at fixed times and measures latency from the scheduled time, even if the
+envelope was sent later. A stall therefore counts against every command that it delayed, which avoids coordinated
+omission.
 """
 
 import gc
@@ -29,7 +30,7 @@ from bftkit.bench.load.arrivals import DueTimes, sleep_until
 from bftkit.bench.load.own_commands import OUTAGE_PAUSE_S, TIMEOUT_S, OwnCommands
 from bftkit.bench.load.timeline import Timeline
 from bftkit.bench.load.verdict import compare_states, joint_verdict, judge
-from bftkit.bench.load.workload import SHORTEST_PAYLOAD, Lane, make_lanes
+from bftkit.bench.load.workload import SHORTEST_PAYLOAD, Stream, make_streams
 from bftkit.client.client import Client
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.errors import BftkitError, ClientError, NotReady, OutcomeUnknown, Overloaded
@@ -38,77 +39,79 @@ from bftkit.node.monitoring.histograms import LogLinearHistogram
 from bftkit.node.safety.data_folder import raise_open_files
 
 ENVELOPE_COMMANDS = 100
-"""Commands in an envelope with `submit = "batch"`; fewer if they are long."""
+"""Default number of commands per envelope in batch mode. Large commands reduce this number."""
 PAUSE_MS = 150
-"""Pauses between replies from this length on are reported as `resumed`."""
+"""Minimum gap between replies that triggers a `resumed` event."""
 WATCH_S = 0.5
 LOOK_S = 1.5
-"""Timeout for a status while members may be down."""
+"""Timeout for a status request while members may be down."""
 OPEN_S = 90.0
-"""Timeout for opening the sessions; many nodes on few cores need so long to start."""
+"""Timeout for opening sessions. It is generous because many nodes on few cores start slowly."""
 
 
 class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The load, and what to measure."""
+    """Settings of the load generator."""
 
     client: str
     """Directory of a client or a testnet."""
     address: str = ""
-    """That of `Client.open`."""
+    """The `address` argument for `Client.open`."""
     groups: tuple[int | None, ...] = (None,)
     """The groups of a sharded cluster that share the commands in flight evenly."""
     commands_file: str = ""
-    """The commands of an application other than `Tally`, see `own_commands`; `payload_bytes` is their mean length."""
+    """File of custom commands (see `own_commands`). If set, `payload_bytes` is their mean size."""
     payload_bytes: int = 128
     submit: Literal["batch", "single"] = "batch"
     envelope_commands: int = ENVELOPE_COMMANDS
-    """The most commands that a client signs together."""
+    """Maximum number of commands that a client signs together."""
     outstanding: int = 6400
-    """Commands in flight; in an open loop, the most."""
+    """Number of commands in flight. In an open loop, this is an upper limit."""
     rate: float | None = None
-    """Commands due per second; None: a closed loop."""
+    """Offered load in commands per second, or None for a closed loop."""
     alone_s: float = 0.0
-    """How long to measure the latency at low load first, with one envelope in flight; not with `rate`."""
+    """Duration of an initial low-load measurement with one envelope in flight. Incompatible with `rate`."""
     warm_up_s: float = 1.5
-    """How long the load runs before the measurement; 0: no warm-up."""
+    """How long the load runs before the measurement; 0 disables the warm-up."""
     seconds: float = 10.0
     """Length of the measurement."""
     settle_s: float = 5.0
-    """Timeout for the last replies after the load, and again for equal states of all replicas."""
+    """Timeout for the last replies after the load, and separately for the replicas' states to converge."""
     status_s: float = 10.0
     """Timeout for a replica's status, before and after the measurement."""
     sessions: int = 4
-    """In each group."""
+    """Number of client sessions per group."""
     policy: SessionPolicy = SessionPolicy()
     callers: int | None = None
-    """So many clients with default settings and connections of their own share the lanes; None: one client."""
+    """Number of independent clients that share the streams, or None for a single client with `sessions` sessions."""
     pids: tuple[int, ...] = ()
-    """Processes whose processor time is measured."""
+    """IDs of the processes whose CPU time is measured."""
     watch: bool = False
     """Report the replicas' status every half second, and when replies resume after a pause."""
     awaits_links: bool = False
     """Begin only when every member is connected to all others."""
     looks_s: tuple[float, ...] = ()
-    """When to report the status as `look`, ahead of faults. Costs are measured until the first look, and commands
-    that no member can take are submitted again."""
+    """Times at which to report member status in a `look` event, shortly before faults.
+
+    If set, costs are measured only until the first of these times, and commands that no member can accept are retried.
+    """
     hold_s: float = 0.0
     """How long the load continues after the measurement, unless SIGUSR1 arrives earlier."""
     parent: int = 0
-    """This process ends when that one does; 0: none."""
+    """ID of a process whose exit also terminates the load generator, or 0."""
 
 
 class Window:
-    """Replies within a period of time."""
+    """Reply statistics for one period of time."""
 
     def __init__(self) -> None:
         self.latency_us: LogLinearHistogram = LogLinearHistogram()
         self.commands = 0
         self.refused: int = 0
-        """Those of the commands whose result is a refusal or an exception."""
+        """Number of commands that the application refused or that raised an exception."""
         self.began: float = time.monotonic()
 
     def summary(self, ended: float) -> dict[str, Any]:
-        """Return throughput and latency quantiles in milliseconds; None without any reply."""
+        """Return the throughput and the latency quantiles in milliseconds, which are None if there were no replies."""
         seconds = max(1e-9, ended - self.began)
         return {"seconds": seconds, "commands": self.commands, "throughput_tx_s": self.commands / seconds} | {
             name: self.latency_us.quantile(share) / 1000 if self.latency_us.count else None
@@ -117,7 +120,7 @@ class Window:
 
 
 def commands_in_call(submit: str, envelope_commands: int, payload_bytes: int, outstanding: int) -> int:
-    """Return how many commands a lane submits at once."""
+    """Return the number of commands that a stream submits per call."""
     fitting = max(1, SessionPolicy().run_bytes // payload_bytes)
     return 1 if submit == "single" else min(envelope_commands, fitting, outstanding)
 
@@ -131,28 +134,28 @@ class LoadGenerator:
         share = max(1, config.outstanding // groups)
         self.envelope: int = commands_in_call(config.submit, config.envelope_commands, config.payload_bytes, share)
         self._senders = max(1, config.outstanding // self.envelope)
-        """Envelopes in flight. If there are fewer than groups, each sender serves several lanes in turn."""
+        """Number of envelopes in flight. With fewer senders than groups, each sender alternates between streams."""
         file = config.commands_file
         self._own = OwnCommands(Path(file), expects_outages=bool(config.looks_s)) if file else None
-        payload_bytes = config.payload_bytes if self._own is None else SHORTEST_PAYLOAD  # the lanes' are not sent then
-        self.lanes: list[Lane] = make_lanes(max(groups, self._senders), payload_bytes, self.envelope)
-        """They belong to the groups in turn."""
+        payload_bytes = config.payload_bytes if self._own is None else SHORTEST_PAYLOAD  # generated commands are unused
+        self.streams: list[Stream] = make_streams(max(groups, self._senders), payload_bytes, self.envelope)
+        """The command streams, assigned to the groups round-robin."""
         self.unknown: set[int] = set()
         self.acknowledged: int = 0
         self.replies_ms: list[int] = []
         """Each millisecond of the monotonic clock in which a reply arrived."""
         self.acknowledged_by: list[int] = []
-        """The number of acknowledged commands at the end of each of these milliseconds."""
+        """Cumulative number of acknowledged commands for each entry of `replies_ms`."""
         self._check_status: anyio.Event | None = None
-        """Makes `_watch` request the status at once."""
+        """When set, makes `_watch` request the status immediately."""
         self._total: Window | None = None
         self._second = Window()
         self._timeline = Timeline(inf)
-        """Replaced when the measurement begins."""
+        """A placeholder until the measurement begins."""
         self._ending = False
         self._due_times = DueTimes(self.envelope / config.rate) if config.rate is not None else None
         self._in_flight: dict[int, float] = {}
-        """When the envelope in flight of each lane was due."""
+        """Scheduled send time of each stream's in-flight envelope."""
 
     def report(self, event: str, **fields: Any) -> None:
         """Write one event; `at` is the machine's monotonic clock in seconds."""
@@ -171,12 +174,12 @@ class LoadGenerator:
             ]
             clients = callers[0]
             self.report("open", status=await _status(clients, config.status_s) if self._own else None)
-            # Otherwise the garbage collector would walk through all lanes during the measurement.
+            # Otherwise the garbage collector would walk through all streams during the measurement.
             gc.collect()
             gc.freeze()
             # Members may still be connecting and electing a leader. The load starts after each group's first reply.
-            for lane in self.lanes[: self._groups]:
-                await self._submit(clients, lane, time.monotonic())
+            for stream in self.streams[: self._groups]:
+                await self._submit(clients, stream, time.monotonic())
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self._drive, clients, 0)
                 if config.alone_s:
@@ -192,7 +195,7 @@ class LoadGenerator:
                     await self._hold(enough)
                 self._ending = True
                 timeline = self._timeline.until(time.monotonic())
-                # Lanes that still wait for a reply after this have envelopes of unknown outcome.
+                # Streams that still wait for a reply after this have envelopes of unknown outcome.
                 with anyio.move_on_after(config.settle_s):
                     while self._in_flight:
                         await anyio.sleep(0.01)
@@ -200,7 +203,7 @@ class LoadGenerator:
             self.unknown = set(self._in_flight)
             if config.looks_s:
                 await _await_links(clients, config.status_s)  # the verdict covers the members that were down
-            verdicts = [await self._verdict(each, self.lanes[at :: self._groups]) for at, each in enumerate(clients)]
+            verdicts = [await self._verdict(each, self.streams[at :: self._groups]) for at, each in enumerate(clients)]
             self.report(
                 "done",
                 verdict=joint_verdict(verdicts),
@@ -212,10 +215,10 @@ class LoadGenerator:
                 status=await _status(clients, config.status_s),
             )
 
-    async def _verdict(self, client: Client, lanes: Sequence[Lane]) -> dict[str, Any]:
-        settle_s, unknown = self.config.settle_s, self.unknown & {lane.number for lane in lanes}
+    async def _verdict(self, client: Client, streams: Sequence[Stream]) -> dict[str, Any]:
+        settle_s, unknown = self.config.settle_s, self.unknown & {stream.number for stream in streams}
         if self._own is None:
-            return msgspec.structs.asdict(await judge(client, lanes, unknown, settle_s))
+            return msgspec.structs.asdict(await judge(client, streams, unknown, settle_s))
         # Only the state of `Tally` shows how often each command was executed.
         equal = await compare_states(client, settle_s)
         return {"lost": None, "duplicated": None, "equal_state": equal, "unknown": len(unknown) * self.envelope}
@@ -229,10 +232,10 @@ class LoadGenerator:
         return open_client(sessions=config.sessions, policy=policy)
 
     async def _warm_up(self) -> None:
-        """Let the load run until it is steady: one round of replies, then `warm_up_s`.
+        """Wait for a steady state: one full round of replies, then `warm_up_s`.
 
-        Members of a large group may still be connecting to each other. In a closed loop, all lanes start at once, and
-        so the first replies arrive at once.
+        The first round is not representative. Members of a large group may still be connecting, and in a closed loop
+        all streams start together, so their first replies arrive in a burst.
         """
         first_round = self.envelope * (self._senders if self._due_times is None else 1)
         enough = self.acknowledged + first_round if self.config.warm_up_s else 0
@@ -241,7 +244,7 @@ class LoadGenerator:
         await anyio.sleep(self.config.warm_up_s)
 
     async def _wait_for_signal(self, *, task_status: TaskStatus[anyio.Event]) -> None:
-        """Pass an event to the starter, and set it when SIGUSR1 arrives."""
+        """Return an event through `task_status`, and set the event when SIGUSR1 arrives."""
         enough = anyio.Event()
         with anyio.open_signal_receiver(signal.SIGUSR1) as signals:
             task_status.started(enough)
@@ -256,7 +259,7 @@ class LoadGenerator:
                 self._next_second()
 
     async def _measure_alone(self) -> None:
-        """Measure the latency while only the first lane is active."""
+        """Measure the latency while only the first stream is active."""
         self._total = alone = Window()
         await anyio.sleep(self.config.alone_s)
         self._total = None
@@ -324,40 +327,40 @@ class LoadGenerator:
     def _cpu(self) -> list[float | None]:
         return [cpu_seconds(pid) for pid in self.config.pids]
 
-    # -- lanes ------------------------------------------------------------------------------------
+    # -- streams ------------------------------------------------------------------------------------
 
     async def _drive(self, clients: Sequence[Client], sender: int) -> None:
         """Submit one envelope after the other, each when it is due, until the load ends."""
-        for lane in cycle(self.lanes[sender :: self._senders]):
+        for stream in cycle(self.streams[sender :: self._senders]):
             due = time.monotonic()
             if self._due_times is not None:
                 due = self._due_times.take(due)
                 await sleep_until(due)
             if self._ending:
                 return
-            self._in_flight[lane.number] = due
-            await self._submit(clients, lane, due)
-            del self._in_flight[lane.number]
+            self._in_flight[stream.number] = due
+            await self._submit(clients, stream, due)
+            del self._in_flight[stream.number]
 
     def _note_overdue(self, window: Window, ended: float) -> None:
-        """In an open loop, count due envelopes without a reply as if it arrived at the end of the measurement.
+        """In an open loop, record overdue envelopes as if they were answered at the end of the measurement.
 
-        Otherwise a stall that lasts until then would not count at all.
+        Otherwise, a stall that outlasts the measurement would not be counted at all.
         """
         if self._due_times is not None:
             in_flight = ((due, 1) for due in self._in_flight.values())
             for due, envelopes in chain(in_flight, self._due_times.missed(ended)):
                 window.latency_us.record(int((ended - due) * 1_000_000), envelopes * self.envelope)
 
-    async def _submit(self, clients: Sequence[Client], lane: Lane, due: float) -> None:
-        """Submit the lane's next envelope until there is a reply; `clients` has one for each group."""
-        place = lane.number % self._groups
-        client = clients[place]
+    async def _submit(self, clients: Sequence[Client], stream: Stream, due: float) -> None:
+        """Submit the stream's next envelope, retrying until it is answered. `clients` has one client per group."""
+        index = stream.number % self._groups
+        client = clients[index]
         if self._own is not None:
-            refused = await self._own.execute(partial(client.submit_many, timeout=TIMEOUT_S), self.envelope, place)
-            self._on_reply(lane, due, refused)
+            refused = await self._own.execute(partial(client.submit_many, timeout=TIMEOUT_S), self.envelope, index)
+            self._on_reply(stream, due, refused)
             return
-        commands = lane.commands
+        commands = stream.commands
         command_id: Any = None
         while True:
             try:
@@ -382,11 +385,11 @@ class LoadGenerator:
                 command_id = error.command_id
                 continue
             break
-        self._on_reply(lane, due)
+        self._on_reply(stream, due)
 
-    def _on_reply(self, lane: Lane, due: float, refused: int = 0) -> None:
+    def _on_reply(self, stream: Stream, due: float, refused: int = 0) -> None:
         now = time.monotonic()
-        lane.executed += 1
+        stream.executed += 1
         count = self.envelope
         if not self.acknowledged:
             self.report("first_commit")
@@ -410,13 +413,13 @@ class LoadGenerator:
 
 
 async def _await_start(net: str, status_s: float) -> None:
-    """Do `_await_links` without a session: a request amid their handshakes makes members suspect their leader."""
+    """Wait for the members to connect without opening a session, as an early request can cause a view change."""
     deadline = time.monotonic() + OPEN_S
     while True:
         try:
             async with Client.open(net, sessions=0, open_timeout_s=OPEN_S) as idle:
                 await _await_links([idle], status_s)
-        except NotReady:  # such a client does not wait for the first member to listen
+        except NotReady:  # a client without sessions does not wait for a member to start listening
             if time.monotonic() > deadline:
                 raise
             await anyio.sleep(WATCH_S)
@@ -425,25 +428,25 @@ async def _await_start(net: str, status_s: float) -> None:
 
 
 async def _await_links(clients: Sequence[Client], status_s: float) -> None:
-    """Wait until all members answer and are connected to each other; NotReady after `OPEN_S`."""
+    """Wait until all members respond and are connected to each other, or raise NotReady after `OPEN_S`."""
     with anyio.move_on_after(OPEN_S):
         while any(status.get("unconnected", True) for status in await _status(clients, status_s)):
             await anyio.sleep(WATCH_S)
         return
-    raise NotReady(f"the members have not all connected to each other within {OPEN_S:g} s")
+    raise NotReady(f"the members did not all connect to each other within {OPEN_S:g} s; try fewer --replicas")
 
 
 async def _status(clients: Sequence[Client], timeout: float) -> list[dict[str, Any]]:
-    """Return the status of all members of all groups; `client` is the place of the group's client."""
+    """Return the status of every member of every group, with the index of the group's client under `client`."""
     found: list[list[dict[str, Any]]] = [[] for _ in clients]
 
-    async def ask(place: int) -> None:
-        found[place] = msgspec.to_builtins(await clients[place].admin.status(timeout=timeout))
+    async def ask(index: int) -> None:
+        found[index] = msgspec.to_builtins(await clients[index].admin.status(timeout=timeout))
 
     async with anyio.create_task_group() as tasks:
-        for place in range(len(clients)):
-            tasks.start_soon(ask, place)
-    return [status | {"client": place} for place, members in enumerate(found) for status in members]
+        for index in range(len(clients)):
+            tasks.start_soon(ask, index)
+    return [status | {"client": index} for index, members in enumerate(found) for status in members]
 
 
 def main(arguments: Sequence[str]) -> int:

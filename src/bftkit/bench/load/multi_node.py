@@ -1,7 +1,7 @@
-"""Run several nodes of a testnet in one process, for clusters with more nodes than the machine has cores for.
+"""Run several testnet nodes in one process, for clusters that are large relative to the number of cores.
 
-``python -m bftkit.bench.load.multi_node [--parent PID] FOLDER...``. The nodes share only the event loop and the
-interpreter. Each has its own folder, log and connections, even to the nodes in the same process.
+Usage: ``python -m bftkit.bench.load.multi_node [--parent PID] DIRECTORY...``. The nodes share only the event loop and
+the interpreter. Each node has its own directory, log and connections, even to nodes in the same process.
 """
 
 import logging
@@ -31,27 +31,29 @@ from bftkit.plugins import load_engines
 
 _LOGGER = logging.getLogger("bftkit.process")
 
-FEWEST_PROCESSES = 4
-"""Up to so many nodes have a process each on any machine, which keeps figures of small groups comparable."""
+MIN_PROCESSES = 4
+"""Groups up to this size always get one process per node, which keeps their results comparable across machines."""
 
 LONG_TIMEOUTS = {"view_timeout_ms": 10_000, "election_timeout_ms": 3_000}
-"""Leader timeouts of nodes that share processes, by the names of the engines' options. With the default of 1 s, 16
-nodes on two cores changed views all the time and committed nothing."""
+"""Leader timeouts for nodes that share processes, by engine option name.
+
+With the default of 1 s, 16 nodes on two cores changed views constantly and committed nothing.
+"""
 
 
 def process_count(replicas: int) -> int:
-    """Return the default number of processes for so many nodes on this machine."""
-    return min(replicas, max(FEWEST_PROCESSES, 2 * allowed_cores()))
+    """Return the default number of processes for `replicas` nodes on this machine."""
+    return min(replicas, max(MIN_PROCESSES, 2 * allowed_cores()))
 
 
 def long_timeouts(spec: EngineSpec) -> dict[str, Any]:
-    """Return those of `LONG_TIMEOUTS` that an engine has."""
+    """Return the entries of `LONG_TIMEOUTS` that the engine supports."""
     known = {field.name for field in msgspec.structs.fields(spec.options_type)}
     return {name: timeout for name, timeout in LONG_TIMEOUTS.items() if name in known}
 
 
 def host(folders: Sequence[Path]) -> NodeProcess:
-    """Return one process for the nodes of some folders. A single node is started exactly as in production."""
+    """Return a process for the nodes in the given directories. A single node starts exactly as in production."""
     if len(folders) == 1:
         return NodeProcess(folders[0])
     return NodeProcess(folders[0], program=sys.modules[__name__], arguments=list(map(str, folders)))
@@ -60,14 +62,14 @@ def host(folders: Sequence[Path]) -> NodeProcess:
 def hosted_cluster(
     directory: Path, processes: int, host: Callable[[Sequence[Path]], NodeProcess] = host
 ) -> LocalCluster:
-    """Return the nodes of a testnet, spread evenly over some processes."""
+    """Return a cluster whose nodes are spread evenly over at most `processes` processes."""
     folders = node_folders(directory)
     count = min(processes, len(folders))
     return LocalCluster(directory, [host(folders[first::count]) for first in range(count)])
 
 
 def run_nodes(folders: Sequence[str], adapt: CustomizeComponents) -> None:
-    """Run nodes until SIGTERM or SIGINT; raises the error of the first node that cannot start, or fails."""
+    """Run nodes until SIGTERM or SIGINT. If a node fails, its exception propagates."""
     raise_open_files()
     configs = [load_node_config(folder, load_engines()) for folder in folders]
     sys.setswitchinterval(SWITCH_INTERVAL_S)
@@ -84,7 +86,7 @@ async def _serve(configs: Sequence[NodeConfig], adapt: CustomizeComponents) -> N
                     starting.start_soon(tasks.start, _run, node)
             freeze_heap()
             names = [node.name for node in nodes]
-            _LOGGER.info("%s listen for clients", ", ".join(names), extra={"event": "listening", "nodes": names})
+            _LOGGER.info("%s listening for clients", ", ".join(names), extra={"event": "listening", "nodes": names})
             async for _ in signals:
                 break
         for node in nodes:
@@ -103,7 +105,7 @@ async def _run(node: Node, *, task_status: TaskStatus[None]) -> None:
 
 
 def main(arguments: Sequence[str], adapt: CustomizeComponents = lambda parts: parts) -> int:
-    """Run the nodes of some folders and return the exit code, which is that of `bftkit node run`."""
+    """Run the nodes in the given directories, and return the same exit codes as `bftkit node run`."""
     folders = list(arguments)
     if folders[:1] == ["--parent"]:
         die_with_parent(int(folders[1]))

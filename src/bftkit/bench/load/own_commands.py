@@ -1,4 +1,4 @@
-"""The load on a user's own application: a list of commands that is submitted over and over."""
+"""Submit a fixed list of commands to a user's application in a loop."""
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -13,9 +13,9 @@ from bftkit.errors import ClientError, CommandFailed, NotReady, OutcomeUnknown, 
 TIMEOUT_S = 60.0
 """How long a command may take before the measurement fails."""
 OUTAGE_PAUSE_S = 0.1
-"""Pause before a command is submitted again that no member could take, in a run with faults."""
-MOST_REASONS = 100
-"""Reasons that are counted; each may contain the command's arguments."""
+"""Delay before retrying a command that no member could accept, in a run with faults."""
+MAX_REASONS = 100
+"""Maximum number of distinct refusal reasons to track. Reasons may include command arguments."""
 
 SubmitMany = Callable[[Sequence[bytes]], Awaitable[object]]
 
@@ -26,7 +26,7 @@ def write_commands(file: Path, commands: Sequence[Sequence[bytes]]) -> None:
 
 
 class OwnCommands:
-    """Submits the commands of a file in turn, and counts why they are refused."""
+    """Cycles through the commands in a file and counts refusals by reason."""
 
     def __init__(self, file: Path, *, expects_outages: bool = False) -> None:
         self._expects_outages = expects_outages
@@ -35,9 +35,12 @@ class OwnCommands:
         """How often commands were refused, by reason."""
 
     async def execute(self, submit_many: SubmitMany, count: int, share: int) -> int:
-        """Submit a group's next commands until each has a result; return how many were refused or have raised.
+        """Submit the next `count` commands of a group, and return how many were refused or raised an exception.
 
-        `share` is the place of the group in the file. Raises NotReady if one gets no result.
+        `share` is the index of the group in the command file.
+
+        Raises:
+            NotReady: If the outcome of a command is unknown.
         """
         commands, refused = list(islice(self._commands[share], count)), 0
         while commands:
@@ -46,13 +49,13 @@ class OwnCommands:
                 break
             except ClientError as error:
                 failures = error.failures or dict.fromkeys(range(len(commands)), error)
-            again = {place: each.retry_after for place, each in failures.items() if isinstance(each, Overloaded)}
+            again = {index: each.retry_after for index, each in failures.items() if isinstance(each, Overloaded)}
             if self._expects_outages:
-                again |= {place: OUTAGE_PAUSE_S for place, each in failures.items() if isinstance(each, NotReady)}
-            for place in failures.keys() - again.keys():
-                self._count(failures[place])
+                again |= {index: OUTAGE_PAUSE_S for index, each in failures.items() if isinstance(each, NotReady)}
+            for index in failures.keys() - again.keys():
+                self._count(failures[index])
                 refused += 1
-            commands = [commands[place] for place in again]
+            commands = [commands[index] for index in again]
             if again:
                 await anyio.sleep(max(again.values()))
         return refused
@@ -60,11 +63,11 @@ class OwnCommands:
     def _count(self, failure: ClientError) -> None:
         if isinstance(failure, OutcomeUnknown):
             raise NotReady(
-                f"a command got no result ({failure.reason}): see `bftkit cluster explain`, and use fewer "
+                f"a command got no result ({failure.reason}): see `bftkit cluster explain`, and reduce "
                 "--outstanding if the application is slow"
             ) from failure
         if not isinstance(failure, Rejected | CommandFailed):
             raise failure
         reason = str(failure)
-        if reason in self.reasons or len(self.reasons) < MOST_REASONS:
+        if reason in self.reasons or len(self.reasons) < MAX_REASONS:
             self.reasons[reason] += 1

@@ -22,7 +22,7 @@ END_TIMEOUT_S = 5.0
 
 
 class LoadProcess:
-    """A running load generator. Use it as a context manager, which ends the process."""
+    """A running load generator. Use it as a context manager to ensure that the process is terminated."""
 
     def __init__(self, config: LoadConfig) -> None:
         require_posix("the load generator")
@@ -38,7 +38,7 @@ class LoadProcess:
         os.close(writing)
         self._lines: queue.SimpleQueue[dict[str, Any] | None] = queue.SimpleQueue()
         self.events: dict[str, dict[str, Any]] = {}
-        """The last event of each name."""
+        """The most recent event of each type, by name."""
         self._reader = threading.Thread(target=self._read, args=(os.fdopen(reading, "rb"),), daemon=True)
         self._reader.start()
 
@@ -58,12 +58,16 @@ class LoadProcess:
         self._reader.join(END_TIMEOUT_S)
 
     def enough(self) -> None:
-        """End the load; only with `hold_s`, and after the event `measured`."""
+        """Ask the generator to stop. This is valid only with `hold_s`, and after the `measured` event."""
         if self._process.poll() is None:
             self._process.send_signal(signal.SIGUSR1)
 
     def next_event(self, timeout: float) -> dict[str, Any] | None:
-        """Return the next event, or None after `timeout` seconds; NotReady if the generator has failed or ended."""
+        """Return the next event, or None after `timeout` seconds.
+
+        Raises:
+            NotReady: If the load generator failed or exited.
+        """
         try:
             event = self._lines.get(timeout=max(0.0, timeout))
         except queue.Empty:

@@ -1,11 +1,11 @@
-"""The state machine of benchmarks: it costs next to nothing, and shows which commands were lost or repeated."""
+"""The benchmark state machine, which is very cheap and reveals lost or duplicated commands."""
 
 from hashlib import sha256
 
 import msgspec
 
 APPLICATION = "bftkit.bench.load.tally:Tally"
-"""The application of clusters that are measured."""
+"""Import path of the default benchmark application."""
 KEY_BYTES = 8
 """Length of the key at the beginning of each command."""
 
@@ -15,19 +15,19 @@ _decode_state = msgspec.msgpack.Decoder(list[tuple[bytes, int]]).decode
 
 
 class Tally:
-    """Counts the commands with each key, and ignores the rest of them."""
+    """Counts commands by key and ignores the rest of their payload."""
 
     def __init__(self) -> None:
         self.counts: dict[bytes, int] = {}
 
     def apply(self, command: bytes) -> bytes:
-        """Count a command; return nothing."""
+        """Count a command and return an empty result."""
         key = command[:KEY_BYTES]
         self.counts[key] = self.counts.get(key, 0) + 1
         return b""
 
     def query(self, request: bytes) -> bytes:
-        """Return the counts of some keys; request and answer are msgpack arrays."""
+        """Return the counts for the requested keys. The request and the result are MessagePack arrays."""
         return _encode([self.counts.get(key, 0) for key in _decode_keys(request)])
 
     def snapshot(self) -> bytes:
@@ -35,7 +35,7 @@ class Tally:
         return _encode(sorted(self.counts.items()))
 
     def restore(self, data: bytes) -> None:
-        """Replace all counts; raise `DECODE_ERRORS` if the data is no snapshot."""
+        """Replace all counts with a snapshot. Malformed data raises one of `DECODE_ERRORS`."""
         self.counts = dict(_decode_state(data))
 
     def state_root(self) -> bytes:

@@ -7,7 +7,7 @@ STEP_S = 0.5
 
 
 class Timeline:
-    """Sorts replies into intervals of `STEP_S`. Times are seconds of one clock, and never decrease."""
+    """Groups replies into intervals of `STEP_S`. All times are seconds on the same monotonic clock."""
 
     def __init__(self, began: float) -> None:
         self._began = began
@@ -15,12 +15,12 @@ class Timeline:
         self._latency_us = LogLinearHistogram()
 
     def record(self, now: float, latency_us: int, commands: int) -> None:
-        """Count a reply to so many commands."""
+        """Record a reply that acknowledges `commands` commands."""
         self._advance(now)
         self._latency_us.record(latency_us, commands)
 
     def until(self, now: float) -> list[Sample]:
-        """Return all intervals that have ended, also those without a reply."""
+        """Return all completed intervals, including those without replies."""
         self._advance(now)
         return list(self._samples)
 

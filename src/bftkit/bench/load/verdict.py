@@ -10,17 +10,17 @@ from typing import Any
 import anyio
 import msgspec
 
-from bftkit.bench.load.workload import Lane, expected_root
+from bftkit.bench.load.workload import Stream, expected_root
 from bftkit.client.client import Client
 from bftkit.client.status.node_status import NodeStatus, SilentNode
 
 POLL_S = 0.1
 """Pause between two status requests while the replicas' states differ."""
-QUERIES_AT_ONCE = 64
+CONCURRENT_QUERIES = 64
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """The result of the check."""
+    """The result of the safety check after a run."""
 
     lost: int
     """Commands that were acknowledged but are not in the state."""
@@ -34,25 +34,25 @@ class Verdict(msgspec.Struct, frozen=True):
     """How many members have the most common height and root."""
 
 
-async def judge(client: Client, lanes: Sequence[Lane], unknown: set[int], settle_s: float) -> Verdict:
-    """Check all replicas once their states are equal, or after `settle_s` seconds, which is also the query timeout.
+async def judge(client: Client, streams: Sequence[Stream], unknown: set[int], settle_s: float) -> Verdict:
+    """Count lost and duplicated commands once the replicas have converged, or after `settle_s` seconds.
 
-    `unknown` are the lanes with an envelope of unknown outcome.
+    `settle_s` is also the query timeout. `unknown` identifies the streams whose last envelope has an unknown outcome.
     """
     states = await _settled(client, settle_s)
     agreeing = max((states.count(state) for state in states if state is not None), default=0)
     equal = agreeing == len(states)
-    envelope = len(lanes[0].commands) if lanes else 0
-    root = expected_root(lanes).hex()
-    # The root of the expected state proves that nothing is missing, without a query per lane.
+    envelope = len(streams[0].commands) if streams else 0
+    root = expected_root(streams).hex()
+    # The root of the expected state proves that nothing is missing, without a query per stream.
     if equal and not unknown and states[0] is not None and states[0][1] == root:
         return Verdict(0, 0, equal, 0, agreeing)
-    lost, duplicated = await _count(client, lanes, unknown, settle_s)
+    lost, duplicated = await _count(client, streams, unknown, settle_s)
     return Verdict(lost, duplicated, equal, len(unknown) * envelope, agreeing)
 
 
 def joint_verdict(parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Return the verdict on several groups or runs, which hides no violation in any; None stands for not known."""
+    """Combine the verdicts of several groups or runs, preserving every violation. None means undetermined."""
     counts = [name for name in ("lost", "duplicated", "unknown", "agreeing") if name in parts[0]]
     sums = {name: None if parts[0][name] is None else sum(part[name] for part in parts) for name in counts}
     equal = {part["equal_state"] for part in parts}
@@ -60,9 +60,9 @@ def joint_verdict(parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
 
 async def compare_states(client: Client, settle_s: float) -> bool | None:
-    """Return whether all replicas have the same state; None if that is not seen within `settle_s` seconds.
+    """Return whether all replicas have the same state, or None if that cannot be determined within `settle_s`.
 
-    It makes no demand on their progress: a replica may be down, and other clients may keep the cluster busy.
+    State roots are compared height by height, because a replica may be down and other clients may keep writing.
     """
     roots: dict[int, dict[str, str]] = {}
     with anyio.move_on_after(settle_s):
@@ -98,22 +98,22 @@ def _state(status: NodeStatus | SilentNode) -> tuple[int, str] | None:
     return (status.applied, status.state_root) if isinstance(status, NodeStatus) else None
 
 
-async def _count(client: Client, lanes: Sequence[Lane], unknown: set[int], timeout: float) -> tuple[int, int]:
-    """Return the lost and the duplicated commands, from the counts of each lane."""
+async def _count(client: Client, streams: Sequence[Stream], unknown: set[int], timeout: float) -> tuple[int, int]:
+    """Return the numbers of lost and duplicated commands, by querying each stream's counts."""
     lost = duplicated = 0
-    waiting = list(lanes)
+    waiting = list(streams)
 
     async def work() -> None:
         nonlocal lost, duplicated
         while waiting:
-            lane = waiting.pop()
-            answer = await client.query(msgspec.msgpack.encode(lane.keys), timeout=timeout)
-            most = lane.executed + (lane.number in unknown)  # the unknown envelope may have been executed
+            stream = waiting.pop()
+            answer = await client.query(msgspec.msgpack.encode(stream.keys), timeout=timeout)
+            most = stream.executed + (stream.number in unknown)  # the unknown envelope may have been executed
             for count in msgspec.msgpack.decode(answer, type=list[int]):
-                lost += max(0, lane.executed - count)
+                lost += max(0, stream.executed - count)
                 duplicated += max(0, count - most)
 
     async with anyio.create_task_group() as tasks:
-        for _ in range(min(QUERIES_AT_ONCE, len(waiting))):
+        for _ in range(min(CONCURRENT_QUERIES, len(waiting))):
             tasks.start_soon(work)
     return lost, duplicated

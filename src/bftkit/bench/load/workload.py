@@ -1,9 +1,9 @@
-"""The commands of the load generator, chosen so that lost or repeated ones can be found afterwards.
+"""The load generator's commands, designed so that losses and duplicates can be detected afterwards.
 
-Each command belongs to a *lane*, which has one envelope in flight at a time. All envelopes of a lane contain the same
-commands, and each of these has a key of its own. `Tally` counts them, so each count must equal the number of envelopes
-that the lane had executed: a smaller one shows a loss, a greater one a repetition. As the generator knows all counts,
-it can also compute the expected state root.
+Each command belongs to a *stream*, which has one envelope in flight at a time. A stream always sends the same commands,
+each with a unique key. `Tally` counts executions per key, so every count must equal the number of the stream's
+acknowledged envelopes: a lower count indicates a loss, and a higher count a duplicate. Because the generator knows all
+counts, it can also compute the expected state root.
 """
 
 from collections.abc import Sequence
@@ -12,36 +12,40 @@ from bftkit.bench.load.tally import Tally
 from bftkit.errors import ConfigurationError
 
 SHORTEST_PAYLOAD = 32
-"""With shorter commands, a batch for one request would have room for two."""
+"""Minimum command size. With smaller commands, a batch sized for one request could hold two."""
 LONGEST_PAYLOAD = 60_000
 
 
-class Lane:
-    """A sequence of envelopes, each submitted after the reply to the one before."""
+class Stream:
+    """A sequence of envelopes, each of which is submitted after the previous envelope is acknowledged."""
 
     __slots__ = ("commands", "executed", "keys", "number")
 
     def __init__(self, number: int, payload_bytes: int, envelope_commands: int) -> None:
         self.number: int = number
         self.executed: int = 0
-        """Envelopes that got a reply."""
+        """Number of acknowledged envelopes."""
         self.keys: list[bytes] = [
-            number.to_bytes(4, "big") + place.to_bytes(4, "big") for place in range(envelope_commands)
+            number.to_bytes(4, "big") + index.to_bytes(4, "big") for index in range(envelope_commands)
         ]
         """The key of each command."""
         self.commands: list[bytes] = [key.ljust(payload_bytes, b".") for key in self.keys]
         """The commands of each envelope."""
 
 
-def make_lanes(count: int, payload_bytes: int, envelope_commands: int) -> list[Lane]:
-    """Return new lanes; ConfigurationError if the payload is too short or too long for a command."""
+def make_streams(count: int, payload_bytes: int, envelope_commands: int) -> list[Stream]:
+    """Create `count` streams.
+
+    Raises:
+        ConfigurationError: If the payload size is out of range.
+    """
     if not SHORTEST_PAYLOAD <= payload_bytes <= LONGEST_PAYLOAD:
-        raise ConfigurationError(f"a payload has {SHORTEST_PAYLOAD} to {LONGEST_PAYLOAD} bytes, not {payload_bytes}")
-    return [Lane(number, payload_bytes, envelope_commands) for number in range(count)]
+        raise ConfigurationError(f"payload must be {SHORTEST_PAYLOAD} to {LONGEST_PAYLOAD} bytes, not {payload_bytes}")
+    return [Stream(number, payload_bytes, envelope_commands) for number in range(count)]
 
 
-def expected_root(lanes: Sequence[Lane]) -> bytes:
+def expected_root(streams: Sequence[Stream]) -> bytes:
     """Return the state root after every acknowledged envelope was executed exactly once."""
     expected = Tally()
-    expected.counts = {key: lane.executed for lane in lanes if lane.executed for key in lane.keys}
+    expected.counts = {key: stream.executed for stream in streams if stream.executed for key in stream.keys}
     return expected.state_root()

@@ -1,1 +1,4 @@
-"""Presents the figures of benchmark runs as JSON documents, text and HTML."""
+"""Statistics, tables, plots and HTML reports for benchmark results.
+
+Start with `figures.py`, which defines the metrics, and `layout.py`, which formats them.
+"""

@@ -1,4 +1,4 @@
-"""Compare two documents of `bftkit bench run --json`, figure by figure."""
+"""Compare two results of `bftkit bench run --json`, metric by metric."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -7,42 +7,42 @@ from typing import Any, Literal
 
 import msgspec
 
-from bftkit.bench.load.environment import place_of
+from bftkit.bench.load.environment import comparable_fields
 from bftkit.bench.report.figures import FIGURES, Figure
-from bftkit.bench.report.settings import combination_words, settings_of
+from bftkit.bench.report.settings import describe_settings, settings_of
 from bftkit.bench.report.statistics import chance_apart
 from bftkit.bench.results import Interval, Run, Runs, read_result
 from bftkit.errors import ConfigurationError
 
-MOST_BY_CHANCE = 0.1
-"""The highest accepted probability that a figure seems to differ although nothing does. It takes 3 repeats each."""
+MAX_FALSE_POSITIVES = 0.1
+"""Maximum accepted false-positive probability of a comparison. Meeting it takes three runs on each side."""
 
 Verdict = Literal["better", "worse", "higher", "lower", "within_noise", "unknown"]
-"""`higher` and `lower` are for figures of which neither is better, `unknown` is for too few repeats."""
+"""How a metric changed. `higher` and `lower` apply to neutral metrics; `unknown` means too few runs."""
 
 
 class Compared(msgspec.Struct, frozen=True):
-    """One figure on both sides."""
+    """One metric before and after a change."""
 
     before: Interval
     after: Interval
     change: float | None
-    """Of the medians, as a fraction; None if the first is 0."""
+    """Relative change of the median, or None if the earlier median is 0."""
     verdict: Verdict
 
 
 class Pair(msgspec.Struct, frozen=True):
-    """One combination that both documents contain."""
+    """The comparison of one configuration that appears in both results."""
 
     settings: dict[str, Any]
     repeats: tuple[int, int]
     chance: float
-    """The probability that a figure seems to differ although nothing does."""
+    """The probability that a metric appears to differ by chance alone."""
     figures: dict[str, Compared]
 
 
 class Comparison(msgspec.Struct, frozen=True):
-    """The result for two documents."""
+    """The comparison of two benchmark results."""
 
     pairs: list[Pair]
     only_before: list[dict[str, Any]]
@@ -50,31 +50,37 @@ class Comparison(msgspec.Struct, frozen=True):
     environment_differs: list[str]
 
     def count(self, verdict: Verdict) -> int:
-        """Return how many figures got a verdict."""
+        """Return the number of metrics with the given verdict."""
         return Counter(figure.verdict for pair in self.pairs for figure in pair.figures.values())[verdict]
 
 
 def read_document(path: Path) -> Runs:
-    """Read what `bench run --json` printed; ConfigurationError if the file contains anything else."""
+    """Load the saved output of `bench run --json`.
+
+    Raises:
+        ConfigurationError: If the file contains anything else.
+    """
     result = read_result(path)
     if not isinstance(result, Runs):
-        raise ConfigurationError(f"{path} is no output of `bftkit bench run --json`, but of `{result.command}`")
+        raise ConfigurationError(f"{path} is the output of `{result.command}`; expected `bftkit bench run --json`")
     return result
 
 
 def environment_differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
     """List the differences between two environments that affect figures, with both values."""
-    first, second = ({**place_of(each), "isolation": each.get("isolation")} for each in (before, after))
-    if "prices" in before and "prices" in after:  # simulated figures depend on nothing else of a machine
+    first, second = ({**comparable_fields(each), "isolation": each.get("isolation")} for each in (before, after))
+    if "prices" in before and "prices" in after:  # nothing else about the machine affects simulated results
         first, second = ({name: each.get(name) for name in ("prices", "sync_ms")} for each in (before, after))
     return [f"{name} ({first[name]} and {second[name]})" for name in first if first[name] != second[name]]
 
 
 def compare(before: Runs, after: Runs, tolerance: float = 0.0) -> Comparison:
-    """Compare all combinations that both documents contain.
+    """Compare the configurations that appear in both results.
 
-    Medians that differ by no more than the fraction `tolerance` count as noise. ConfigurationError if the documents
-    have no combination in common, or one contains a combination twice.
+    Medians whose relative difference is at most `tolerance` are treated as noise.
+
+    Raises:
+        ConfigurationError: If the results share no configuration, or one of them contains a configuration twice.
     """
     first, second = _by_settings(before.runs), _by_settings(after.runs)
     common = [key for key in first if key in second]
@@ -99,7 +105,7 @@ def _by_settings(runs: Sequence[Run]) -> dict[tuple[Any, ...], Run]:
 
 
 def _listed(runs: Sequence[Run]) -> str:
-    return "; ".join(map(combination_words, runs))
+    return "; ".join(map(describe_settings, runs))
 
 
 def _pair(before: Run, after: Run, tolerance: float) -> Pair:
@@ -109,13 +115,13 @@ def _pair(before: Run, after: Run, tolerance: float) -> Pair:
         early, late = figure.interval(before), figure.interval(after)
         if early is not None and late is not None:
             change = late.median / early.median - 1 if early.median else None
-            verdict = judge(figure, early, late, tolerance) if chance <= MOST_BY_CHANCE else "unknown"
+            verdict = judge(figure, early, late, tolerance) if chance <= MAX_FALSE_POSITIVES else "unknown"
             figures[figure.key] = Compared(early, late, change, verdict)
     return Pair(settings_of(before), (before.repeats, after.repeats), chance, figures)
 
 
 def judge(figure: Figure, before: Interval, after: Interval, tolerance: float = 0.0) -> Verdict:
-    """Return how a figure changed: by more than noise if its intervals do not overlap and its medians differ enough."""
+    """Classify the change of a metric. It is noise if the intervals overlap or the medians are within tolerance."""
     overlap = after.low <= before.high and before.low <= after.high
     if overlap or abs(after.median - before.median) <= tolerance * abs(before.median):
         return "within_noise"

@@ -1,4 +1,4 @@
-"""The figures that describe a run, with unit, meaning, and which direction is better."""
+"""The metrics of a run, each with its unit, its meaning and the direction that counts as better."""
 
 from typing import Any, Literal
 
@@ -8,32 +8,32 @@ from bftkit.bench.results import Interval, Run
 
 
 class Figure(msgspec.Struct, frozen=True):
-    """One number that describes a run."""
+    """The definition of one benchmark metric."""
 
     key: str
-    """Its path in a `Run`; a dot leads into a field."""
+    """Dotted attribute path of the metric in a `Run`."""
     name: str
     unit: str
     better: Literal["more", "less"] | None
-    """None if neither is: the figure only explains others, and comparisons do not judge it."""
+    """The desirable direction, or None for an informational metric that is neither better nor worse."""
     meaning: str
     digits: int = 1
     """Decimal places shown."""
 
     def of(self, run: Run) -> float | None:
-        """Return the figure of a run, or None if it is unknown."""
+        """Return this metric's value for a run, or None if it was not measured."""
         found: Any = run
         for part in self.key.split("."):
             found = getattr(found, part) if found is not None else None
         return None if found is None else float(found)
 
     def interval(self, run: Run) -> Interval | None:
-        """Return the figure over the repeats of a run, or None if it is unknown."""
+        """Return this metric's confidence interval across repeated runs, or None if it was not measured."""
         found, value = run.spread.figures.get(self.key) if run.spread else None, self.of(run)
         return found or (None if value is None else Interval(value, value, value, [value]))
 
     def text(self, value: float | None) -> str:
-        """Return a value for people, without its unit."""
+        """Format a value for display, without its unit."""
         return "-" if value is None else f"{value:,.{self.digits}f}"
 
 
@@ -55,8 +55,8 @@ LATENCIES = (
         "command was due, so a pause counts for every command that it delayed.",
         digits=2,
     ),
-    Figure("latency_ms.p99", "p99 latency", "ms", "less", "99 of 100 commands took no longer.", digits=2),
-    Figure("latency_ms.p999", "p99.9 latency", "ms", "less", "999 of 1,000 commands took no longer.", digits=2),
+    Figure("latency_ms.p99", "p99 latency", "ms", "less", "99% of commands completed within this time.", digits=2),
+    Figure("latency_ms.p999", "p99.9 latency", "ms", "less", "99.9% of commands completed within this time.", digits=2),
     Figure(
         "latency_ms.max",
         "longest latency",
@@ -80,7 +80,7 @@ COSTS = (
         "commands",
         "per decision",
         None,
-        "Commands decided at once, in one block. Blocks grow with the number of commands in flight.",
+        "Commands decided in one block. Blocks grow with the number of commands in flight.",
         digits=0,
     ),
     Figure(
@@ -96,7 +96,7 @@ COSTS = (
     ),
 )
 PAUSE = Figure("commit_gap_ms", "pause", "ms", "less", "The longest time without a reply around a fault or change.", 0)
-DELAYS = Figure("link_delays", "link delays", "per request", "less", "The median latency over the delay of one link.")
+DELAYS = Figure("link_delays", "link delays", "per request", "less", "Median latency divided by the link delay.")
 PURPOSES = {
     "ordering": "by the engine, to agree on the order",
     "spreading": "to spread batches of commands",

@@ -1,4 +1,4 @@
-"""A result as paragraphs and tables, which the command line and the page both show, and as CSV."""
+"""Format results as CSV, and as paragraphs and tables for both the terminal and the HTML report."""
 
 import csv
 import re
@@ -26,18 +26,18 @@ from bftkit.bench.report.figures import (
     PAUSE,
     THROUGHPUT,
 )
-from bftkit.bench.report.settings import combination_words, labels_of, settings_of
+from bftkit.bench.report.settings import describe_settings, labels_of, settings_of
 from bftkit.bench.report.statistics import meaning_of
 from bftkit.bench.results import DemoResult, Result, Run, RunEvent, Runs, Sample, Saturation, SwapFigures, Swaps
 
 
 class ReportTable(NamedTuple):
-    """The names of the columns, and the cells of each row."""
+    """A table with column headings and rows of formatted cells."""
 
     columns: Sequence[str]
     rows: Sequence[Sequence[str]]
     keys: int = 1
-    """How many columns name a row."""
+    """Number of leading columns that identify a row."""
 
 
 Block = ReportTable | str
@@ -45,10 +45,9 @@ Block = ReportTable | str
 
 SPEED = {"tx/s": THROUGHPUT, "p50 ms": P50, "p99 ms": P99, "p99.9 ms": P999}
 SWAP_PHASES = ("hand over", "first decision", "replies")
-"""Parts of the pause around an engine swap: until the new epoch starts, until it executes a batch, until clients get
-replies."""
-FEWEST_CALLS = 10
-"""With fewer calls a second, the time between two of them blurs pauses and timelines."""
+"""Phases of a hot swap pause: until the new epoch starts, until it executes a batch, and until replies arrive."""
+MIN_CALLS = 10
+"""Call rate per second below which the interval between calls distorts pauses and timelines."""
 SLOWEST_SWAPS = 3
 """How many of the slowest swaps get a row of their own."""
 VERDICT_WORDS: dict[Verdict, str] = {
@@ -62,17 +61,17 @@ VERDICT_WORDS: dict[Verdict, str] = {
 
 
 def number(value: float | None, digits: int = 1) -> str:
-    """Return a number with separators of thousands, or "-" for None."""
+    """Format a number with thousands separators, or return "-" for None."""
     return "-" if value is None else f"{value:,.{digits}f}"
 
 
 def layout_of(result: Result) -> list[Block]:
-    """Return what there is to say about a result."""
+    """Return the paragraphs and tables that present a result."""
     if isinstance(result, Runs):
         return list(_runs_layout(result))
     if isinstance(result, Swaps):
         return _swaps_layout(result)
-    events = [(event_words(each), number(each.t_s), PAUSE.text(each.commit_gap_ms)) for each in result.events]
+    events = [(describe_event(each), number(each.t_s), PAUSE.text(each.commit_gap_ms)) for each in result.events]
     return [*demo_lines(result), *([ReportTable(("event", "at s", "pause ms"), events)] if events else [])]
 
 
@@ -103,18 +102,18 @@ def _runs_layout(result: Runs) -> Iterator[Block]:
 
 
 def notes_of(result: Runs) -> Iterator[str]:
-    """Yield what a reader of the figures must know."""
+    """Yield the caveats and context to print with a result."""
     yield from _notes(result.runs)
     yield from (f"left out: {each.reason}" for each in result.left_out)
     yield from result.notes
     if result.mode != "simulated":
-        yield from _place(result)
+        yield from _machine_notes(result)
     if isinstance(result, Saturation):
         yield _saturation_line(result)
 
 
-def event_words(event: RunEvent, network: Topology | None = None) -> str:
-    """Return what happened to whom, with the members' regions if the network has several."""
+def describe_event(event: RunEvent, network: Topology | None = None) -> str:
+    """Describe an event and its targets, including their regions if the network has several."""
     words = f"{event.kind} {event.target}".strip()
     if network is None or len(network.regions) == 1 or not re.fullmatch(r"n\d+(\+n\d+)*", event.target):
         return words
@@ -123,15 +122,16 @@ def event_words(event: RunEvent, network: Topology | None = None) -> str:
 
 
 def _history(run: Run, network: Topology | None) -> str:
-    """Return the events with their times; those of each repeat if they differ."""
+    """Describe a run's events and their times, separately for each repeat if the repeats differ."""
     found = [
-        ", ".join(f"{event_words(each, network)} at {each.t_s:.1f} s" for each in events) for events in run.all_events
+        ", ".join(f"{describe_event(each, network)} at {each.t_s:.1f} s" for each in events)
+        for events in run.all_events
     ]
     return found[0] if len(set(found)) == 1 else "; ".join(f"repeat {at}: {each}" for at, each in enumerate(found, 1))
 
 
 def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
-    """Return a table with these columns behind those that name each run."""
+    """Return a table with one row per run: the identifying settings, followed by `columns`."""
     keys = {
         "engine": [run.engine for run in runs],
         "n": [f"{run.groups}x{run.replicas}" if run.groups > 1 else str(run.replicas) for run in runs],
@@ -146,7 +146,7 @@ def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
 
 
 def runs_table(runs: Sequence[Run]) -> ReportTable:
-    """Return one row per run. The processor time for a command replaces the messages where it says more."""
+    """Return the summary table. It shows CPU time instead of message counts where that is more informative."""
     shown = {name: (each, min(1, each.digits)) for name, each in (SPEED | {"cmds/ block": COMMANDS}).items()}
     if any(run.link_delays for run in runs):
         del shown["p99.9 ms"]
@@ -161,7 +161,7 @@ def runs_table(runs: Sequence[Run]) -> ReportTable:
 
 
 def figures_table(runs: Sequence[Run]) -> ReportTable:
-    """Return a column per run, and a row per figure that any of them has."""
+    """Return a table with one column per run and one row per measured metric."""
     known = [each for each in FIGURES if any(each.of(run) is not None for run in runs)]
     rows = [(f"{each.name}, {each.unit}", *(each.text(each.of(run)) for run in runs)) for each in known]
     for name in dict.fromkeys(name for run in runs for name in run.engine_options):
@@ -170,7 +170,7 @@ def figures_table(runs: Sequence[Run]) -> ReportTable:
 
 
 def network_table(network: Topology) -> ReportTable:
-    """Return the one-way delay, and any limit of the bandwidth, from each region to each."""
+    """Return a table of the one-way delay and bandwidth between each pair of regions."""
     one_each, places = replace(network, members=()), range(len(network.regions))
     links = [[one_each.link(sender, receiver) for receiver in places] for sender in places]
     cells = [[f"{each.delay_ms:g} ms" + f", {each.mbit:,g} Mbit/s" * bool(each.mbit) for each in row] for row in links]
@@ -180,23 +180,23 @@ def network_table(network: Topology) -> ReportTable:
 
 
 def own_load_notes(run: Run) -> list[str]:
-    """Return what limits the value of a run of a user's own application; nothing for another run."""
+    """Return the caveats for a run of a user's application, or an empty list for the built-in workload."""
     if run.application is None:
         return []
     notes = []
     if run.refused:
         notes.append(
-            f"{run.refused:,} commands ({run.refused_share:.1%}) were refused or have failed, and count in the "
-            f"throughput. Most often: {run.refusal}"
+            f"{run.refused:,} commands ({run.refused_share:.1%}) were refused or failed, and are included in the "
+            f"throughput. Most common reason: {run.refusal}"
         )
     if run.changed_state is False:
-        notes.append("the state is as it was before the load: check that the commands do what you want to measure")
+        notes.append("the load did not change the state: check that the commands do what you want to measure")
     states = {True: "are equal", False: "DIFFER: see `bftkit check-app`", None: "could not all be compared"}
     return [*notes, f"the members' states {states[run.equal_state]}; lost or repeated commands are not counted"]
 
 
 def _notes(runs: Sequence[Run]) -> list[str]:
-    """Return what limits the value of the figures."""
+    """Return warnings about conditions that make the results less reliable."""
     sizes = {run.replicas: run.processes for run in runs if run.mode == "clients"}
     notes = [f"{nodes} nodes shared {count} processes" for nodes, count in sizes.items() if count and count < nodes]
     for run in runs:
@@ -217,13 +217,13 @@ def _notes(runs: Sequence[Run]) -> list[str]:
             notes.append(f"{name}: replies had not resumed when the run ended and all faults were undone")
         if run.is_too_short:
             notes.append(
-                f"{name}: replies took longer than the measurement, so its throughput means little; "
-                "use more --seconds or fewer --outstanding"
+                f"{name}: replies took longer than the measurement, so its throughput is unreliable; "
+                "increase --seconds or reduce --outstanding"
             )
     calls = [run.rate / _call_size(run) for run in runs if run.rate and run.faults]
-    if calls and min(calls) < FEWEST_CALLS:
+    if calls and min(calls) < MIN_CALLS:
         notes.append(
-            f"a call was due only every {1000 / min(calls):,.0f} ms, so pauses and timelines are no more exact than "
+            f"a call was due only every {1000 / min(calls):,.0f} ms, so pauses and timelines are no more precise than "
             "that; use a smaller --envelope or a higher --rate"
         )
     return notes
@@ -233,7 +233,7 @@ def _call_size(run: Run) -> int:
     return commands_in_call(run.submit, run.envelope_commands, run.payload_bytes, run.outstanding)
 
 
-def _place(result: Runs) -> list[str]:
+def _machine_notes(result: Runs) -> list[str]:
     machine = result.environment
     here = f"{machine.get('cpu')}, {machine.get('cores')} cores, {machine.get('python')}"
     if result.mode == "cluster":
@@ -254,7 +254,7 @@ def _saturation_line(result: Saturation) -> str:
 
 
 def pair_table(pair: Pair) -> ReportTable:
-    """Return one row per figure of a combination that both documents contain, with the medians of its repeats."""
+    """Return a table of each metric's medians before and after, for one configuration."""
     rows = []
     for figure in FIGURES:
         found = pair.figures.get(figure.key)
@@ -269,18 +269,18 @@ def comparison_layout(comparison: Comparison) -> list[Block]:
     """Return a table for each common combination, what else differs between the documents, and a summary."""
     blocks: list[Block] = []
     for pair in comparison.pairs:
-        blocks += [combination_words(pair.settings), pair_table(pair), ""]
+        blocks += [describe_settings(pair.settings), pair_table(pair), ""]
     return [
         *blocks,
-        *(f"only before: {combination_words(each)}" for each in comparison.only_before),
-        *(f"only after: {combination_words(each)}" for each in comparison.only_after),
+        *(f"only before: {describe_settings(each)}" for each in comparison.only_before),
+        *(f"only after: {describe_settings(each)}" for each in comparison.only_after),
         *(f"measured in different environments: {each}" for each in comparison.environment_differs),
         comparison_summary(comparison),
     ]
 
 
 def comparison_summary(comparison: Comparison) -> str:
-    """Return how many figures got better or worse, and how many would seem to by chance alone."""
+    """Summarize how many metrics improved or regressed, and the expected false-positive rate."""
     if comparison.count("unknown"):
         return "too few repeats to compare: run both measurements with `--repeat 3` or more"
     counts: tuple[Verdict, ...] = ("better", "worse", "within_noise")
@@ -339,7 +339,7 @@ def _swaps_layout(result: Swaps) -> list[Block]:
 
 
 def demo_lines(result: DemoResult) -> list[str]:
-    """Return what was not shown, the verdict, and what was measured."""
+    """Return the demo's closing lines: any missing steps, the verdict and the measurements."""
     unknown = f", {result.unknown:,} unknown" if result.unknown else ""
     tls, fsync = "mTLS" if result.tls else "no TLS", "fsync to disk" if result.fsync else "no fsync to a disk"
     return [
@@ -354,7 +354,7 @@ def demo_lines(result: DemoResult) -> list[str]:
 
 
 def csv_of(result: Result) -> str:
-    """Return a row for each interval of each repeat: the settings, the `Sample`, and the whole repeat's figures."""
+    """Return CSV with one row per timeline interval and run: the settings, the `Sample` and the run's totals."""
     if isinstance(result, Runs):
         rows = [row for run in result.runs for row in _run_rows(run)]
     else:
@@ -380,7 +380,8 @@ def _run_rows(run: Run) -> Iterator[dict[str, Any]]:
 
 def _sample_rows(timeline: Sequence[Sample], events: Sequence[RunEvent]) -> list[dict[str, Any]]:
     rows = [
-        asdict(sample) | {"events": "; ".join(event_words(each) for each in events if began <= each.t_s < sample.t_s)}
+        asdict(sample)
+        | {"events": "; ".join(describe_event(each) for each in events if began <= each.t_s < sample.t_s)}
         for began, sample in zip([0.0, *(each.t_s for each in timeline)], timeline, strict=False)
     ]
     return rows or [dict.fromkeys((*Sample.__struct_fields__, "events"))]

@@ -1,4 +1,4 @@
-"""Results as self-contained HTML pages: no scripts, no requests. They need the extra `plots`."""
+"""Render results as self-contained HTML pages without scripts or external resources. Requires the `plots` extra."""
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,7 +19,7 @@ from bftkit.bench.report.layout import (
     notes_of,
 )
 from bftkit.bench.report.plots import COLOURS, Bar, Plot, bars
-from bftkit.bench.report.settings import combination_words, common_settings
+from bftkit.bench.report.settings import common_settings, describe_settings
 from bftkit.bench.results import DemoResult, Result, Runs, Swaps
 
 
@@ -48,7 +48,7 @@ def _blocks(blocks: Iterable[Block | Plot]) -> str:
         if isinstance(block, Plot):
             number += 1
             drawing = block.render("svg").decode().partition("<svg")[2]
-            # HTML needs no namespaces, and each drawing names its groups alike.
+            # Inline SVG needs no namespaces, and group IDs would collide between plots.
             drawing = re.sub(r' xmlns(:\w+)?="[^"]*"|(?<=<g) id="[^"]*"', "", drawing)
             caption = _tag("figcaption", f"Figure {number}. {block.caption}")
             parts.append(f'<figure><div class="scroll"><svg{drawing}</div>{caption}</figure>')
@@ -69,7 +69,7 @@ def _document(title: str, *html: str) -> str:
 
 
 def page(title: str, blocks: Iterable[Block | Plot], environment: Mapping[str, Any], *html: str) -> str:
-    """Return a page of paragraphs, tables and plots, with the description of the machine and then further HTML."""
+    """Render a page of paragraphs, tables and plots, followed by the machine description and any extra HTML."""
     return _document(title, _blocks(blocks), _definitions("Where it was measured", environment), *html)
 
 
@@ -80,7 +80,7 @@ def result_page(result: Result, plots: Sequence[Plot]) -> str:
         runs = result.runs
         kind = "Simulated throughput" if result.mode == "simulated" else "Throughput"
         title = f"{kind} and latency of {', '.join(dict.fromkeys(run.engine for run in runs))}"
-        settings = _tag("p", f"Settings: {combination_words(common_settings(runs))}.")
+        settings = _tag("p", f"Settings: {describe_settings(common_settings(runs))}.")
         notes = list(notes_of(result))
         settings += f"<ul>{''.join(_tag('li', note) for note in notes)}</ul>"
         blocks = [*(each for each in blocks if each not in notes), "all figures:", figures_table(runs)]
@@ -105,11 +105,11 @@ def result_page(result: Result, plots: Sequence[Plot]) -> str:
 def _verdict(result: Result) -> str:
     runs = result.runs if isinstance(result, Runs) else []
     if not result.is_safe:
-        wrong = "; ".join(combination_words(run) for run in runs if not run.is_safe)
+        wrong = "; ".join(describe_settings(run) for run in runs if not run.is_safe)
         text = "Commands were lost or executed twice, or replicas have different states, so these figures mean nothing"
         return _tag("p", f"{text}: {wrong}" if wrong else f"{text}.", "bad")
     if isinstance(result, Runs) and result.has_failed_swap:
-        return _tag("p", "No violation was found, but an engine change has failed: see the events below.", "bad")
+        return _tag("p", "No violation was found, but a hot swap failed: see the events below.", "bad")
     if any(None in (run.lost, run.equal_state) for run in runs):
         return _tag("p", "No violation was found, but not everything could be checked: see the notes below.")
     if isinstance(result, DemoResult) and result.missing:
@@ -118,13 +118,13 @@ def _verdict(result: Result) -> str:
 
 
 def comparison_page(comparison: Comparison, names: tuple[str, str], environment: Mapping[str, Any]) -> str:
-    """Return the report of a comparison. `names` are those of the two documents, the environment is the first one's."""
+    """Render a comparison as HTML. `names` labels the two results, and `environment` belongs to the first."""
     plots = []
     for pair in comparison.pairs:
         found = {each: pair.figures[each.key] for each in (THROUGHPUT, P50, P99) if each.key in pair.figures}
         before = Bar(names[0], [each.before for each in found.values()])
         after = Bar(names[1], [each.after for each in found.values()], COLOURS[1])
-        caption = f"{combination_words(pair.settings)}. A bar ends at the median, and each dot is a repeat."
+        caption = f"{describe_settings(pair.settings)}. A bar ends at the median, and each dot is a repeat."
         plots.append(Plot("comparison", caption, bars([*found], [before, after])))
     meanings = _definitions("What the numbers mean", {each.name: each.meaning for each in FIGURES})
     return page(" and ".join(names), [*plots, *comparison_layout(comparison)], environment, meanings)

@@ -1,6 +1,6 @@
-"""The plots of a result, drawn by matplotlib (extra `plots`) to fit the text width of a paper with two columns.
+"""Plot results with matplotlib (the `plots` extra), sized for the text width of a two-column paper.
 
-An engine has the same colour, marker and line in every plot, so they can also be printed in grey.
+Each engine has the same colour, marker and line style in every plot, so the plots remain legible in greyscale.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -16,20 +16,20 @@ from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormat
 
 from bftkit.bench.experiment.network import TIMEOUT_OPTIONS, Topology
 from bftkit.bench.report.figures import BYTES, COMMANDS, CPU, MESSAGES, P50, P99, PAUSE, THROUGHPUT, Figure
-from bftkit.bench.report.layout import event_words
+from bftkit.bench.report.layout import describe_event
 from bftkit.bench.report.settings import LOADS, labels_of
 from bftkit.bench.report.statistics import interval_of, meaning_of
 from bftkit.bench.results import Interval, Observed, Result, Run, RunEvent, Runs, Sample, Swaps
 
 WIDTH_INCHES = 7.0
-MOST_COLUMNS = 4
-MOST_LABELS = 12
-"""More events than this in one timeline are marked, but not named."""
+MAX_COLUMNS = 4
+MAX_LABELS = 12
+"""Maximum number of event labels in a timeline. With more events, the markers are unlabelled."""
 LOGARITHMIC_FROM = 10
 """An axis that need not start at 0 is logarithmic if its values differ by this factor."""
 ENGINES = ("raft", "pbft", "hotstuff")
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
-"""Those of Okabe and Ito, which colour-blind readers can tell apart."""
+"""The Okabe-Ito palette, which is suitable for colour-blind readers."""
 STYLE: dict[str, Any] = {
     "font.size": 8,
     "axes.titlesize": 8,
@@ -53,12 +53,12 @@ class Plot(NamedTuple):
     """A drawing with one or more panels."""
 
     name: str
-    """That of its files."""
+    """Base name of the plot's files."""
     caption: str
     canvas: Canvas
 
     def render(self, kind: Literal["svg", "pdf"]) -> bytes:
-        """Return the content of a file, which holds no date."""
+        """Render the plot as SVG or PDF. Dates are omitted so that the output is reproducible."""
         file = BytesIO()
         unwanted = ("CreationDate",) if kind == "pdf" else ("Date", "Creator", "Format", "Type")
         with matplotlib.style.context(STYLE, after_reset=True):
@@ -71,7 +71,7 @@ class Bar(NamedTuple):
 
     name: str
     values: Sequence[Interval | float | None]
-    """One for each figure."""
+    """One value per metric."""
     colour: str = COLOURS[0]
 
 
@@ -128,7 +128,7 @@ def _plots_of_runs(runs: Sequence[Run], network: Topology | None) -> Iterator[Pl
         ("pauses", PAUSE.meaning + _timeouts(runs), (PAUSE,)),
         ("messages", f"Messages {purposes}{calm}", MESSAGES),
         ("bytes", f"Bytes {purposes}{calm}", BYTES),
-        ("cost", f"Processor time of all members together, and commands in one decision.{calm}", (CPU, COMMANDS)),
+        ("cost", f"Total CPU time of all members, and commands per decision.{calm}", (CPU, COMMANDS)),
     ):
         if not (known := [each for each in figures if any(each.of(run) is not None for run in runs)]):
             continue
@@ -140,7 +140,7 @@ def _plots_of_runs(runs: Sequence[Run], network: Topology | None) -> Iterator[Pl
 
 
 def _timeouts(runs: Sequence[Run]) -> str:
-    """Name each timeout once, with the engines and the numbers of members that had it."""
+    """Return a caption sentence that lists each leader timeout with the engines and group sizes that used it."""
     sizes: dict[tuple[float, str], set[int]] = {}
     for run in runs:
         for name in run.engine_options.keys() & TIMEOUT_OPTIONS:
@@ -153,13 +153,13 @@ def _timeouts(runs: Sequence[Run]) -> str:
 
 
 def _happened(panels: Mapping[str, Sequence[Observed]], network: Topology | None) -> str:
-    """Say for each panel whom the faults hit: `leader` is not the same member in every run."""
+    """Return caption text that lists the members affected in each panel, since the leader varies between runs."""
     text = ""
     for title, runs in panels.items():
         engines: dict[str, list[str]] = {}
         for run in runs:
             if isinstance(run, Run):
-                words = ", ".join(event_words(each, network) for each in run.events)
+                words = ", ".join(describe_event(each, network) for each in run.events)
                 engines.setdefault(words or "no event", []).append(run.engine)
         found = "; ".join(f"{words} ({', '.join(names)})" for words, names in engines.items())
         text += f" With {title}: {found}." if title else f" Carried out: {found}."
@@ -170,7 +170,7 @@ def _happened(panels: Mapping[str, Sequence[Observed]], network: Topology | None
 
 
 def _panels(runs: Sequence[Run], along: Collection[str]) -> dict[str, list[Run]]:
-    """Return the runs that differ only in their engine and in the settings `along`, by the title of their panel."""
+    """Group runs by panel title. Runs in a panel differ only in their engine and in the settings `along`."""
     panels: dict[str, list[Run]] = {}
     for title, run in zip(labels_of(runs, ("engine", *along)), runs, strict=True):
         panels.setdefault(title.replace("replicas", "members"), []).append(run)
@@ -185,7 +185,7 @@ def _looks(engines: Sequence[str]) -> dict[str, dict[str, Any]]:
 
 
 def _grid(titles: Sequence[str], figures: Sequence[Figure], x: str, *, stacked: bool) -> tuple[Canvas, Any]:
-    """Return a canvas and its axes, by title and then figure. The figures of a title are a column if `stacked`."""
+    """Return a canvas and its axes, indexed by title and metric. Each title is a column if `stacked`, else a row."""
     rows, columns = (len(figures), len(titles)) if stacked else (len(titles), len(figures))
     width = WIDTH_INCHES if stacked or columns > 1 else WIDTH_INCHES / 2
     canvas = Canvas(figsize=(width, 1.1 + 1.45 * rows), layout="constrained")
@@ -239,22 +239,22 @@ def _errors(intervals: Sequence[Interval]) -> list[list[float]] | None:
 
 
 def _curves(runs: Sequence[Run], figures: Sequence[Figure], along: Collection[str]) -> Canvas:
-    """Draw a line for each engine along the settings that vary: over the members, or else over throughput."""
+    """Draw one curve per engine, against group size if `along` includes it and against throughput otherwise."""
     found, looks, by_size = _panels(runs, along), _looks([run.engine for run in runs]), "replicas" in along
     label = "members (log scale)" if by_size else f"{THROUGHPUT.name} ({THROUGHPUT.unit})"
-    canvas, panels = _grid([*found], figures, label, stacked=1 < len(found) <= MOST_COLUMNS)
+    canvas, panels = _grid([*found], figures, label, stacked=1 < len(found) <= MAX_COLUMNS)
     for shown, panel in zip(found.values(), panels, strict=True):
         # In the order of the load, not of throughput: the curve of an overloaded cluster bends back.
         shown.sort(key=lambda run: (run.replicas, run.rate is None, run.rate, run.outstanding))
         places = [interval_of([run.replicas]) if by_size else THROUGHPUT.interval(run) for run in shown]
         for figure, axes in zip(figures, panel, strict=True):
-            for place, (engine, look) in enumerate(looks.items()):
+            for index, (engine, look) in enumerate(looks.items()):
                 own = [(x, figure.interval(run)) for x, run in zip(places, shown, strict=True) if run.engine == engine]
                 if points := [(x, y) for x, y in own if x and y]:
                     xs, ys = zip(*points, strict=True)
                     medians = ([each.median for each in side] for side in (xs, ys))
                     # Caps of different widths stay visible where the error bars of engines coincide.
-                    bar = {"elinewidth": 0.7, "capsize": 4 - place % 3}
+                    bar = {"elinewidth": 0.7, "capsize": 4 - index % 3}
                     axes.errorbar(*medians, _errors(ys), _errors(xs), label=engine, mfc="none", **bar | look)
     axes = panels[0][0]
     if by_size:
@@ -273,19 +273,19 @@ def _curves(runs: Sequence[Run], figures: Sequence[Figure], along: Collection[st
 
 
 def _growth(axes: Axes, sizes: Sequence[int]) -> None:
-    """Draw n and n² for comparison: on logarithmic axes, a line that grows like one of them runs parallel to it."""
+    """Draw reference lines for n and n². On log-log axes, a curve with the same growth rate is parallel to them."""
     for power, name in ((1, "n"), (2, "n²")):
         axes.plot(sizes, [size**power for size in sizes], color="0.65", linewidth=0.6, zorder=1)
         axes.annotate(name, (sizes[-1], sizes[-1] ** power), (5, -2), textcoords="offset points", color="0.4", size=7)
 
 
 def _timelines(runs: Sequence[Run], network: Topology | None) -> Iterator[Plot]:
-    """Yield timelines that each fit on a page: one for each load if several sizes have several loads."""
+    """Yield page-sized timeline plots, split by load if both the group size and the load vary."""
     if not runs:
         return
     found = _panels(runs, ())
     loads = _panels(runs, ["replicas"])
-    if len(found) <= MOST_COLUMNS or len(loads) in (1, len(found)):
+    if len(found) <= MAX_COLUMNS or len(loads) in (1, len(found)):
         yield _timeline(found, network)
         return
     for number, load in enumerate(loads.values(), 1):
@@ -294,7 +294,7 @@ def _timelines(runs: Sequence[Run], network: Topology | None) -> Iterator[Plot]:
 
 
 def _timeline(found: Mapping[str, Sequence[Observed]], network: Topology | None = None) -> Plot:
-    canvas, panels = _grid([*found], [*OVER_TIME], "time (s)", stacked=len(found) <= MOST_COLUMNS)
+    canvas, panels = _grid([*found], [*OVER_TIME], "time (s)", stacked=len(found) <= MAX_COLUMNS)
     every = [run for runs in found.values() for run in runs]
     looks = _looks([run.engine for run in every if isinstance(run, Run)])
     caption = f"Throughput and latency over time, in intervals of {every[0].timeline[0].t_s:.2g} s. A command counts "
@@ -319,7 +319,7 @@ def _timeline(found: Mapping[str, Sequence[Observed]], network: Topology | None 
 
 
 def _series(axes: Axes, key: str, line: list[Sample], repeats: list[list[Sample]], look: dict[str, Any]) -> None:
-    """Draw one value of the samples as steps, over the range of the repeats."""
+    """Draw one `Sample` field as a step line, with a shaded band for the range across repeated runs."""
     edges = [0.0, *(sample.t_s for sample in line)]
     times = [edge for at in range(len(line)) for edge in edges[at : at + 2]]
 
@@ -334,7 +334,7 @@ def _series(axes: Axes, key: str, line: list[Sample], repeats: list[list[Sample]
 
 
 def _mark(panel: Sequence[Axes], events: Sequence[RunEvent]) -> None:
-    """Draw a line for each event. Events within a second, as those of several runs are, share one label."""
+    """Draw a vertical line for each event. Events within one second of each other share a label."""
     groups: list[list[RunEvent]] = []
     for event in sorted(events, key=lambda event: event.t_s):
         if not groups or event.t_s - groups[-1][0].t_s >= 1:
@@ -342,7 +342,7 @@ def _mark(panel: Sequence[Axes], events: Sequence[RunEvent]) -> None:
         groups[-1].append(event)
         for axes in panel:
             axes.axvline(event.t_s, color="0.35", linestyle=":", linewidth=0.8)
-    if not 0 < len(groups) <= MOST_LABELS:
+    if not 0 < len(groups) <= MAX_LABELS:
         return
     labels = []
     for group in groups:
@@ -360,13 +360,13 @@ def bars(figures: Sequence[Figure], rows: Sequence[Bar]) -> Canvas:
     canvas = Canvas(figsize=(WIDTH_INCHES, 0.7 + 0.25 * len(rows)), layout="constrained")
     (panels,) = canvas.subplots(1, len(figures), squeeze=False, sharey=True, sharex=figures[0] in (*MESSAGES, *BYTES))
     for column, (figure, axes) in enumerate(zip(figures, panels, strict=True)):
-        for place, row in enumerate(rows):
+        for index, row in enumerate(rows):
             value = row.values[column]
             if found := value if isinstance(value, Interval) else interval_of([value]):
-                bar = axes.barh(place, found.median, 0.65, xerr=_errors([found]), color=row.colour, alpha=0.75)
+                bar = axes.barh(index, found.median, 0.65, xerr=_errors([found]), color=row.colour, alpha=0.75)
                 axes.bar_label(bar, [f"{found.median:{',.0f' if found.median >= 100 else '.3g'}}"], padding=4, size=7)
                 if len(found.values) > 1:
-                    axes.plot(found.values, [place] * len(found.values), "k.")
+                    axes.plot(found.values, [index] * len(found.values), "k.")
         axes.set_xlabel(f"{figure.name}\n({figure.unit})")
         axes.xaxis.set(major_locator=MaxNLocator(3), major_formatter=FuncFormatter(_tick))
         axes.margins(x=0.3)

@@ -7,7 +7,7 @@ from bftkit.bench.load.generator import ENVELOPE_COMMANDS
 from bftkit.bench.results import Run
 
 GUARANTEES = {"tls": "TLS", "fsync": "syncs", "signature_scheme": "signatures"}
-"""Guarantees that a measurement may switch off; named in words only if they are."""
+"""Guarantees that a measurement may disable. Descriptions mention them only when they are disabled."""
 WORDS = {
     "mode": "{}",
     "application": "{}",
@@ -26,7 +26,7 @@ WORDS = {
     "faults": "{}",
     "processes": "processes {}",
 }
-"""Each setting in words."""
+"""The display format of each setting."""
 LOADS = ("outstanding", "callers", "rate")
 """The settings that determine the load."""
 
@@ -42,8 +42,8 @@ def common_settings(runs: Sequence[Run]) -> dict[str, Any]:
     return {name: value for name, value in first.items() if all(other[name] == value for other in others)}
 
 
-def combination_words(run: Run | Mapping[str, Any], without: Collection[str] = ()) -> str:
-    """Return the settings of a run in words, except those in `without`, unset ones and defaults."""
+def describe_settings(run: Run | Mapping[str, Any], without: Collection[str] = ()) -> str:
+    """Describe a run's settings, omitting defaults, unset values and the settings in `without`."""
     settings = settings_of(run) if isinstance(run, Run) else run
     defaults = {"mode": "clients", "groups": 1, "envelope_commands": ENVELOPE_COMMANDS}
     implied = defaults | {"processes": settings.get("replicas"), "outstanding": settings.get("callers")}
@@ -59,6 +59,6 @@ def combination_words(run: Run | Mapping[str, Any], without: Collection[str] = (
 
 
 def labels_of(runs: Sequence[Run], without: Collection[str] = ()) -> list[str]:
-    """Return for each run the chosen settings that tell it from the others, in words, except those in `without`."""
+    """Label each run with the settings that distinguish it from the other runs, omitting those in `without`."""
     silent = {*without, *common_settings(runs).keys() - {"engine"}, "processes", "commands_digest", *GUARANTEES}
-    return [combination_words(run, silent) for run in runs]
+    return [describe_settings(run, silent) for run in runs]

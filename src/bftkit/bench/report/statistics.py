@@ -1,10 +1,12 @@
 """Confidence intervals for the median of repeated measurements.
 
-Benchmark repeats follow no known distribution: most are alike, and a few are slowed by other work on the machine. So
-this uses the interval of the sign test (Le Boudec, Performance Evaluation, chapter 2), which assumes none. A repeat is
-as likely above the true median as below it. So the median lies outside the k-th least and k-th greatest of n repeats
-with twice the probability that fewer than k of n coin tosses show heads. For up to 8 repeats the interval goes from the
-least to the greatest.
+Benchmark results follow no known distribution: most runs are similar, and a few are slowed by other work on the
+machine. This module therefore uses the distribution-free interval of the sign test (Le Boudec, Performance Evaluation,
+chapter 2).
+
+Each run is equally likely to fall above or below the true median. The probability that the median lies outside the k-th
+smallest and k-th largest of n values is thus twice the probability of fewer than k heads in n coin tosses. For up to 8
+runs, the interval spans the full range of the values.
 """
 
 from collections.abc import Sequence
@@ -15,18 +17,18 @@ from bftkit.bench.report.figures import FIGURES
 from bftkit.bench.results import Interval, Run, Spread
 
 CONFIDENCE = 0.95
-"""The confidence of an interval. With fewer than 6 repeats it is lower, and `Spread.confidence` tells how low."""
+"""Target confidence level. Fewer than 6 runs cannot reach it; `Spread.confidence` has the actual level."""
 
 
 def meaning_of(spread: Spread) -> str:
-    """Explain the intervals."""
+    """Describe the confidence intervals for a caption."""
     rank = rank_of(spread.repeats)
     ends = "from the least to the greatest" if rank == 1 else f"without the {rank - 1} least and greatest"
     return f"{ends} of {spread.repeats} repeats; it contains the true median with {spread.confidence:.0%} confidence"
 
 
 def rank_of(repeats: int) -> int:
-    """Return the largest k for which the k-th least and greatest repeat bound the median with `CONFIDENCE`, or 1."""
+    """Return the largest k for which the k-th smallest and largest values bound the median with `CONFIDENCE`, or 1."""
     rank = 1
     while confidence_of(repeats, rank + 1) >= CONFIDENCE:
         rank += 1
@@ -34,13 +36,13 @@ def rank_of(repeats: int) -> int:
 
 
 def confidence_of(repeats: int, rank: int) -> float:
-    """Return the probability that the true median lies between the rank-th least and the rank-th greatest repeat."""
+    """Return the probability that the true median lies between the `rank`-th smallest and largest values."""
     outside = 2 * sum(comb(repeats, heads) for heads in range(rank))
     return 1 - outside / (1 << repeats)
 
 
 def interval_of(values: Sequence[float | None]) -> Interval | None:
-    """Return the interval of one figure over at least one repeat; None if a repeat lacks the figure."""
+    """Return the median and confidence interval of one or more values, or None if any value is missing."""
     known = [value for value in values if value is not None]
     if len(known) < len(values):
         return None
@@ -60,9 +62,9 @@ def spread_of(repeats: Sequence[Run]) -> Spread:
 
 
 def chance_apart(first: int, second: int) -> float:
-    """Return the probability that the intervals of two equal programs, with so many repeats each, do not overlap.
+    """Return the probability that samples of these sizes from the same distribution have disjoint intervals.
 
-    All orders of the repeats are equally likely then, so this counts the orders in which that happens.
+    All orderings of the values are equally likely, so this counts the orderings that give disjoint intervals.
     """
     return _chance_below(first, second) + _chance_below(second, first)
 

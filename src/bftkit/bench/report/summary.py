@@ -1,4 +1,4 @@
-"""The figures of a benchmark run, computed from what the load generator reports."""
+"""Compute the metrics of a benchmark run from the load generator's events."""
 
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
@@ -16,7 +16,7 @@ MILLISECONDS = 1000
 
 
 def observed(events: dict[str, dict[str, Any]]) -> dict[str, Any]:
-    """Return the fields of `Observed` that stand in the load generator's events, which are given by name."""
+    """Extract the fields of `Observed` from the load generator's events."""
     done = events["done"]
     return {
         **{name: done["verdict"][name] for name in CheckedResult.__struct_fields__},
@@ -44,7 +44,7 @@ def run_figures(plan: dict[str, Any], events: dict[str, dict[str, Any]], *, tls:
 
 
 def _per_block(before: Sequence[dict[str, Any]], after: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Return what a block costs the whole group, from the replicas' counters before and after the measurement."""
+    """Return the group's total costs per block, from the replicas' counters before and after the measurement."""
 
     def growth(name: str) -> list[int] | None:
         if [each.get("id") for each in before] != [each.get("id") for each in after]:
@@ -76,9 +76,10 @@ def _per_block(before: Sequence[dict[str, Any]], after: Sequence[dict[str, Any]]
 
 
 def median_run(repeats: Sequence[Run], of: Callable[[Run], float] = attrgetter("throughput_tx_s")) -> Run:
-    """Return the median of each figure and the spread; the rest is from the repeat with the median of `of`.
+    """Combine repeated runs into one `Run` with the median and spread of each metric.
 
-    Lost, duplicated and unknown commands are summed over all repeats, so that the median hides no violation.
+    The remaining fields come from the run with the median value of `of`. Lost, duplicated and unknown commands are
+    summed over all runs, so that the median cannot hide a violation.
     """
     repeats = [
         replace(run, commit_gap_ms=max(filter(None, (each.commit_gap_ms for each in run.events)), default=None))
@@ -103,7 +104,7 @@ def median_run(repeats: Sequence[Run], of: Callable[[Run], float] = attrgetter("
 
 
 def acknowledged_after(replies_ms: Sequence[int], acknowledged_by: Sequence[int], event_ms: int) -> int:
-    """Return how many commands got their reply after the millisecond of an event."""
+    """Return the number of commands that were acknowledged after `event_ms`."""
     before = bisect_right(replies_ms, event_ms)
     total = acknowledged_by[-1] if acknowledged_by else 0
     return total - (acknowledged_by[before - 1] if before else 0)

@@ -1,1 +1,4 @@
-"""Benchmarks in virtual time: the simulator with prices for work, and with the links and loads of real runs."""
+"""Benchmarks in virtual time, with measured CPU costs and the same networks and loads as real runs.
+
+Start with `run.py`; `world.py` has the CPU and link model.
+"""

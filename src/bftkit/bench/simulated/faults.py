@@ -1,4 +1,4 @@
-"""Carry out the faults and engine changes of a benchmark in a simulated cluster."""
+"""Inject a benchmark's faults and hot swaps into a simulated cluster."""
 
 from collections.abc import Sequence
 
@@ -13,13 +13,13 @@ from bftkit.protocol.reconfig.change import Change, config_after
 from bftkit.testing.byzantine.members import make_byzantine, tolerated_byzantine
 
 EXPIRES_AFTER = 1_000_000
-"""Heights after which an engine change lapses: in no run."""
+"""Number of heights after which a swap request expires; no benchmark runs this long."""
 POLL_US = 5_000
-"""Pause between two checks whether an engine change has ended."""
+"""Interval for polling whether a hot swap has completed."""
 
 
 class SimulatedFaults(FaultInjector):
-    """Strikes at the faults' times, which count from now, and records what has happened."""
+    """Schedules faults in the simulator, relative to the current virtual time."""
 
     def __init__(self, world: PricedWorld, network: Topology | None, faults: tuple[TimedFault, ...]) -> None:
         ordered = sorted(dict.fromkeys(faults), key=lambda fault: fault.at_s)
@@ -27,7 +27,7 @@ class SimulatedFaults(FaultInjector):
         self._world = world
         self.open_swaps: int = sum(fault.kind == "engine" for fault in set(faults))
         self.epoch: int = 0
-        """The epoch that the requested engine changes lead to."""
+        """The epoch that the cluster reaches once all requested hot swaps complete."""
         self._is_swapping = False
         for number, fault in enumerate(ordered):  # at equal times, one fault ends before the next starts
             world.events.after(round(fault.at_s * 1e6), self._inject, number)

@@ -1,4 +1,4 @@
-"""The load of `bench run` in virtual time: the same lanes, sent through the sessions of a real client."""
+"""The load of `bench run` in virtual time, submitted through the real client's session logic."""
 
 from collections.abc import Callable
 from typing import Any, cast
@@ -7,7 +7,7 @@ from bftkit.app.execution.requests import AnyReply, client_domain
 from bftkit.bench.load.arrivals import DueTimes
 from bftkit.bench.load.generator import commands_in_call
 from bftkit.bench.load.timeline import Timeline
-from bftkit.bench.load.workload import Lane, make_lanes
+from bftkit.bench.load.workload import Stream, make_streams
 from bftkit.bench.run import RunPlan
 from bftkit.bench.simulated.world import PricedWorld
 from bftkit.client.config import ClientSettings
@@ -39,9 +39,11 @@ class _SeededPool(SessionPool):
 
 
 class Caller:
-    """One client, with what `ClientLinks` needs of a `SimulatedClient` that does not read. Its work takes no time."""
+    """A write-only client that implements the interface required by `ClientLinks` and consumes no CPU time."""
 
-    def __init__(self, world: PricedWorld, sessions: int, policy: SessionPolicy, done: Callable[[Lane], None]) -> None:
+    def __init__(
+        self, world: PricedWorld, sessions: int, policy: SessionPolicy, done: Callable[[Stream], None]
+    ) -> None:
         self._world, self._done, self._number = world, done, len(world.clients)
         self.holder: bytes = b"bench"
         self.public_key: bytes = world.signatures.public_key("bench")
@@ -53,9 +55,9 @@ class Caller:
         self.tag: bytes = self.pool.tag
         self.one_suffices: bool = first.membership.quorum.weak == 1
         self._epoch, self._is_flush_planned = 0, False
-        self._lanes: dict[CommandRun, list[tuple[Lane, list[bytes]]]] = {}
-        self._missing: dict[Lane, int] = {}
-        """The commands of each lane's envelope that have no result."""
+        self._streams: dict[CommandRun, list[tuple[Stream, list[bytes]]]] = {}
+        self._missing: dict[Stream, int] = {}
+        """Number of commands in each stream's current envelope that are still awaiting a result."""
         world.links.add(cast(SimulatedClient, self))
         world.events.after(TICK_US, self._tick)
 
@@ -63,19 +65,19 @@ class Caller:
     def _now_ms(self) -> int:
         return self._world.events.now_us // 1000
 
-    def submit(self, lane: Lane) -> None:
-        """Have the lane's next envelope executed. All that is submitted at one moment is signed together."""
-        self._missing[lane] = len(lane.commands)
-        self._queue(lane, lane.commands)
+    def submit(self, stream: Stream) -> None:
+        """Submit the stream's next envelope. Commands submitted at the same virtual time are signed together."""
+        self._missing[stream] = len(stream.commands)
+        self._queue(stream, stream.commands)
 
-    def _queue(self, lane: Lane, commands: list[bytes]) -> None:
+    def _queue(self, stream: Stream, commands: list[bytes]) -> None:
         try:
             session = self.pool.next_session(self._now_ms, len(commands) * (len(commands[0]) + ITEM_BYTES))
         except (Overloaded, NotReady):
-            self._world.events.after(TICK_US, self._queue, lane, commands)
+            self._world.events.after(TICK_US, self._queue, stream, commands)
             return
         for run, offset, count in session.submit(commands):
-            self._lanes.setdefault(run, []).append((lane, run.commands[offset : offset + count]))
+            self._streams.setdefault(run, []).append((stream, run.commands[offset : offset + count]))
         if not self._is_flush_planned:
             self._is_flush_planned = True
             self._world.events.after(0, self._flush)
@@ -96,28 +98,28 @@ class Caller:
         self._world.events.after(TICK_US, self._tick)
 
     def receive(self, member: ReplicaIndex, reply: AnyReply) -> None:
-        """Handle a member's reply. The lanes of a run whose outcome cannot be known stay in flight."""
+        """Handle a member's reply. Envelopes with an unknown outcome remain in flight."""
         payload = canonical(reply)
         self._post(self.pool.on_reply(member, cast(SessionReply, decode_reply(payload)), payload, self._now_ms))
         for run in self.pool.take_finished():
-            for lane, commands in self._lanes.pop(run, ()):
+            for stream, commands in self._streams.pop(run, ()):
                 if isinstance(run.outcome, NotAccepted):
-                    self._world.events.after(TICK_US, self._queue, lane, commands)
+                    self._world.events.after(TICK_US, self._queue, stream, commands)
                 elif isinstance(run.outcome, RunExecuted):
-                    self._missing[lane] -= len(commands)
-                    if not self._missing[lane]:
-                        self._done(lane)
+                    self._missing[stream] -= len(commands)
+                    if not self._missing[stream]:
+                        self._done(stream)
 
     def channel(self, member: ReplicaIndex, up: bool) -> None:
         """Record that the connection to a member has opened or closed."""
         self._post((self.pool.on_connected if up else self.pool.on_disconnected)(member, self._now_ms))
 
     def on_availability(self) -> None:
-        """Send the requests that only unavailable members have to an available one too."""
+        """Resend requests that have only reached unavailable members to an available member."""
         self._post(self.pool.on_availability(self._now_ms))
 
     def enter_epoch(self, settings: ReplicaSettings) -> None:
-        """Accept replies by the quorum of a later epoch."""
+        """Switch to the reply quorum of a newer epoch and resend pending requests."""
         if settings.epoch > self._epoch:
             self._epoch, self.one_suffices = settings.epoch, settings.membership.quorum.weak == 1
             self.pool.use_quorum(settings.membership.quorum)
@@ -125,20 +127,20 @@ class Caller:
 
 
 class SimulatedLoad:
-    """A closed or an open loop, as `LoadGenerator` drives it. Times are seconds of virtual time."""
+    """The simulated counterpart of `LoadGenerator`, in a closed or open loop. Times are in virtual seconds."""
 
     def __init__(self, world: PricedWorld, plan: RunPlan) -> None:
         self._events = world.events
         self.envelope: int = commands_in_call(plan.submit, plan.envelope_commands, plan.payload_bytes, plan.outstanding)
-        self.lanes: list[Lane] = make_lanes(plan.outstanding // self.envelope, plan.payload_bytes, self.envelope)
-        for lane in self.lanes:
-            lane.commands = [tagged(0, command)[: plan.payload_bytes] for command in lane.commands]
+        self.streams: list[Stream] = make_streams(plan.outstanding // self.envelope, plan.payload_bytes, self.envelope)
+        for stream in self.streams:
+            stream.commands = [tagged(0, command)[: plan.payload_bytes] for command in stream.commands]
         policy = SessionPolicy() if plan.callers else SessionPolicy(run_commands=plan.envelope_commands)
         sessions = 1 if plan.callers else min(plan.replicas, 4)
         self.callers: list[Caller] = [Caller(world, sessions, policy, self._on_reply) for _ in range(plan.callers or 1)]
         self._due_times = DueTimes(self.envelope / plan.rate) if plan.rate else None
-        self.in_flight: dict[Lane, float] = {}
-        """When each envelope without a reply was due."""
+        self.in_flight: dict[Stream, float] = {}
+        """The scheduled send time of each unanswered envelope."""
         self.replies_ms: list[int] = []
         """The time of each reply."""
         self.latency_us: LogLinearHistogram = LogLinearHistogram()
@@ -147,13 +149,13 @@ class SimulatedLoad:
 
     @property
     def now(self) -> float:
-        """Virtual time."""
+        """The current virtual time in seconds."""
         return self._events.now_us / 1e6
 
     def start(self) -> None:
-        """Let all lanes send."""
-        for lane in self.lanes:
-            self._plan(lane)
+        """Start sending on all streams."""
+        for stream in self.streams:
+            self._plan(stream)
 
     def measure(self) -> Timeline:
         """Record replies from now on, in `latency_us` and the returned timeline, which starts at 0."""
@@ -161,26 +163,26 @@ class SimulatedLoad:
         return self._timeline
 
     def end(self) -> None:
-        """Send and record no more. In an open loop, overdue envelopes count as if their replies arrived now."""
+        """Stop sending and recording. In an open loop, overdue envelopes count as if they were answered now."""
         self._has_ended, self._timeline = True, None
         if self._due_times is not None:
             for due, envelopes in [*((due, 1) for due in self.in_flight.values()), *self._due_times.missed(self.now)]:
                 self.latency_us.record(max(0, round((self.now - due) * 1e6)), envelopes * self.envelope)
 
-    def _plan(self, lane: Lane) -> None:
+    def _plan(self, stream: Stream) -> None:
         due = self.now if self._due_times is None else self._due_times.take(self.now)
-        self._events.after(max(0, round((due - self.now) * 1e6)), self._send, lane, due)
+        self._events.after(max(0, round((due - self.now) * 1e6)), self._send, stream, due)
 
-    def _send(self, lane: Lane, due: float) -> None:
+    def _send(self, stream: Stream, due: float) -> None:
         if not self._has_ended:
-            self.in_flight[lane] = due
-            self.callers[lane.number % len(self.callers)].submit(lane)
+            self.in_flight[stream] = due
+            self.callers[stream.number % len(self.callers)].submit(stream)
 
-    def _on_reply(self, lane: Lane) -> None:
-        lane.executed += 1
-        latency_us = round((self.now - self.in_flight.pop(lane)) * 1e6)
+    def _on_reply(self, stream: Stream) -> None:
+        stream.executed += 1
+        latency_us = round((self.now - self.in_flight.pop(stream)) * 1e6)
         self.replies_ms.append(self._events.now_us // 1000)
         if self._timeline is not None:
             self._timeline.record((self._events.now_us - self._began_us) / 1e6, latency_us, self.envelope)
             self.latency_us.record(latency_us, self.envelope)
-        self._plan(lane)
+        self._plan(stream)

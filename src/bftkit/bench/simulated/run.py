@@ -1,4 +1,4 @@
-"""Measure one combination of settings in virtual time. Equal plans, prices and seeds give equal figures."""
+"""Measure one configuration in virtual time. The same plan, CPU costs and seed give the same results."""
 
 from collections.abc import Callable
 from typing import Any, cast
@@ -19,23 +19,27 @@ from bftkit.errors import ConfigurationError, NotReady
 from bftkit.plugins import load_engine
 from bftkit.testing.checks.safety import Violation
 
-PATIENCE_S = 120.0
-"""Virtual time for the first replies, and for equal states at the end."""
+TIMEOUT_S = 120.0
+"""Timeout in virtual time for the first replies, and for the states to converge at the end."""
 CHECK_EVERY = 64
-"""Events between two checks whether a wait is over."""
+"""Number of simulator events between checks of a wait condition."""
 
 
 class SimulatedPlan(RunPlan, frozen=True, kw_only=True):
-    """What to simulate: one group that runs `Tally`. ConfigurationError for others, and if a fault does not fit."""
+    """Settings of a simulated run.
+
+    Raises:
+        ConfigurationError: If the plan has several groups, a custom application or an invalid fault.
+    """
 
     def __post_init__(self) -> None:
         if self.groups > 1 or self.load is not None:
-            raise ConfigurationError("a simulated benchmark has one group, and the built-in application")
+            raise ConfigurationError("simulated benchmarks support only a single group with the built-in application")
         check_faults(self.faults, self.replicas, self.network, self.seconds)
 
 
 class Machine(msgspec.Struct, frozen=True):
-    """What each simulated member runs on."""
+    """The hardware model of a simulated member."""
 
     prices: Prices
     sync_ms: float = 0.1
@@ -43,7 +47,7 @@ class Machine(msgspec.Struct, frozen=True):
 
 
 class SimulatedRun:
-    """One run. ConfigurationError if the plan cannot be carried out."""
+    """One simulated benchmark run. Call `warm_up`, then `measure`."""
 
     def __init__(self, plan: SimulatedPlan, machine: Machine, seed: int = 0) -> None:
         self._plan, self._spec = plan, load_engine(plan.engine)
@@ -54,27 +58,35 @@ class SimulatedRun:
         self._load = SimulatedLoad(self.world, plan)
 
     def warm_up(self) -> None:
-        """Start members and load, and wait until it is steady. NotReady if the group does not reply."""
+        """Start the members and the load, and wait for a steady state.
+
+        Raises:
+            NotReady: If the group does not reply.
+        """
         plan, load = self._plan, self._load
         for node in self.world.machines:
             node.start()
-        if is_ready := self._wait(PATIENCE_S, lambda: all(caller.pool.is_open for caller in load.callers)):
+        if is_ready := self._wait(TIMEOUT_S, lambda: all(caller.pool.is_open for caller in load.callers)):
             load.start()
-            is_ready = self._wait(PATIENCE_S, lambda: len(load.replies_ms) >= (1 if plan.rate else len(load.lanes)))
+            is_ready = self._wait(TIMEOUT_S, lambda: len(load.replies_ms) >= (1 if plan.rate else len(load.streams)))
         if not is_ready:
             raise NotReady(
-                f"{plan.engine} with {plan.replicas} members does not reply within {PATIENCE_S:g} virtual seconds: "
-                "links, disks or processors are too slow for the load or for its timeouts"
+                f"{plan.engine} with {plan.replicas} members did not reply within {TIMEOUT_S:g} virtual seconds: "
+                "links, disks or CPUs are too slow for this load or for the engine's timeouts"
             )
         # Short links reach a steady state sooner, and their seconds are the most expensive ones to simulate.
         self._wait(min(WARM_UP_S, 0.3 + 30 * (plan.network.longest_delay_ms / 1000 if plan.network else 0)))
 
     def measure(self) -> Run:
-        """Apply the faults and return the checked figures; call `warm_up` first. Violation if an invariant breaks."""
+        """Inject the faults, run the safety check and return the results. Call `warm_up` first.
+
+        Raises:
+            Violation: If a safety invariant is violated.
+        """
         plan, load, world = self._plan, self._load, self.world
         began_us, timeline, before = world.events.now_us, load.measure(), self._totals()
         faults = SimulatedFaults(world, plan.network, plan.faults)
-        # As in real runs, costs are those before the first fault.
+        # As in real runs, costs are measured only until the first fault.
         self._wait(min((fault.at_s for fault in plan.faults), default=plan.seconds) - 1e-6)
         costs = _costs([late - early for early, late in zip(before, self._totals(), strict=True)])
         world.events.run(began_us + round(plan.seconds * 1e6))
@@ -111,7 +123,7 @@ class SimulatedRun:
         return [world.checkers.commits, world.checkers.commands, *sums, *world.messages, *world.bytes]
 
     def _verdict(self, faults: SimulatedFaults) -> CheckedResult:
-        """Wait for the last replies and for equal heights; compare the correct members with what clients were told."""
+        """Wait for the cluster to settle, then check the correct members' state against the acknowledged commands."""
         load, nodes = self._load, [node for node in self.world.machines if node.honest]
 
         def is_settled() -> bool:
@@ -119,15 +131,15 @@ class SimulatedRun:
             is_idle = not load.in_flight and not faults.open_swaps
             return is_idle and ends == {(nodes[0].replica.commits.height, faults.epoch)}
 
-        self._wait(PATIENCE_S, is_settled)
+        self._wait(TIMEOUT_S, is_settled)
         furthest = max(nodes, key=lambda node: node.executor.height)
         if faults.open_swaps:
-            raise NotReady(f"the change of the engine has not ended within {PATIENCE_S:g} virtual seconds")
+            raise NotReady(f"the hot swap did not complete within {TIMEOUT_S:g} virtual seconds")
         counts, lost, duplicated = cast(Tally, furthest.machine.machine).counts, 0, 0
-        for lane in load.lanes:
-            for surplus in (counts.get(key, 0) - lane.executed for key in lane.keys):
+        for stream in load.streams:
+            for surplus in (counts.get(key, 0) - stream.executed for key in stream.keys):
                 lost += max(0, -surplus)
-                duplicated += max(0, surplus - (lane in load.in_flight))
+                duplicated += max(0, surplus - (stream in load.in_flight))
         equal = len({(node.executor.height, node.executor.roots()) for node in nodes}) == 1
         return CheckedResult(
             lost=lost, duplicated=duplicated, equal_state=equal, unknown=len(load.in_flight) * load.envelope
@@ -151,14 +163,14 @@ def _costs(growth: list[float]) -> dict[str, Any]:
 
 
 def simulate_run(plan: SimulatedPlan, machine: Machine, seed: int = 0) -> Run:
-    """Return the figures of one run; raises as `SimulatedRun` and its methods."""
+    """Warm up and measure a `SimulatedRun`, and return its results."""
     run = SimulatedRun(plan, machine, seed)
     run.warm_up()
     return run.measure()
 
 
 def simulate_task(machine: Machine, task: tuple[SimulatedPlan, int]) -> Run | str:
-    """Return the figures of a plan with a seed, or the invariant that was broken; Dask workers run this."""
+    """Run a plan with a seed, possibly on a Dask worker, and return the results or a violation message."""
     plan, seed = task
     try:
         return simulate_run(plan, machine, seed)

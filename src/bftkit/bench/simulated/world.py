@@ -1,6 +1,6 @@
-"""A simulated cluster with the settings of production: each member has one processor, and each link a bandwidth.
+"""A simulated cluster with production settings, one CPU per member, and bandwidth-limited links.
 
-These subclasses leave the schedules of ordinary simulations as they are.
+The model is implemented in subclasses so that it does not affect the schedules of ordinary simulations.
 """
 
 from collections import deque
@@ -31,12 +31,12 @@ from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
 
-LEAST_DELAY_US = 50
-"""No link is faster than one within a rack."""
+MIN_DELAY_US = 50
+"""Minimum link delay, which is typical of machines in the same rack."""
 
 
 class PricedNode(SimulatedNode):
-    """A member that does one thing at a time. What arrives while it works is handled together, in its next pass."""
+    """A member with a single CPU. Events that arrive while it is busy are handled together in its next pass."""
 
     memory_bytes = MEMORY_BYTES
     answered_at_once = ANSWERED_AT_ONCE
@@ -44,25 +44,25 @@ class PricedNode(SimulatedNode):
 
     def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
-        self.has_unlimited_cpu = True  # exempt from the fixed prices of ordinary simulations
+        self.has_unlimited_cpu = True  # exempt from the fixed CPU costs of ordinary simulations
         self.worked_us: float = 0.0
         self.syncs: int = 0
         self.slow_us: int = 0
-        """Delay of all that it sends."""
+        """Additional delay of every outgoing message."""
         self._free_at_us = 0.0
 
     def start(self) -> None:
-        """Start the member from what its disk holds. Recovery takes no time."""
+        """Start the member from its on-disk state. Recovery takes no virtual time."""
         self._inbox = deque[tuple[Callable[..., None], tuple[Any, ...]]]()
         self._counted_us = 0.0
         self.is_frozen: bool = False
         self.leads: bool = False
-        """What it has told clients."""
+        """Whether the member has announced itself to clients as the leader."""
         self._is_pass_planned = self._needs_turn = False
         super().start()
 
     def charge(self, us: float = 0.0) -> int:
-        """Add work, and that which the member has counted; return the microseconds until all of it is done."""
+        """Charge `us` plus the member's newly counted work, and return the microseconds until its CPU is idle."""
         prices, counters, now_us = self.prices, self.member.counters, self.context.events.now_us
         counted_us = counters.turns * prices.operation + counters.signatures * prices.sign
         counted_us += self.processor.misses * prices.verify
@@ -72,7 +72,7 @@ class PricedNode(SimulatedNode):
         return ceil(self._free_at_us - now_us)
 
     def charge_message(self, size: int) -> int:
-        """Add a message of so many bytes, sent or received; return as `charge`."""
+        """Charge for sending or receiving `size` bytes, and return the microseconds until the CPU is idle."""
         return self.charge(self.prices.operation + self.prices.kib * size / 1024)
 
     def run_when_resumed(self, function: Callable[..., None], *arguments: Any) -> None:
@@ -84,7 +84,7 @@ class PricedNode(SimulatedNode):
                 self.context.events.after(0, self._pass, self.incarnation)
 
     def thaw(self) -> None:
-        """Continue after `is_frozen`, with all that has arrived meanwhile."""
+        """Resume a frozen member and process the events that were queued in the meantime."""
         self.is_frozen = False
         self._pass(self.incarnation)
 
@@ -123,7 +123,7 @@ class PricedNode(SimulatedNode):
 
 
 class Wires:
-    """The links between all machines. Each carries its messages one after the other."""
+    """The links between all machines. Each link transmits one message at a time."""
 
     def __init__(self, network: Topology | None, nodes: list[PricedNode]) -> None:
         ends = (None, *range(len(nodes)))
@@ -139,7 +139,7 @@ class Wires:
         if sender is not None:
             ready_us += self._nodes[sender].charge_message(size) + self._nodes[sender].slow_us
         sent_us = self._free_at_us[ends] = max(ready_us, self._free_at_us[ends]) + link.sending_s(size) * 1e6
-        return ceil(sent_us + max(LEAST_DELAY_US, link.delay_ms * 1000)) - now_us
+        return ceil(sent_us + max(MIN_DELAY_US, link.delay_ms * 1000)) - now_us
 
 
 class _WiredNetwork(SimulatedNetwork):
@@ -163,7 +163,7 @@ class _WiredClientLinks(ClientLinks):
 
 
 class _LeanCheckers(Checkers):
-    """Keeps nothing for each command: there are millions, and `Tally` shows how often each was executed."""
+    """Checkers that store no per-command data. There are millions of commands, and `Tally` already counts them."""
 
     _height = 0
 
@@ -174,7 +174,7 @@ class _LeanCheckers(Checkers):
 
 
 class PricedWorld(World):
-    """A world without clients and planned faults, whose members run `Tally`."""
+    """A simulated world whose members run `Tally`. The benchmark adds its own clients and faults."""
 
     most_members = 100
     node_type: type[SimulatedNode] = PricedNode
@@ -193,7 +193,7 @@ class PricedWorld(World):
         super().__init__(seed, profile, engine=spec.name, replicas=replicas, options=options, workload=workload)
         self.machines: list[PricedNode] = cast(list[PricedNode], self.nodes)
         self.messages: list[int] = [0, 0, 0]
-        """Between members, in the order of the fields of `Traffic`; so are `bytes`."""
+        """Message counts between members, in the order of the `Traffic` fields. `bytes` uses the same order."""
         self.bytes: list[int] = [0, 0, 0]
         wires = Wires(network, self.machines)
         cast(_WiredNetwork, self.network).wires = cast(_WiredClientLinks, self.links).wires = wires

@@ -1,4 +1,4 @@
-"""`bftkit bench`: measure clusters."""
+"""The `bftkit bench` commands, which parse options and call `bftkit.bench`. Start with `run.py`."""
 
 from collections.abc import Mapping
 from typing import ClassVar
@@ -9,7 +9,7 @@ from bftkit.cli.main import LazyGroup
 
 
 class Bench(LazyGroup):
-    """The verbs of `bftkit bench`."""
+    """The subcommands of `bftkit bench`."""
 
     verbs: ClassVar[Mapping[str, str]] = {
         "run": "bench.run:run",

@@ -1,4 +1,4 @@
-"""`bftkit bench compare`: whether two measurements differ by more than chance."""
+"""`bftkit bench compare`: test whether two measurements differ by more than noise."""
 
 from pathlib import Path
 
@@ -17,10 +17,10 @@ from bftkit.cli.options import EXISTING_FILE, Number, emit, html_option, json_op
     default=0.0,
     show_default=True,
     type=Number(0),
-    help="Ignore differences of the medians up to this percentage.",
+    help="Ignore differences between medians of up to this percentage.",
 )
 @click.option("--across-environments", is_flag=True, help="Compare even if machine or software differ.")
-@click.option("--fail-on-regression", is_flag=True, help="Exit with code 1 if a figure got worse by more than noise.")
+@click.option("--fail-on-regression", is_flag=True, help="Exit with code 1 if a metric got worse by more than noise.")
 @html_option
 @json_option
 def compare(
@@ -33,9 +33,10 @@ def compare(
     html: Path | None,
     as_json: bool,
 ) -> int:
-    """Compare two documents that `bench run --json` printed, BEFORE and AFTER a change, figure by figure.
+    """Compare the output of `bench run --json` from BEFORE and AFTER a change, metric by metric.
 
-    A figure is better or worse if the intervals of its repeats do not overlap: measure with `--repeat 3` or more.
+    A metric counts as better or worse only if the confidence intervals do not overlap, so measure with `--repeat 3` or
+    more.
     """
     import msgspec
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import rich_click as click
 
-from bftkit.cli.bench.options import MOST_REPLICAS
+from bftkit.cli.bench.options import MAX_REPLICAS
 from bftkit.cli.options import Number
 
 if TYPE_CHECKING:
@@ -21,13 +21,13 @@ def experiment_options(command: Callable[..., int]) -> Callable[..., int]:
     @click.option("--network", metavar="FILE", help="A TOML file of regions and links, or the built-in `five-regions`.")
     @click.option(
         "--regions",
-        type=click.IntRange(1, MOST_REPLICAS),
-        help="Place the members in so many regions, --link-ms apart, and the clients in the first.",
+        type=click.IntRange(1, MAX_REPLICAS),
+        help="Place the members in this many regions, --link-ms apart, and the clients in the first.",
     )
     @click.option(
         "--link-ms",
         type=Number(0),
-        help="One-way delay between regions; without --regions, on every link, also those of clients.",
+        help="One-way delay between regions; without --regions, on every link, including client links.",
     )
     @click.option("--link-mbit", type=Number(0), help="Bandwidth of each link and direction, in Mbit/s.")
     @click.option(
@@ -35,8 +35,8 @@ def experiment_options(command: Callable[..., int]) -> Callable[..., int]:
         "faults",
         metavar="KIND:TARGET@SECOND",
         multiple=True,
-        help="A fault or change; may be repeated: kill:leader@20, restart:n0@30, stop:follower@5-10, "
-        "partition:n0+n1@5-10, slow:n2:300@5, engine:raft@8; only simulated: byzantine:n0:silent@5.",
+        help="Inject a fault or hot swap (repeatable): kill:leader@20, restart:n0@30, stop:follower@5-10, "
+        "partition:n0+n1@5-10, slow:n2:300@5, engine:raft@8; simulator only: byzantine:n0:silent@5.",
     )
     @wraps(command)
     def described(*, faults: tuple[str, ...], **others: Any) -> int:
@@ -54,7 +54,7 @@ def _network(source: str | None, regions: int | None, link_ms: float | None, mbi
     if (regions, link_ms, mbit) == (None, None, None):
         return None if source is None else load_network(source)
     if source is not None:
-        raise click.UsageError("--network describes all links: leave out --regions, --link-ms and --link-mbit")
+        raise click.UsageError("--network already describes all links; omit --regions, --link-ms and --link-mbit")
     if regions is not None and link_ms is None:
         raise click.UsageError("--regions needs --link-ms; for real distances use --network five-regions")
     return even_network(regions or 1, link_ms or 0.0, mbit or 0.0)

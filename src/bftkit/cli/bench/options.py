@@ -1,4 +1,4 @@
-"""Options that the benchmark verbs share."""
+"""Options shared by the benchmark commands."""
 
 import itertools
 from pathlib import Path
@@ -8,20 +8,20 @@ import rich_click as click
 from bftkit.bench.results import LeftOut
 from bftkit.cli.options import Decorator, Number, whole_numbers
 
-MOST_REPLICAS = 100
-MOST_OUTSTANDING = 1_000_000
-"""The load generator holds every command in flight in its memory."""
-MOST_CALLERS = 1_000
-"""All callers run in one process, and each connects to every member."""
+MAX_REPLICAS = 100
+MAX_OUTSTANDING = 1_000_000
+"""Limit for `--outstanding`. The load generator keeps every in-flight command in memory."""
+MAX_CALLERS = 1_000
+"""Limit for `--callers`. All callers run in one process, and each connects to every member."""
 
 
 def positive_numbers(context: click.Context, parameter: click.Parameter, value: str) -> list[int]:
-    """Parse positive integers separated by commas; a callback for click."""
-    return _from_one_to(MOST_OUTSTANDING, whole_numbers(context, parameter, value))
+    """Parse comma-separated positive integers (a click callback)."""
+    return _from_one_to(MAX_OUTSTANDING, whole_numbers(context, parameter, value))
 
 
 def groups_of(context: click.Context, parameter: click.Parameter, value: str) -> list[int]:
-    """Parse numbers of groups separated by commas; a callback for click."""
+    """Parse comma-separated group counts (a click callback)."""
     from bftkit.core.ids import MAX_GROUPS
 
     return _from_one_to(MAX_GROUPS, whole_numbers(context, parameter, value))
@@ -29,38 +29,38 @@ def groups_of(context: click.Context, parameter: click.Parameter, value: str) ->
 
 def _from_one_to(most: int, found: list[int]) -> list[int]:
     if not all(1 <= each <= most for each in found):
-        raise click.BadParameter(f"each number must be at least 1, and at most {most:,}")
+        raise click.BadParameter(f"each number must be at least 1 and at most {most:,}, got {found}")
     return found
 
 
 def callers_of(context: click.Context, parameter: click.Parameter, value: str | None) -> list[int]:
-    """Parse numbers of callers separated by commas, if there are any; a callback for click."""
-    return _from_one_to(MOST_CALLERS, whole_numbers(context, parameter, value))
+    """Parse optional comma-separated caller counts (a click callback)."""
+    return _from_one_to(MAX_CALLERS, whole_numbers(context, parameter, value))
 
 
 def rates_of(context: click.Context, parameter: click.Parameter, value: str | None) -> list[float | None]:
-    """Parse rates separated by commas, or return [None] for a closed loop; a callback for click."""
+    """Parse comma-separated rates, or return `[None]` for a closed loop (a click callback)."""
     rate = Number(0, min_open=True)
     return [None] if value is None else [rate.convert(part, parameter, context) for part in value.split(",")]
 
 
 def payload_of(_: click.Context, __: click.Parameter, value: int) -> int:
-    """Reject a payload length that the load generator does not support; a callback for click."""
+    """Reject a payload size that the load generator does not support (a click callback)."""
     from bftkit.bench.load.workload import LONGEST_PAYLOAD, SHORTEST_PAYLOAD
 
     if not SHORTEST_PAYLOAD <= value <= LONGEST_PAYLOAD:
-        raise click.BadParameter(f"a payload has {SHORTEST_PAYLOAD} to {LONGEST_PAYLOAD} bytes")
+        raise click.BadParameter(f"the payload must be {SHORTEST_PAYLOAD} to {LONGEST_PAYLOAD} bytes, not {value}")
     return value
 
 
 def payloads_of(context: click.Context, parameter: click.Parameter, value: str) -> list[int]:
-    """Parse payload lengths separated by commas; a callback for click."""
+    """Parse comma-separated payload sizes (a click callback)."""
     return [payload_of(context, parameter, each) for each in whole_numbers(context, parameter, value)]
 
 
-# Options of the verbs that measure one cluster. `bench run` accepts several values for most of them.
+# Options of the commands that measure one cluster. `bench run` accepts several values for most of them.
 replicas_option: Decorator = click.option(
-    "--replicas", default=4, show_default=True, type=click.IntRange(1, MOST_REPLICAS), help="Number of nodes."
+    "--replicas", default=4, show_default=True, type=click.IntRange(1, MAX_REPLICAS), help="Number of nodes."
 )
 payload_option: Decorator = click.option(
     "--payload", default=128, show_default=True, callback=payload_of, help="Length of a command in bytes."
@@ -77,21 +77,22 @@ outstanding_option: Decorator = click.option(
     "--outstanding",
     default=6400,
     show_default=True,
-    type=click.IntRange(1, MOST_OUTSTANDING),
+    type=click.IntRange(1, MAX_OUTSTANDING),
     help="Commands in flight.",
 )
 directory_option: Decorator = click.option(
     "--dir",
     "directory",
     type=click.Path(path_type=Path, exists=True),
-    help="Folder for the data of the nodes. By default the system's folder for temporary files.",
+    help="Directory for node data. Defaults to the system's temporary directory.",
 )
 
 
 def possible_groups(engines: list[str], replicas: list[int]) -> tuple[list[tuple[str, int]], list[LeftOut]]:
-    """Return the combinations of engine and group size that work, and the others with the reason.
+    """Return the valid combinations of engine and group size, and the skipped combinations with their reasons.
 
-    ConfigurationError if none works.
+    Raises:
+        ConfigurationError: If no combination is valid.
     """
     from bftkit.admin.testnet import size_problem
     from bftkit.errors import ConfigurationError
@@ -99,8 +100,8 @@ def possible_groups(engines: list[str], replicas: list[int]) -> tuple[list[tuple
 
     groups: list[tuple[str, int]] = []
     left_out: list[LeftOut] = []
-    if max(replicas) > MOST_REPLICAS:
-        raise ConfigurationError(f"at most {MOST_REPLICAS} replicas can be measured on one machine")
+    if max(replicas) > MAX_REPLICAS:
+        raise ConfigurationError(f"at most {MAX_REPLICAS} replicas can be measured on one machine, not {max(replicas)}")
     for engine, members in itertools.product(engines, replicas):
         problem = size_problem(load_engine(engine), members)
         if problem is None:

@@ -1,4 +1,4 @@
-"""What the benchmarks and the demonstration do with a result: print it, and write a page, CSV and plots."""
+"""Print the result of a benchmark or the demo, and optionally save it as HTML, CSV and plots."""
 
 import shlex
 from collections.abc import Callable, Iterable
@@ -24,7 +24,7 @@ _OPTIONS = (
         "--plots",
         type=click.Path(path_type=Path, file_okay=False, writable=True),
         callback=for_plots,
-        help="Also write each plot into this folder, as SVG and PDF.",
+        help="Also write each plot to this directory, as SVG and PDF.",
     ),
     click.option(
         "--csv",
@@ -38,7 +38,7 @@ _OPTIONS = (
 
 @dataclass(frozen=True)
 class Output:
-    """Where a result goes."""
+    """The output formats and files that the user requested."""
 
     as_json: bool
     html: Path | None
@@ -46,7 +46,7 @@ class Output:
     csv: Path | None
 
     def show(self, result: "Result", text: str | None = None) -> int:
-        """Add the running command line to a result that has none, and `write` it."""
+        """Like `write`, but first record the current command line in the result if it has none."""
         return self.write(msgspec.structs.replace(result, command=result.command or repeating_command()), text)
 
     def write(self, result: "Result", text: str | None = None) -> int:
@@ -75,7 +75,7 @@ class Output:
 
 
 def output_options(function: Callable[..., int]) -> Callable[..., int]:
-    """Add `--html`, `--plots`, `--csv` and `--json`, which the function gets as one parameter `output`."""
+    """Add `--html`, `--plots`, `--csv` and `--json`, and pass them to the command as a single `output` argument."""
 
     @wraps(function)
     def verb(*, as_json: bool, html: Path | None, plots: Path | None, csv: Path | None, **others: Any) -> int:
@@ -85,7 +85,7 @@ def output_options(function: Callable[..., int]) -> Callable[..., int]:
 
 
 def repeating_command() -> str:
-    """Return the running command line for a shell, without the options of `Output`: a repeat overwrites no file."""
+    """Return the current command line without its output options, so that rerunning it overwrites no files."""
     root, files = get_current_context().find_root(), ("--html", "--plots", "--csv")
     words, kept = iter(root.obj), []
     for word in words:
@@ -97,7 +97,7 @@ def repeating_command() -> str:
 
 
 def as_text(blocks: "Iterable[Block]") -> str:
-    """Return paragraphs and tables for a terminal."""
+    """Format paragraphs and tables for a terminal."""
     return "\n".join(
         "\n".join(wrapped([each])) if isinstance(each, str) else table(each.columns, each.rows, keys=each.keys)
         for each in blocks

@@ -24,24 +24,24 @@ _OPTIONS = (
     click.option(
         "--application",
         metavar="MODULE:CLASS",
-        help="Measure this state machine. Without --command it gets generated commands, as from `check-app`.",
+        help="Measure this state machine. Without --command the commands are generated, as in `check-app`.",
     ),
     click.option(
         "--command",
         "lines",
         multiple=True,
         metavar="WORDS",
-        help="A command to send over and over, in the words of `submit`: 'deposit user{n} 5'. May be repeated.",
+        help="A command to send in a loop, in the syntax of `submit`: 'deposit user{n} 5'. May be repeated.",
     ),
     click.option(
-        "--commands", "file", type=EXISTING_FILE, help="A file with one such command per line, as for `check-app`."
+        "--commands", "file", type=EXISTING_FILE, help="A file with one command per line, as for `check-app`."
     ),
     click.option(
         "--keys",
         default=1000,
         show_default=True,
         type=click.IntRange(1, 100_000),
-        help="How many numbers, from 0 on, take the place of {n} in these commands.",
+        help="Number of values, starting at 0, to substitute for {n} in the commands.",
     ),
     genesis_argument_option,
 )
@@ -54,7 +54,7 @@ def own_load_options(function: F) -> F:
 
 @dataclass(frozen=True)
 class LoadChoice:
-    """What the user has said about the load."""
+    """The command-line options that select the workload."""
 
     application: str | None
     lines: tuple[str, ...]
@@ -65,11 +65,11 @@ class LoadChoice:
 
     @property
     def has_commands(self) -> bool:
-        """Whether the user has named commands."""
+        """Whether the user specified commands."""
         return bool(self.lines) or self.file is not None
 
     def for_new_cluster(self) -> "list[UserLoad]":
-        """Return the loads to measure; none stands for the built-in one."""
+        """Return the workloads for a new cluster. An empty list selects the built-in workload."""
         from msgspec.structs import replace
 
         from bftkit.core.epoch import Limits
@@ -93,12 +93,14 @@ class LoadChoice:
         if self.has_commands:
             return [self._named(name, machine, Limits().max_command_bytes)]
         if hasattr(machine, "make_command") and not takes_puts(machine):
-            refuse_options(("--payload", "--keys"), "does not apply to generated commands: name some with --command")
+            refuse_options(
+                ("--payload", "--keys"), "does not apply to generated commands; specify commands with --command"
+            )
             return [generated(name, machine)]
         return [(puts if takes_puts(machine) else fillers)(name, self.keys, each) for each in self.payloads]
 
     def for_running_cluster(self, folder: Path, running: str) -> "list[UserLoad]":
-        """Return the loads for a cluster that runs an application of this name. No command is invented for it."""
+        """Return the workloads for a cluster that runs the application `running`, without generating commands."""
         from bftkit.app.execution.state_machine import application_name
         from bftkit.bench.own_load import puts, takes_puts
         from bftkit.client.config import cluster_of
@@ -110,18 +112,18 @@ class LoadChoice:
         machine = load_application(name)
         if application_name(machine) != running:
             raise ConfigurationError(
-                f"the members run {printable(running)}, not {name}: name their class with --application MODULE:CLASS"
+                f"the members run {printable(running)}, not {name}; specify their class with --application MODULE:CLASS"
             )
         if self.has_commands:
             return [self._named(name, machine, genesis.limits.max_command_bytes)]
         if not takes_puts(machine):
             raise ConfigurationError(
-                f"the cluster runs {name}, and only you know which commands do no harm to its state: name them with "
+                f"the cluster runs {name}, and only you know which commands are safe for its state; specify them with "
                 "--command 'WORDS', as for `bftkit submit`, or with --commands FILE"
             )
         if max(self.payloads) > genesis.limits.max_command_bytes:
             raise ConfigurationError(
-                f"a command has {max(self.payloads):,} bytes, and the setting max_command_bytes of the cluster's "
+                f"--payload {max(self.payloads):,} is too large: max_command_bytes in the cluster's "
                 f"genesis is {genesis.limits.max_command_bytes:,}"
             )
         return [puts(name, self.keys, each) for each in self.payloads]
@@ -133,7 +135,7 @@ class LoadChoice:
         lines = [("--command", line) for line in self.lines] + (lines_of(self.file) if self.file else [])
         commands = encode_lines(machine, lines, self.keys)
         if not commands or not all(0 < len(command) <= longest for command in commands):
-            raise ConfigurationError(f"name at least one command; each has 1 to {longest} bytes")
+            raise ConfigurationError(f"specify at least one command; each must be 1 to {longest} bytes")
         words = [f"`{line}`" for line in self.lines] + ([f"the commands in {self.file}"] if self.file else [])
         numbers = f", with 0 to {self.keys - 1} for {{n}}" if any("{n}" in line for _, line in lines) else ""
         return UserLoad(name, commands, ", ".join(words) + numbers)

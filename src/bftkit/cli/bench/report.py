@@ -12,9 +12,9 @@ from bftkit.cli.options import EXISTING_FILE
 @click.argument("file", type=EXISTING_FILE)
 @output_options
 def report(*, file: Path, output: Output) -> int:
-    """Print and draw a result again, without measuring.
+    """Print and plot a saved result without measuring again.
 
-    FILE holds what `demo`, or `bench run`, `simulate`, `swap` or `saturation`, printed with --json.
+    FILE contains the --json output of `demo`, `bench run`, `bench simulate`, `bench swap` or `bench saturation`.
     """
     from bftkit.bench.results import read_result
 

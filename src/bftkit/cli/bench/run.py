@@ -51,15 +51,13 @@ FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
 
 @click.command("run")
 @click.option("--engine", "engines", default="pbft", show_default=True, help="Engines, separated by commas.")
-@click.option(
-    "--replicas", default="4", show_default=True, callback=whole_numbers, help="Numbers of nodes, with commas."
-)
+@click.option("--replicas", default="4", show_default=True, callback=whole_numbers, help="Comma-separated node counts.")
 @click.option(
     "--groups",
     default="1",
     show_default=True,
     callback=groups_of,
-    help="Numbers of groups, with commas. Each node runs all of them, and they share the commands in flight.",
+    help="Comma-separated group counts. Each node runs every group, and the groups share the commands in flight.",
 )
 @click.option(
     "--payload",
@@ -67,7 +65,7 @@ FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
     default="128",
     show_default=True,
     callback=payloads_of,
-    help="Lengths of a command in bytes, with commas.",
+    help="Comma-separated command sizes in bytes.",
 )
 @click.option("--seconds", default=10.0, show_default=True, type=Number(1), help="Length of each run.")
 @submit_option
@@ -77,13 +75,13 @@ FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
     default="6400",
     show_default=True,
     callback=positive_numbers,
-    help="Numbers of commands in flight, with commas; 1 measures the latency at low load.",
+    help="Comma-separated numbers of commands in flight; 1 measures the latency at low load.",
 )
 @click.option(
     "--callers",
     metavar="NUMBERS",
     callback=callers_of,
-    help="Numbers of independent callers, with commas: each has its own client and one command in flight.",
+    help="Comma-separated caller counts. Each caller has its own client and one command in flight.",
 )
 @click.option(
     "--envelope",
@@ -91,14 +89,14 @@ FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
     default=100,
     show_default=True,
     type=click.IntRange(1, 65_536),
-    help="The most commands that a client signs together, also with `--submit single`.",
+    help="Maximum number of commands that a client signs together, even with `--submit single`.",
 )
 @click.option(
     "--rate",
     "rates",
     metavar="NUMBERS",
     callback=rates_of,
-    help="Send so many commands per second, however slow the replies are (an open loop); with commas.",
+    help="Comma-separated rates in commands per second, offered regardless of reply latency (open loop).",
 )
 @click.option(
     "--processes",
@@ -111,12 +109,12 @@ FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
     default=1,
     show_default=True,
     type=click.IntRange(1, 100),
-    help="Runs per combination; the median counts.",
+    help="Runs per combination; the median is reported.",
 )
 @experiment_options
 @own_load_options
 @optional_cluster(
-    "Measure this running cluster, by its folder or HOST:PORT of any member. THIS WRITES COMMANDS: those of --command, "
+    "Measure a running cluster, given its directory or any HOST:PORT. THIS WRITES COMMANDS: those of --command, "
     "or else keys bftkit-bench/N of a key-value store, which are deleted afterwards. $BFTKIT_CLUSTER is ignored."
 )
 @directory_option
@@ -145,8 +143,8 @@ def run(
 ) -> int:
     """Run clusters under load, and report throughput, latency and cost for each combination of the options.
 
-    Afterwards each cluster is checked for lost and repeated commands; with an application or a cluster of your own,
-    for equal states only. Engines that need more nodes are left out.
+    After each run, the cluster is checked for lost and duplicated commands. With your own application or cluster, only
+    the replicas' states are compared. Engines that need more nodes are skipped.
     """
     from bftkit.bench.experiment.real_run import experiment_notes
     from bftkit.bench.results import Runs
@@ -200,14 +198,14 @@ def load_shapes(loads: list[int], callers: list[int], rates: list[float | None])
 
 
 def _announcement(load: "UserLoad", choice: LoadChoice, cluster: ClusterLocation | None) -> list[str]:
-    """Say what will be sent, before it is."""
+    """Return a notice that describes the commands about to be sent."""
     if cluster is None:
         hint = [] if choice.has_commands else ["to choose the commands, use --command 'WORDS' or --commands FILE"]
         return [f"{load.application} gets {load.words}", *hint]
-    fate = "they are deleted at the end" if load.afterwards else "their effects stay"
+    fate = "they are deleted at the end" if load.afterwards else "their effects are permanent"
     return [
         f"WRITING to the running cluster {cluster.address or cluster.folder}: {load.words}; {fate}",
-        "its other clients will wait longer meanwhile; --rate limits the load",
+        "other clients will see higher latency; use --rate to limit the load",
     ]
 
 
@@ -216,7 +214,7 @@ def _undo(cluster: "RunningCluster", load: "UserLoad") -> bool:
     try:
         cluster.undo(load)
     except ClientError as error:
-        print_progress(f"the keys of the benchmark could not all be deleted: {error}")
+        print_progress(f"failed to delete some of the benchmark's keys: {error}")
         return False
     return True
 

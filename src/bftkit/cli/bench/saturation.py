@@ -14,7 +14,7 @@ from bftkit.cli.signals import ends_on_signals
 
 
 @click.command("saturation")
-@click.option("--engine", default="pbft", show_default=True, help="The engine.")
+@click.option("--engine", default="pbft", show_default=True, help="The engine to measure.")
 @replicas_option
 @payload_option
 @submit_option
@@ -35,7 +35,7 @@ from bftkit.cli.signals import ends_on_signals
 @click.option("--seconds", default=4.0, show_default=True, type=Number(1), help="Length of each run.")
 @click.option("--trials", default=6, show_default=True, type=click.IntRange(1, 20), help="Number of rates to try.")
 @click.option(
-    "--repeat", default=1, show_default=True, type=click.IntRange(1, 100), help="Runs per rate; the median counts."
+    "--repeat", default=1, show_default=True, type=click.IntRange(1, 100), help="Runs per rate; the median is used."
 )
 @directory_option
 @output_options
@@ -53,10 +53,10 @@ def saturation(
     directory: Path | None,
     output: Output,
 ) -> int:
-    """Find the highest rate of commands at which latency stays within a limit, by binary search.
+    """Find the highest command rate at which latency stays within a limit, by binary search.
 
-    Commands are sent at fixed times, and latency is measured from then. So a pause counts for every command that it
-    delays.
+    Commands follow a fixed schedule, and latency is measured from the scheduled time, so a stall counts against every
+    command that it delays.
     """
     from bftkit.bench.load.environment import environment
     from bftkit.bench.run import RunPlan

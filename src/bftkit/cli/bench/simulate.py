@@ -24,7 +24,7 @@ AS_IN_RUN = (
     "--engine", "--replicas", "--payload", "--seconds", "--submit", "--outstanding", "--callers", "--envelope",
     "--rate", "--repeat",
 )  # fmt: skip
-MODEL = "each simulated member has one processor of its own, and clients take no time; prices in microseconds"
+MODEL = "each simulated member has its own CPU, and clients take no time; CPU costs in microseconds"
 
 
 @click.command("simulate", params=[option for option in run.params if option.opts[0] in AS_IN_RUN])
@@ -32,10 +32,10 @@ MODEL = "each simulated member has one processor of its own, and clients take no
 @click.option(
     "--prices",
     metavar="NAME=US,...",
-    help="Microseconds for each of sign, verify, operation, command and kib. By default a real run measures them.",
+    help="CPU microseconds for sign, verify, operation, command and kib. By default, measured in a real run.",
 )
 @click.option("--sync-ms", default=0.1, show_default=True, type=Number(0), help="How long a disk sync takes.")
-@click.option("--seed", default=0, show_default=True, type=Integer(0), help="Of the first run; repeats count on.")
+@click.option("--seed", default=0, show_default=True, type=Integer(0), help="First seed; each repeat adds 1.")
 @dask_option
 @output_options
 def simulate(
@@ -54,10 +54,11 @@ def simulate(
     output: Output,
     **settings: Any,
 ) -> int:
-    """Measure up to 100 members in virtual time, each with a processor of its own, as fast as one of this machine.
+    """Measure up to 100 members in virtual time, each with a dedicated CPU as fast as one core of this machine.
 
-    Loads, networks and faults are those of `bench run`; members may also turn Byzantine. Equal --prices and --seed give
-    equal figures. One core does the work of all members: for large groups use a low --rate, few --seconds, and --dask.
+    Loads, networks and faults are the same as for `bench run`, and members can also be Byzantine. The same --prices and
+    --seed give the same results. One core simulates all members, so for large groups use a low --rate, few --seconds
+    and --dask.
     """
     from bftkit.bench.experiment.real_run import experiment_notes
     from bftkit.bench.load.environment import environment
@@ -75,7 +76,7 @@ def simulate(
     tasks, done = list(itertools.product(plans, range(seed, seed + repeat))), []
     with ends_on_signals():
         if prices is None:
-            print_progress("measuring prices on a real cluster of four nodes")
+            print_progress("measuring CPU costs on a real cluster of four nodes")
         machine = Machine(measure_prices() if prices is None else parse_prices(prices), sync_ms)
     with cluster_at(scheduler) as cluster:
         for found in for_each_group(simulate_task, machine, tasks, cluster):
@@ -102,7 +103,7 @@ def simulate(
 def _groups(
     engines: list[str], replicas: list[int], faults: "tuple[TimedFault, ...]"
 ) -> "tuple[list[tuple[str, int]], list[LeftOut]]":
-    """Return as `possible_groups`, without the engines that cannot survive the faults."""
+    """Like `possible_groups`, but skip crash-tolerant engines if there are Byzantine faults."""
     from bftkit.bench.results import LeftOut
     from bftkit.core.quorum import FaultModel
     from bftkit.plugins import load_engine
@@ -114,6 +115,6 @@ def _groups(
     weak = [name for name in engines + later if load_engine(name).fault_model is FaultModel.CRASH]
     kept = [group for group in groups if group[0] not in weak]
     if not kept or set(weak) & set(later):
-        raise click.UsageError(f"{weak[-1]} tolerates no Byzantine member")
+        raise click.UsageError(f"{weak[-1]} tolerates no Byzantine member; use a BFT engine or remove the fault")
     dropped = (group for group in groups if group not in kept)
     return kept, [*left_out, *(LeftOut(name, size, f"{name} tolerates no Byzantine member") for name, size in dropped)]

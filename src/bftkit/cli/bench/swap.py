@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 @click.command("swap")
 @click.option("--from", "engine", default="pbft", show_default=True, help="The first engine.")
 @click.option("--to", default="hotstuff", show_default=True, help="The engine to swap to, and back from.")
-@click.option("--all-pairs", is_flag=True, help="Swap from each engine to each engine, in place of --from and --to.")
+@click.option("--all-pairs", is_flag=True, help="Swap between all pairs of engines, instead of --from and --to.")
 @click.option("--count", default=5, show_default=True, type=click.IntRange(1, 1000), help="Number of swaps.")
 @replicas_option
 @payload_option
@@ -39,9 +39,9 @@ def swap(
     directory: Path | None,
     output: Output,
 ) -> int:
-    """Swap the engine of a cluster under load, back and forth, and report the longest pause between replies.
+    """Hot-swap the engine of a cluster back and forth under load, and report the longest pause between replies.
 
-    It is searched from 1 s before each swap to 2 s after it, so a longer pause counts as 3,000 ms.
+    Pauses are measured from 1 s before each swap to 2 s after it, so they are capped at 3,000 ms.
     """
     from bftkit.bench.engine_swaps import SwapPlan, run_swaps, through_all_pairs
     from bftkit.bench.load.environment import environment
