@@ -1,7 +1,7 @@
 """The engine: dispatch of inputs, messages and timers to their handlers, the `EngineSpec`, and the status text."""
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
+from functools import partial
 
 import msgspec
 
@@ -26,6 +26,7 @@ from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import EngineOutput
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import MemberSignature
+from bftkit.core.timers import Handler, dispatch_timer
 from bftkit_hotstuff.block_sync import on_blocks, on_fetch_blocks
 from bftkit_hotstuff.block_tree import BlockNode
 from bftkit_hotstuff.checkpointing import on_sealed, on_stable, on_synced
@@ -73,8 +74,6 @@ from bftkit_hotstuff.state import State
 from bftkit_hotstuff.validation import check, claims, references, routing_key, window_length
 from bftkit_hotstuff.voting import on_vote, repeat_vote, try_vote
 
-Handler = Callable[[State, Any], list[EngineOutput]]
-
 MESSAGE_HANDLERS: dict[type, Handler] = {
     Proposal: on_proposal,
     RelayedProposal: on_relayed_proposal,
@@ -95,13 +94,6 @@ TIMER_HANDLERS: dict[str, Handler] = {
 def on_received(state: State, event: Received) -> list[EngineOutput]:
     """Pass a message to the handler of its type."""
     return MESSAGE_HANDLERS[type(event.message)](state, event)
-
-
-def on_timer_fired(state: State, event: TimerFired) -> list[EngineOutput]:
-    """Pass a timer to its handler; ignore one that was stopped meanwhile."""
-    if state.armed.pop(event.timer, None) is None or state.sealed is not None:
-        return []
-    return TIMER_HANDLERS[event.timer](state, event)
 
 
 def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
@@ -136,7 +128,7 @@ def on_nothing(state: State, event: ReadIndexRequest | TransferLeadership) -> li
 INPUT_HANDLERS: dict[type, Handler] = {
     Received: on_received,
     BatchesAvailable: on_available,
-    TimerFired: on_timer_fired,
+    TimerFired: partial(dispatch_timer, TIMER_HANDLERS),
     CheckpointStable: on_stable,
     CaughtUp: on_synced,
     EpochEnded: on_sealed,

@@ -9,7 +9,8 @@ from itertools import islice
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.ids import ReplicaIndex
-from bftkit.core.outputs import CancelTimer, EngineOutput, ForwardBatches, SetTimer
+from bftkit.core.outputs import EngineOutput, ForwardBatches
+from bftkit.core.timers import cancel_timer, set_timer
 from bftkit_hotstuff.block_tree import BlockNode
 from bftkit_hotstuff.messages import block_of, round_of
 from bftkit_hotstuff.state import State, TrackedBatch
@@ -133,19 +134,6 @@ def forward_to_member(state: State, peer: ReplicaIndex, out: list[EngineOutput])
 
 
 # --- Timers -----------------------------------------------------------------------------------------------------------
-
-
-def set_timer(state: State, out: list[EngineOutput], timer: str, delay_ms: int) -> None:
-    """Start a timer and record when it fires."""
-    delay_ms = max(1, delay_ms)
-    state.armed[timer] = state.now + delay_ms
-    out.append(SetTimer(timer, delay_ms))
-
-
-def cancel_timer(state: State, out: list[EngineOutput], timer: str) -> None:
-    """Stop a timer if it is running."""
-    if state.armed.pop(timer, None) is not None:
-        out.append(CancelTimer(timer))
 
 
 def deadline(state: State) -> int | None:

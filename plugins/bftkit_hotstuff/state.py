@@ -22,6 +22,7 @@ from bftkit.core.engine import EngineContext
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.outputs import EngineOutput, ReportEquivocation
 from bftkit.core.quorum import Quorum
+from bftkit.core.timers import TimerState
 from bftkit.core.votes import Evidence
 from bftkit_hotstuff.block_tree import BlockNode, BlockTree
 from bftkit_hotstuff.certificates import Votes
@@ -76,7 +77,7 @@ class Wanted:
 
 
 @dataclass(slots=True)
-class State:
+class State(TimerState):
     """All variables of one replica in one epoch."""
 
     context: EngineContext
@@ -97,8 +98,6 @@ class State:
     history: list[LeaderRecord] = field(default_factory=list)
     """The latest committed blocks, from which leaders are elected: without a gap up to `tree.committed`, or empty."""
 
-    now: int = 0
-    """Time of the input being handled, in milliseconds."""
     round: int = 1
     entered_at: int = 0
     """When this round was entered."""
@@ -166,10 +165,6 @@ class State:
     """A height up to which f + 1 correct members are known to have committed."""
     behind_reported_at: int = -LONG_AGO_MS
     """When this replica last asked to catch up."""
-    armed: dict[str, int] = field(default_factory=dict)
-    """Running timers, and when they fire."""
-    sealed: int | None = None
-    """Last position of the epoch, once it is known."""
 
     def report_equivocation(self, evidence: Evidence, out: list[EngineOutput]) -> None:
         """Report a member that signed two statements for one slot, once for each kind and round."""

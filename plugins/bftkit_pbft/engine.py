@@ -1,7 +1,7 @@
 """The engine: dispatch of inputs, messages and timers to their handlers, the `EngineSpec`, and the status text."""
 
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Sequence
+from functools import partial
 
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec, EngineStatus, SigningRule
@@ -22,6 +22,7 @@ from bftkit.core.inputs import (
 )
 from bftkit.core.outputs import EngineOutput
 from bftkit.core.quorum import FaultModel
+from bftkit.core.timers import Handler, dispatch_timer
 from bftkit_pbft.checkpointing import on_sealed, on_stable
 from bftkit_pbft.config import PbftOptions
 from bftkit_pbft.messages import (
@@ -86,8 +87,6 @@ from bftkit_pbft.view_change import (
 )
 from bftkit_pbft.window import window_length
 
-Handler = Callable[[State, Any], list[EngineOutput]]
-
 MESSAGE_HANDLERS: dict[type, Handler] = {
     PrePrepare: on_pre_prepare,
     Prepare: on_prepare,
@@ -121,13 +120,6 @@ def on_received(state: State, event: Received) -> list[EngineOutput]:
     return MESSAGE_HANDLERS[type(event.message)](state, event)
 
 
-def on_timer_fired(state: State, event: TimerFired) -> list[EngineOutput]:
-    """Pass a timer to its handler; ignore one that was stopped meanwhile."""
-    if state.armed.pop(event.timer, None) is None or state.sealed is not None:
-        return []
-    return TIMER_HANDLERS[event.timer](state, event)
-
-
 def on_nothing(state: State, event: ReadIndexRequest | TransferLeadership) -> list[EngineOutput]:
     """Ignore an input that PBFT has no use for: reads are ordered in the log, and view changes replace the primary."""
     return []
@@ -136,7 +128,7 @@ def on_nothing(state: State, event: ReadIndexRequest | TransferLeadership) -> li
 INPUT_HANDLERS: dict[type, Handler] = {
     Received: on_received,
     BatchesAvailable: on_available,
-    TimerFired: on_timer_fired,
+    TimerFired: partial(dispatch_timer, TIMER_HANDLERS),
     CheckpointStable: on_stable,
     CaughtUp: on_caught_up,
     EpochEnded: on_sealed,

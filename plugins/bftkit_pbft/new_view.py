@@ -6,6 +6,7 @@ from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, Reject, ReportEquivocation, Send, StartCatchUp
+from bftkit.core.timers import cancel_timer
 from bftkit.core.votes import Evidence
 from bftkit_pbft.checkpointing import advance_window, take_back
 from bftkit_pbft.messages import (
@@ -22,7 +23,7 @@ from bftkit_pbft.messages import (
     proposal_digest,
 )
 from bftkit_pbft.normal_case import accept, consider_proposal, deliver, on_commit, on_prepare
-from bftkit_pbft.request_timers import RETRANSMIT, VIEW_CHANGE, WATCH, cancel_timer, restart_timers
+from bftkit_pbft.request_timers import RETRANSMIT, VIEW_CHANGE, WATCH, restart_timers
 from bftkit_pbft.state import PendingNewView, State
 
 

@@ -9,7 +9,8 @@ queue alone makes no primary suspect. A primary without room for a batch gets it
 from bftkit.core.batch import BatchRef
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import TimerFired
-from bftkit.core.outputs import CancelTimer, EngineOutput, ForwardBatches, SetTimer
+from bftkit.core.outputs import EngineOutput, ForwardBatches
+from bftkit.core.timers import cancel_timer, set_timer
 from bftkit_pbft.state import State, TrackedBatch
 
 WATCH = "watch"
@@ -152,18 +153,6 @@ def starves_origin(state: State) -> bool:
 
 
 # --- Timers -----------------------------------------------------------------------------------------------------------
-
-
-def set_timer(state: State, out: list[EngineOutput], timer: str, delay_ms: int) -> None:
-    """Start a timer and record when."""
-    state.armed[timer] = state.now
-    out.append(SetTimer(timer, max(1, delay_ms)))
-
-
-def cancel_timer(state: State, out: list[EngineOutput], timer: str) -> None:
-    """Stop a timer if it is running."""
-    if state.armed.pop(timer, None) is not None:
-        out.append(CancelTimer(timer))
 
 
 def arm_timers(state: State, out: list[EngineOutput]) -> None:

@@ -5,6 +5,7 @@ from itertools import islice
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, ForwardBatches, Send, StartCatchUp
+from bftkit.core.timers import set_timer
 from bftkit_pbft.messages import (
     CommitVote,
     FetchNewView,
@@ -15,7 +16,7 @@ from bftkit_pbft.messages import (
 )
 from bftkit_pbft.new_view import missing_votes
 from bftkit_pbft.normal_case import may_resend, own_prepare, repeat_votes, request_bodies, send_new_view
-from bftkit_pbft.request_timers import RETRANSMIT, oldest_tracked, set_timer
+from bftkit_pbft.request_timers import RETRANSMIT, oldest_tracked
 from bftkit_pbft.state import Slot, State
 
 REPEATED_POSITIONS = 32

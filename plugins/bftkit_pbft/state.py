@@ -19,6 +19,7 @@ from bftkit.core.engine import EngineContext
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.outputs import Commit
 from bftkit.core.quorum import Quorum
+from bftkit.core.timers import TimerState
 from bftkit.core.votes import VoteTally
 from bftkit_pbft.config import PbftOptions
 from bftkit_pbft.messages import (
@@ -84,7 +85,7 @@ class PendingNewView:
 
 
 @dataclass(slots=True)
-class State:
+class State(TimerState):
     """All variables of one replica in one epoch."""
 
     context: EngineContext
@@ -122,8 +123,6 @@ class State:
     resent_at: list[dict[ReplicaIndex | None, int]]
     """For each member, when it was last sent a signer's VIEW-CHANGE, or the NEW-VIEW (key None)."""
 
-    now: int = 0
-    """Time of the input being handled, in milliseconds."""
     view: int = 0
     active: bool = True
     """False from this replica's VIEW-CHANGE until the NEW-VIEW."""
@@ -178,10 +177,6 @@ class State:
     unsettled_since: int | None = None
     """Since when messages of this replica have waited for their effect without a break; None while none does."""
     retransmissions: int = 0
-    armed: dict[str, int] = field(default_factory=dict)
-    """Running timers, and when they were set."""
-    sealed: int | None = None
-    """Last position of the epoch, once it is known."""
 
     # --- Names of the paper ---
 

@@ -3,6 +3,7 @@
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import CaughtUp, MembersAway, Received, SuspectLeader, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, ReportEquivocation, Send
+from bftkit.core.timers import cancel_timer
 from bftkit.core.votes import Evidence
 from bftkit_pbft.checkpointing import on_synced
 from bftkit_pbft.messages import Suspect, ViewChange, ViewChangeCopy, ViewLeft
@@ -19,7 +20,6 @@ from bftkit_pbft.request_timers import (
     RELAY,
     VIEW_CHANGE,
     WATCH,
-    cancel_timer,
     deadline,
     extend_for_full_window,
 )

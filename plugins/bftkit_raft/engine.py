@@ -1,7 +1,7 @@
 """The engine: dispatch of inputs, messages and timers to their handlers, the `EngineSpec`, and the status text."""
 
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Sequence
+from functools import partial
 
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec, EngineStatus
@@ -20,6 +20,7 @@ from bftkit.core.inputs import (
 )
 from bftkit.core.outputs import EngineOutput
 from bftkit.core.quorum import FaultModel
+from bftkit.core.timers import Handler, dispatch_timer
 from bftkit_raft.checkpointing import on_sealed, on_stable, on_synced
 from bftkit_raft.config import RaftOptions
 from bftkit_raft.election import adopt_term, on_election_timeout, on_request_vote, on_vote
@@ -52,8 +53,6 @@ from bftkit_raft.replication import on_append_accepted, on_append_rejected, prop
 from bftkit_raft.state import Role, State
 from bftkit_raft.timers import ELECTION, HEARTBEAT, READ, RELAY, arm_timers, on_relay_timeout
 from bftkit_raft.validation import check, claims, commit_problem, references, routing_key, window_length
-
-Handler = Callable[[State, Any], list[EngineOutput]]
 
 MESSAGE_HANDLERS: dict[type, Handler] = {
     RequestVote: on_request_vote,
@@ -88,18 +87,10 @@ def on_received(state: State, event: Received) -> list[EngineOutput]:
     return MESSAGE_HANDLERS[type(message)](state, event)
 
 
-def on_timer_fired(state: State, event: TimerFired) -> list[EngineOutput]:
-    """Pass a timer to its handler; ignore one that was stopped meanwhile."""
-    if event.timer not in state.armed or state.sealed is not None:
-        return []
-    del state.armed[event.timer]
-    return TIMER_HANDLERS[event.timer](state, event)
-
-
 INPUT_HANDLERS: dict[type, Handler] = {
     Received: on_received,
     BatchesAvailable: on_available,
-    TimerFired: on_timer_fired,
+    TimerFired: partial(dispatch_timer, TIMER_HANDLERS),
     CheckpointStable: on_stable,
     CaughtUp: on_synced,
     EpochEnded: on_sealed,

@@ -20,6 +20,7 @@ from bftkit.core.batch_queue import PendingBatches
 from bftkit.core.engine import EngineContext
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import Quorum
+from bftkit.core.timers import TimerState
 from bftkit_raft.config import RaftOptions
 from bftkit_raft.log import RaftLog
 from bftkit_raft.messages import LogEntry
@@ -101,7 +102,7 @@ class LeadershipTransfer:
 
 
 @dataclass(slots=True)
-class State:
+class State(TimerState):
     """All variables of one member in one epoch."""
 
     context: EngineContext
@@ -117,8 +118,6 @@ class State:
     others: tuple[ReplicaIndex, ...]
     """The other members, beginning behind the own index."""
 
-    now: int = 0
-    """Time of the input being handled, in milliseconds."""
     term: int = 0
     vote: ReplicaIndex | None = None
     role: Role = Role.FOLLOWER
@@ -163,10 +162,6 @@ class State:
     uncommitted_bytes: int = 0
     transfer: LeadershipTransfer | None = None
     reads: Reads = field(default_factory=Reads)
-    armed: dict[str, None] = field(default_factory=dict)
-    """Running timers."""
-    sealed: int | None = None
-    """Last position of the epoch, once it is known."""
 
     @property
     def own(self) -> ReplicaIndex:

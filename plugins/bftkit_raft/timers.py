@@ -4,7 +4,8 @@ No timer is set or moved for a single message. A timer whose reason has gone fin
 """
 
 from bftkit.core.inputs import TimerFired
-from bftkit.core.outputs import CancelTimer, EngineOutput, ForwardBatches, SetTimer
+from bftkit.core.outputs import EngineOutput, ForwardBatches
+from bftkit.core.timers import cancel_timer, set_timer
 from bftkit_raft.election import election_delay_ms
 from bftkit_raft.state import State
 
@@ -46,18 +47,6 @@ def arm_timers(state: State, out: list[EngineOutput]) -> None:
             set_timer(state, out, RELAY, options.relay_after_ms)
         if READ not in armed and state.reads.sent is not None:
             set_timer(state, out, READ, READ_AGAIN_HEARTBEATS * options.heartbeat_ms)
-
-
-def set_timer(state: State, out: list[EngineOutput], timer: str, delay_ms: int, jitter_ms: int = 0) -> None:
-    """Start a timer that is not running."""
-    state.armed[timer] = None
-    out.append(SetTimer(timer, max(1, delay_ms), jitter_ms))
-
-
-def cancel_timer(state: State, out: list[EngineOutput], timer: str) -> None:
-    """Stop a running timer."""
-    del state.armed[timer]
-    out.append(CancelTimer(timer))
 
 
 def on_relay_timeout(state: State, event: TimerFired) -> list[EngineOutput]:

@@ -8,28 +8,28 @@ MUTANTS = (
     Mutant(
         "pbft: the primary has all the time",
         "No replica notices a primary that proposes nothing (PBFT §4.4).",
-        "bftkit_pbft.request_timers:set_timer",
+        "bftkit.core.timers:set_timer",
         never_setting(WATCH),
         (Schedules(profile=VIEWS),),
     ),
     Mutant(
         "pbft: no time to offer",
         "What the primary has not proposed is never offered to him.",
-        "bftkit_pbft.request_timers:set_timer",
+        "bftkit.core.timers:set_timer",
         never_setting(RELAY),
         (Schedules(profile=VIEWS),),
     ),
     Mutant(
         "pbft: no time to repeat",
         "What is not settled is never said again.",
-        "bftkit_pbft.request_timers:set_timer",
+        "bftkit.core.timers:set_timer",
         never_setting(RETRANSMIT),
         (Schedules(profile=VIEWS),),
     ),
     Mutant(
         "pbft: the next primary has all the time",
         "A NEW-VIEW that never comes is waited for (PBFT §4.5.2).",
-        "bftkit_pbft.request_timers:set_timer",
+        "bftkit.core.timers:set_timer",
         never_setting(VIEW_CHANGE),
         (
             Schedules(profile=VIEWS),
