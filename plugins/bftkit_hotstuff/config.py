@@ -24,8 +24,6 @@ class HotStuffOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Either way, a member that is down rarely costs a whole timeout. By reputation, it never becomes leader.
     """
-    certificates: Literal["ed25519"] = "ed25519"
-    """What QCs consist of: signatures of the members. An engine with another scheme has its own name."""
     batches_per_block: int = 64
     """Batches that one block orders at most."""
     view_timeout_ms: int = 1_000

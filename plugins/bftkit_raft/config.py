@@ -32,19 +32,11 @@ class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Batches that one entry orders at most."""
     uncommitted_bytes: int = 67_108_864
     """Bytes of uncommitted batches above which a leader appends nothing more."""
-    entries_per_message: int = 64
-    """Entries that one AppendEntries carries at most; fewer if they are long, see `entries_at_once`."""
-    peer_messages: int = 64
-    """Unacknowledged AppendEntries with entries, for each follower."""
-    peer_bytes: int = 1_048_576
-    """Bytes of unacknowledged entries, without batch bodies, for each follower."""
     relay_delay_ms: int | None = None
     """How long a batch waits here before it is forwarded to the leader; a quarter of the election timeout by default.
 
     It is at least one heartbeat interval.
     """
-    waiting_reads: int = 4_096
-    """Reads that may wait for a leader or for its confirmation; further ones are dropped."""
     lease_reads: bool = False
     """Whether a leader serves reads by its clock, without a new round, while a quorum has replied lately.
 
@@ -63,11 +55,7 @@ class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             "in_flight": (self.in_flight, 1, 1_024),
             "batches_per_entry": (self.batches_per_entry, 1, 64),
             "uncommitted_bytes": (self.uncommitted_bytes, 1, 1 << 34),
-            "entries_per_message": (self.entries_per_message, 1, MAX_ENTRIES),
-            "peer_messages": (self.peer_messages, 1, 1_024),
-            "peer_bytes": (self.peer_bytes, 1, 1 << 30),
             "relay_delay_ms": (self.relay_delay_ms or 0, 0, MAX_TIMEOUT_MS),
-            "waiting_reads": (self.waiting_reads, 1, 1_000_000),
             "clock_drift_percent": (self.clock_drift_percent, 0, 50),
             "window_factor": (self.window_factor, 2, MAX_WINDOW_CHECKPOINTS),
         }
@@ -85,7 +73,7 @@ class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def entries_at_once(self) -> int:
         """Return how many entries of any size fit one message; at least one."""
         longest = ENTRY_BYTES + REF_BYTES * self.batches_per_entry
-        return max(1, min(self.entries_per_message, min(MESSAGE_BYTES, self.peer_bytes) // longest))
+        return min(MAX_ENTRIES, MESSAGE_BYTES // longest)
 
     @property
     def lease_ms(self) -> int:

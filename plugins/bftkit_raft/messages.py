@@ -12,8 +12,8 @@ from bftkit.core.batch import Refs
 from bftkit.core.bounds import Number, Positive
 from bftkit.core.ids import ReplicaIndex
 
-MAX_ENTRIES = 1_024
-"""Maximum number of entries in one message, with any options."""
+MAX_ENTRIES = 64
+"""Maximum number of entries in one AppendEntries message."""
 
 
 class WireStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):

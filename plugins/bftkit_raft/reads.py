@@ -10,13 +10,15 @@ from bftkit_raft.messages import ReadIndex, ReadIndexReply, ReadIndexSession
 from bftkit_raft.replication import next_round
 from bftkit_raft.state import Confirmation, RequestedReadIndex, State
 
+MAX_WAITING_READS = 4_096
+"""Maximum number of local reads waiting for a read index. Additional reads are dropped."""
 REQUESTS_KEPT = 4
 """Requests of one follower that wait at the leader. A correct follower has one at a time, and repeats it."""
 
 
 def on_read(state: State, event: ReadIndexRequest) -> list[EngineOutput]:
     """Queue a read; it is served or sent to the leader at the end of the step."""
-    if state.sealed is None and state.reads.count < state.options.waiting_reads:
+    if state.sealed is None and state.reads.count < MAX_WAITING_READS:
         state.reads.tokens.append(event.token)
     return []
 

@@ -19,6 +19,11 @@ from bftkit_raft.messages import (
 from bftkit_raft.progress import Mode, Progress, size_of
 from bftkit_raft.state import State
 
+MAX_INFLIGHT_MESSAGES = 64
+"""Maximum number of unacknowledged AppendEntries messages per follower, excluding heartbeats."""
+MAX_INFLIGHT_BYTES = 1_048_576
+"""Maximum size of the unacknowledged entries per follower, excluding batch bodies."""
+
 # --- Appending --------------------------------------------------------------------------------------------------------
 
 
@@ -91,7 +96,7 @@ def message_for(state: State, progress: Progress) -> AppendEntries | SnapshotNee
         progress.probe_sent = True
         return entries_for(state, progress, progress.next - 1, entries)
     last = log.last
-    if progress.next <= last and not progress.is_full(options.peer_messages, options.peer_bytes):
+    if progress.next <= last and not progress.is_full(MAX_INFLIGHT_MESSAGES, MAX_INFLIGHT_BYTES):
         previous = progress.next - 1
         entries = log.behind(previous, options.entries_at_once)
         progress.sent(previous + len(entries), size_of(entries))

@@ -60,8 +60,6 @@ def _check_vote(context: EngineContext, message: RequestVoteReply) -> str | None
 
 
 def _check_append_entries(context: EngineContext, message: AppendEntries) -> str | None:
-    if len(message.entries) > context.options.entries_per_message:
-        return "too many entries in one message"
     term = message.previous_term
     for entry in message.entries:
         if not term <= entry.term <= message.term:

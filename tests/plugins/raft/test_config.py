@@ -7,7 +7,7 @@ from bftkit.core.batch import BatchRef
 from bftkit.core.ids import canonical
 from bftkit.protocol.wire.framing import CAPS, FrameType
 from bftkit_raft.config import RaftOptions
-from bftkit_raft.messages import AppendEntries, LogEntry
+from bftkit_raft.messages import MAX_ENTRIES, AppendEntries, LogEntry
 
 
 def test_delays_follow_the_election_timeout_unless_set():
@@ -45,11 +45,7 @@ def test_no_lease_lasts_longer_than_a_promise_by_the_worst_clocks(drift, timeout
         {"election_timeout_ms": 9},
         {"heartbeat_ms": 0},
         {"uncommitted_bytes": 0},
-        {"entries_per_message": 0},
-        {"peer_messages": 0},
-        {"peer_bytes": 0},
         {"relay_delay_ms": -1},
-        {"waiting_reads": 0},
         {"clock_drift_percent": 51},
         {"window_factor": 1},
     ],
@@ -68,11 +64,10 @@ def test_unknown_options_are_refused():
 
 @pytest.mark.parametrize("batches", [1, 16, 64])
 def test_a_full_message_fits_its_frame_with_any_options(batches):
-    options = RaftOptions(entries_per_message=1_024, batches_per_entry=batches, peer_bytes=1 << 30)
+    options = RaftOptions(batches_per_entry=batches)
     ref = BatchRef(bytes(32), 1 << 15, 1 << 30, 1 << 30, True, 1 << 30, 1 << 62, bytes(32), time_ms=1 << 47)
     entries = (LogEntry(1 << 40, (ref,) * batches),) * options.entries_at_once
     assert (
         len(canonical(AppendEntries(1 << 40, 1 << 40, 1 << 40, entries, 1 << 40, 1 << 40))) < CAPS[FrameType.PROPOSAL]
     )
-    assert RaftOptions().entries_at_once == RaftOptions().entries_per_message
-    assert RaftOptions(peer_bytes=1).entries_at_once == 1
+    assert RaftOptions().entries_at_once == MAX_ENTRIES

@@ -206,11 +206,10 @@ def test_batches_beyond_the_window_are_left_for_later():
     assert lone.state.log.last == 5, "what names no batch may stand behind the window"
 
 
-def test_a_slow_follower_with_a_full_window_is_left_alone_between_heartbeats():
+def test_a_slow_follower_with_a_full_window_is_left_alone_between_heartbeats(monkeypatch):
     """It takes nothing more until its checkpoint: what is sent at once again would only keep it from coming there."""
-    leader, slow = (
-        Lone(own, interval=8, window_factor=2, entries_per_message=2, batches_per_entry=1) for own in (0, 1)
-    )
+    monkeypatch.setattr("bftkit_raft.config.MAX_ENTRIES", 2)
+    leader, slow = (Lone(own, interval=8, window_factor=2, batches_per_entry=1) for own in (0, 1))
     leader.win(voters=(2,))
     for number in range(30):
         leader.have(refs := batch(f"m{number}"))

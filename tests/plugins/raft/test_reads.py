@@ -90,8 +90,9 @@ def test_a_deposed_leader_serves_nothing():
     assert reads(lone.hear(2, reply)) == [(1, 9)], "the next leader does"
 
 
-def test_waiting_reads_are_bounded():
-    lone = Lone(waiting_reads=3)
+def test_waiting_reads_are_bounded(monkeypatch):
+    monkeypatch.setattr("bftkit_raft.reads.MAX_WAITING_READS", 3)
+    lone = Lone()
     for token in range(9):
         lone.read(token)
     assert lone.state.reads.tokens == [0, 1, 2]

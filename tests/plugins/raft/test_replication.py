@@ -219,14 +219,17 @@ def test_unacknowledged_entries_are_sent_again():
     assert [len(one.entries) for one in again] == [1]
 
 
-def test_only_so_much_is_on_its_way_to_one_follower():
-    lone = leading(members=3, peer_messages=2, batches_per_entry=1)
+def test_only_so_much_is_on_its_way_to_one_follower(monkeypatch):
+    monkeypatch.setattr("bftkit_raft.replication.MAX_INFLIGHT_MESSAGES", 2)
+    lone = leading(members=3, batches_per_entry=1)
     for number in range(4):
         lone.have(batch(f"m{number}"))
     assert lone.state.progress[1].next == 4
     lone.accept(2, by=(1,))
     assert lone.state.progress[1].next == 6, "the rest in one message"
-    lone = leading(members=3, peer_bytes=2 * REF_BYTES, batches_per_entry=1)
+    monkeypatch.setattr("bftkit_raft.replication.MAX_INFLIGHT_MESSAGES", 64)
+    monkeypatch.setattr("bftkit_raft.replication.MAX_INFLIGHT_BYTES", 2 * REF_BYTES)
+    lone = leading(members=3, batches_per_entry=1)
     for number in range(4):
         lone.have(batch(f"m{number}"))
     assert lone.state.progress[1].next == 4

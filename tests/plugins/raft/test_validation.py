@@ -9,6 +9,7 @@ from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement
 from bftkit_raft.messages import (
+    MAX_ENTRIES,
     AppendAccepted,
     AppendEntries,
     AppendRejected,
@@ -33,7 +34,7 @@ from bftkit_raft.validation import (
 from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 from tests.plugins.raft.parts import batch, context_of, entry
 
-CONTEXT = context_of(0, 3, batches_per_entry=2, entries_per_message=3)
+CONTEXT = context_of(0, 3, batches_per_entry=2)
 A, B, C = (batch(name) for name in "abc")
 
 GOOD = [
@@ -60,7 +61,7 @@ BAD = [
     (RequestVoteReply(0, 1, granted=True), "terms begin"),
     (RequestVoteReply(-1, 1, granted=False), OUT_OF_BOUNDS),
     (RequestVoteReply(5, 4, granted=True), "earlier term than the voter"),
-    (AppendEntries(1, 0, 0, (entry(1),) * 4, 0, 1), "too many entries"),
+    (AppendEntries(1, 0, 0, (entry(1),) * (MAX_ENTRIES + 1), 0, 1), OUT_OF_BOUNDS),
     (AppendEntries(2, 1, 2, (entry(1),), 0, 1), "terms fall"),
     (AppendEntries(2, 1, 1, (entry(3),), 0, 1), "above the leader's"),
     (AppendEntries(2, 0, 0, (entry(0),), 0, 1), OUT_OF_BOUNDS),

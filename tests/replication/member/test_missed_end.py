@@ -26,7 +26,7 @@ from bftkit.replication.replica.messages import (
 )
 from bftkit.replication.replica.outputs import Execute
 from bftkit_raft.follower import MAX_DEFERRED
-from bftkit_raft.messages import AppendEntries, LogEntry
+from bftkit_raft.messages import MAX_ENTRIES, AppendEntries, LogEntry
 from tests.replication.member.parts import Driven, Group, command, settings_with
 from tests.replication.replica.epochs.changes import change_of, governed, link_from
 from tests.replication.replica.parts import KEYS, body_of, certified, checkpoint_at
@@ -184,7 +184,7 @@ def test_a_claim_to_be_in_an_unknown_epoch_closes_no_epoch():
 
 def test_empty_entries_after_a_withheld_body_are_bounded():
     driver = connected_to(1)
-    size = driver.settings.context.options.entries_per_message
+    size = MAX_ENTRIES
     driver.hear(1, AppendEntries(1, 0, 0, (LogEntry(1, (body_of("withheld").ref,)),), 0, 1))
     for previous in range(1, 2 * MAX_DEFERRED, size):
         driver.hear(1, AppendEntries(1, previous, 1, (LogEntry(1, ()),) * size, 0, 1))

@@ -76,9 +76,11 @@ def test_a_member_that_lags_is_not_left_behind_by_what_it_offers():
     assert run_schedule(7, engine="raft", replicas=3, profile=AWAY).commits < 500
 
 
-def test_nor_where_each_batch_takes_a_position():
+def test_nor_where_each_batch_takes_a_position(monkeypatch):
     """Two members offered what was decided before their state, again and again, and never got hold of a newer one."""
-    settings = (("batches_per_entry", "1"), ("in_flight", "1"), ("peer_bytes", "100"))
+    monkeypatch.setattr("bftkit_raft.config.MAX_ENTRIES", 1)
+    monkeypatch.setattr("bftkit_raft.replication.MAX_INFLIGHT_BYTES", 100)
+    settings = (("batches_per_entry", "1"), ("in_flight", "1"))
     outcome = run_schedule(213, engine="raft", replicas=5, profile=unchanged("crash", 213), settings=settings)
     assert outcome.violations == ()
 
