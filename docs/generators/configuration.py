@@ -68,7 +68,7 @@ def _range_of(options: type[msgspec.Struct], field: msgspec.structs.FieldInfo) -
         try:
             options(**{field.name: -1})
         except ValueError as error:
-            ((least, most),) = re.findall(r"not between (\d+) and (\d+)", str(error))
+            ((least, most),) = re.findall(r"must be between (\d+) and (\d+)", str(error))
             yield f"at least {least}, at most {most}"
 
 

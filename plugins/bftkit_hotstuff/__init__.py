@@ -1,5 +1,6 @@
-"""HotStuff with Jolteon's two-chain rules, or with the three-chain rules of the first paper; it orders batch digests.
+"""The HotStuff engine, with either Jolteon's two-chain rules or the original three-chain rules.
 
-Papers: Gelashvili et al., "Jolteon and Ditto" (FC'22), and Yin et al., "HotStuff: BFT Consensus with Linearity and
-Responsiveness" (PODC'19). README.md maps their sections to functions and lists what differs.
+Start with `voting.py`, then read `commit.py` and `pacemaker.py`. The sources are Gelashvili et al., "Jolteon and Ditto"
+(FC'22), and Yin et al., "HotStuff: BFT Consensus with Linearity and Responsiveness" (PODC'19). README.md maps their
+sections to functions and lists the differences.
 """

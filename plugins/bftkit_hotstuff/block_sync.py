@@ -1,10 +1,10 @@
-"""Fetching certified blocks that are missing here, by id, a piece of a branch at a time (HotStuff §4.2).
+"""Fetching missing certified blocks and their ancestors by id (HotStuff §4.2).
 
-A replica requests only ids that QCs or f + 1 votes name, so a block with the right id is the right block. Blocks that
-all peers have discarded come by catch-up instead.
+A replica requests only ids that appear in a QC or in f + 1 votes, so a matching id authenticates the reply. Blocks that
+all peers have discarded are obtained through catch-up instead.
 
-Voting for a relayed proposal is as safe as for one that came directly: the rules (Jolteon Fig. 2, Vote) concern the
-block, its QC and its TC, which prove themselves, and never the way that they took.
+Voting for a relayed proposal is safe. The voting rules (Jolteon Fig. 2, Vote) depend only on the block, its QC and its
+TC, which can be verified regardless of who delivered them.
 """
 
 from collections.abc import Iterable
@@ -18,29 +18,29 @@ from bftkit_hotstuff.state import State, Wanted
 from bftkit_hotstuff.validation import window_length
 
 MAX_WANTED = 16
-"""Blocks that are requested at the same time; a new one replaces the oldest."""
+"""Maximum number of blocks being fetched concurrently. A new request evicts the oldest."""
 
-MAX_ASKED = 16
-"""Requests for one block; the next certificate that names it starts again."""
+MAX_FETCH_ATTEMPTS = 16
+"""Maximum number of attempts to fetch a block. Another certificate for the block restarts the fetch."""
 
 RELAYED_TIMEOUTS = 8
-"""For how many timeouts proposals are relayed to a member that lacked one of the same author."""
+"""How long an author's proposals are relayed to a member that missed one, in round timeouts."""
 
-ASKED_AT_ONCE = 2
-"""Members that get each request, so that one silent member delays nothing."""
+FETCH_FANOUT = 2
+"""Number of members that receive each request, so that one unresponsive member causes no delay."""
 
 
 def want_block(state: State, certificate: QuorumCertificate, out: list[EngineOutput]) -> None:
-    """Request a certified block, unless it is here or requested already."""
+    """Request a certified block, unless it is already stored or requested."""
     request_block(state, block_of(certificate), certificate.signers, out)
 
 
 def request_block(state: State, block: bytes, signers: Iterable[ReplicaIndex], out: list[EngineOutput]) -> None:
-    """Request a block that f + 1 members or more have voted for, unless it is here or requested already."""
+    """Request a block that at least f + 1 members voted for, unless it is already stored or requested."""
     if block in state.wanted or state.tree.header(block) is not None or state.sealed is not None:
         return
     voters = [voter for voter in signers if voter != state.own]
-    # Each replica begins with another voter, which spreads the load.
+    # Each replica starts with a different voter to spread the load.
     first = state.own % len(voters) if voters else 0
     voters = voters[first:] + voters[:first]
     rest = [peer for peer in state.others if peer not in voters]
@@ -53,16 +53,16 @@ def request_block(state: State, block: bytes, signers: Iterable[ReplicaIndex], o
 def _ask(state: State, block: bytes, out: list[EngineOutput]) -> None:
     wanted = state.wanted[block]
     sources = wanted.sources
-    for number in range(min(ASKED_AT_ONCE, len(sources))):
-        peer = sources[(wanted.asked * ASKED_AT_ONCE + number) % len(sources)]
+    for number in range(min(FETCH_FANOUT, len(sources))):
+        peer = sources[(wanted.asked * FETCH_FANOUT + number) % len(sources)]
         out.append(Send(peer, FetchBlocks(block, state.committed)))
     wanted.asked += 1
 
 
 def retry_fetches(state: State, out: list[EngineOutput]) -> None:
-    """Send each open request to the next members; drop it after `MAX_ASKED` times."""
+    """Retry each outstanding fetch with the next members, giving up after `MAX_FETCH_ATTEMPTS` attempts."""
     for block in list(state.wanted):
-        if state.tree.header(block) is not None or state.wanted[block].asked >= MAX_ASKED:
+        if state.tree.header(block) is not None or state.wanted[block].asked >= MAX_FETCH_ATTEMPTS:
             del state.wanted[block]
         else:
             _ask(state, block, out)
@@ -78,7 +78,7 @@ def on_fetch_blocks(state: State, event: Received) -> list[EngineOutput]:
         return []
     newest = state.tree.get(message.block)
     if newest is not None and newest.round >= state.round - 1 and newest.block.author != event.sender:
-        # The author does not reach this member, or only late. Relay its next proposals, too.
+        # The author's messages reach this member late or not at all, so relay its next proposals too.
         state.relays[newest.block.author, event.sender] = state.now + RELAYED_TIMEOUTS * state.options.view_timeout_ms
         if newest is state.proposal and newest.proposal is not None and newest.proposal.signature:
             return [Send(event.sender, RelayedProposal(newest.proposal))]
@@ -91,12 +91,12 @@ def on_fetch_blocks(state: State, event: Received) -> list[EngineOutput]:
 
 
 def relay(state: State, author: ReplicaIndex, message: RelayedProposal | Certificates, out: list[EngineOutput]) -> None:
-    """Send a leader's proposal, or its last QC, to the members that this leader did not reach lately."""
+    """Relay a leader's proposal or final QC to the members that recently missed one of its proposals."""
     out.extend(Send(peer, message) for peer in state.others if state.relays_to(peer, author))
 
 
 def on_blocks(state: State, event: Received) -> list[EngineOutput]:
-    """Add the blocks that were requested. `decide` requests further ancestors if it needs them."""
+    """Add fetched blocks to the tree. `decide` requests more ancestors if necessary."""
     out: list[EngineOutput] = []
     message: Blocks = event.message
     if message.block not in state.wanted or state.sealed is not None:
@@ -110,7 +110,7 @@ def on_blocks(state: State, event: Received) -> list[EngineOutput]:
 
 
 def add_if_wanted(state: State, block: Block) -> None:
-    """Add a block from a late proposal if it is being fetched: its QC came first."""
+    """Use a proposal that arrived after its QC to complete the outstanding fetch for its block."""
     found = block.header().id
     if found in state.wanted:
         _take(state, found, (block,))
@@ -125,11 +125,11 @@ def _take(state: State, wanted: bytes, blocks: tuple[Block, ...]) -> None:
 
 
 def is_in_reach(state: State, block: Block, out: list[EngineOutput]) -> bool:
-    """Return whether fetching can connect a block to the committed ones; if not, ask to catch up.
+    """Return whether a block is close enough to the committed branch to fetch the gap; otherwise start catch-up.
 
-    A block whose parent is here is in reach at any height: when rounds fail for long, many empty blocks pile up that no
-    member has committed. Otherwise, the voters for a block above the window most likely have a stable checkpoint at
-    most one window below it.
+    A block with a known parent is in reach at any height, because uncommitted empty blocks accumulate during a long run
+    of failed rounds. For any other block far above the window, the voters most likely have a stable checkpoint at most
+    one window below it.
     """
     if state.tree.header(block_of(block.justify)) is not None:
         return True

@@ -2,8 +2,8 @@
 
 * All blocks are above `low`. `decided` contains committed blocks only, but may lack some.
 * No block above `committed` is known to be on another branch than `tip`.
-* At most `MAX_ASIDE` uncommitted blocks are off the branch of the newest QC. That branch is never cut: its blocks may
-  exist nowhere else, and nothing on it can be committed without them. `State.branch_limit` bounds its length.
+* At most `MAX_SIDE_BLOCKS` uncommitted blocks are off the branch of the newest QC. That branch is never cut: its blocks
+  may exist nowhere else, and nothing on it can be committed without them. `State.branch_limit` bounds its length.
 """
 
 from collections.abc import Iterator
@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from bftkit.core.batch import BatchRef
 from bftkit_hotstuff.messages import Block, Header, Proposal, first_block
 
-MAX_ASIDE = 1_000
-"""Uncommitted blocks that are kept off the newest branch; the oldest are discarded first and can be fetched again."""
+MAX_SIDE_BLOCKS = 1_000
+"""Maximum number of uncommitted blocks on side branches. The oldest are evicted first and can be refetched."""
 
 
 @dataclass(slots=True)
@@ -24,9 +24,9 @@ class BlockNode:
     header: Header
     block: Block
     proposal: Proposal | None = None
-    """The message that proposed it; unsigned while it is this replica's own and has not come back."""
+    """The message that proposed the block. This replica's own proposal is unsigned until it is delivered locally."""
     missing: dict[bytes, BatchRef] = field(default_factory=dict)
-    """Batches whose bodies are not here yet; they hold the vote back."""
+    """Batches whose bodies have not arrived. The replica does not vote while any are missing."""
 
     @property
     def round(self) -> int:
@@ -40,12 +40,12 @@ class BlockNode:
 
 
 class BlockTree:
-    """Blocks by id."""
+    """The blocks above the stable checkpoint, indexed by id."""
 
     __slots__ = ("_open", "anchor", "committed", "decided", "low", "nodes", "tip")
 
     def __init__(self, low: int, start: int = 0) -> None:
-        """Begin above a stable checkpoint at height `low`, in an epoch that starts from height `start`."""
+        """Create an empty tree above the stable checkpoint at `low`, for an epoch that starts at height `start`."""
         self.low: int = low
         """Height of the stable checkpoint; blocks up to it have been discarded."""
         self.anchor: Header | None = first_block(start) if low == start else None
@@ -56,23 +56,23 @@ class BlockTree:
         """The header of the block at `committed`; None after a state transfer, which does not contain it."""
         self.nodes: dict[bytes, BlockNode] = {}
         self._open: dict[bytes, BlockNode] = {}
-        """Those of `nodes` that are not committed."""
+        """The uncommitted subset of `nodes`."""
         self.decided: dict[int, bytes] = {}
-        """Ids of committed blocks by height, as far as they are known."""
+        """Ids of the known committed blocks, by height."""
 
     def get(self, block: bytes) -> BlockNode | None:
         """Return a block's node, or None."""
         return self.nodes.get(block)
 
     def header(self, block: bytes) -> Header | None:
-        """Return a block's header, also of the committed tip or the anchor, whose blocks may be discarded."""
+        """Return a block's header, or None. The tip and anchor headers outlive their blocks."""
         node = self.nodes.get(block)
         if node is not None:
             return node.header
         return next((one for one in (self.tip, self.anchor) if one is not None and one.id == block), None)
 
     def add(self, block: Block) -> BlockNode:
-        """Add a block unless it is here; return its node."""
+        """Add a block if it is new, and return its node."""
         header = block.header()
         name = header.id
         node = self.nodes.get(name)
@@ -85,20 +85,20 @@ class BlockTree:
         return self.nodes.get(node.header.parent)
 
     def branch(self, block: bytes) -> Iterator[BlockNode]:
-        """Yield a block and its ancestors, newest first, as far as they are here and uncommitted."""
+        """Yield a block and its ancestors, newest first, stopping at the first missing or committed block."""
         nodes, node = self.nodes, self.nodes.get(block)
         while node is not None and node.header.height > self.committed:
             yield node
             node = nodes.get(node.header.parent)
 
     def batches_in_branch(self, block: bytes) -> set[bytes]:
-        """Return the digests of the batches that a block and its uncommitted ancestors name."""
+        """Return the digests of the batches in a block and its uncommitted ancestors."""
         return {ref.digest for node in self.branch(block) for ref in node.block.refs}
 
     def is_joined(self, node: BlockNode) -> bool:
         """Return whether a block extends the committed branch directly.
 
-        Without a known tip, any block at the next height may. The proof of its commit verifies that it does.
+        If the tip is unknown, any block at the next height qualifies. Its commit proof later confirms the link.
         """
         if node.height != self.committed + 1:
             return False
@@ -110,7 +110,7 @@ class BlockTree:
         self.decided[node.height] = node.id
 
     def jump(self, height: int, tip: Header | None) -> None:
-        """Raise the committed height to one that peers have proved, with the header there if it is known."""
+        """Advance the committed height after catch-up. `tip` is the header at that height, if known."""
         self.committed, self.tip = height, tip
         self._open = dict(self.nodes)  # so that `prune` checks all blocks once
         if tip is not None:
@@ -121,7 +121,7 @@ class BlockTree:
             node = self.nodes.get(node.header.parent)
 
     def learn_tip(self, tip: Header) -> None:
-        """Record the block at the committed height, which was unknown."""
+        """Record the previously unknown header at the committed height."""
         self.tip = tip
         if self.committed == self.low:
             self.anchor = tip
@@ -136,7 +136,7 @@ class BlockTree:
         return header.height == self.committed + 1 and self.tip is not None and header.parent != self.tip.id
 
     def prune(self) -> None:
-        """Discard all blocks that conflict with the committed branch; called after that has grown."""
+        """Discard all blocks that conflict with the committed branch. Called whenever the branch grows."""
         gone: dict[bytes, None] = {}
         for node in sorted(self._open.values(), key=lambda one: one.header.height):
             if self.is_orphan(node.header) or node.header.parent in gone:
@@ -146,12 +146,12 @@ class BlockTree:
                 del self._open[node.id]
 
     def shrink(self, certified: bytes, proposed: bytes = b"") -> None:
-        """Discard the oldest blocks off the branch of a certified one, except a new proposal, if there are too many.
+        """Evict the oldest side-branch blocks in excess of `MAX_SIDE_BLOCKS`.
 
-        The branch of the certified block stays whole. If that block is not here yet, the newest block with a child
-        takes its place.
+        The `proposed` block and the entire branch of the `certified` block are kept. If the certified block has not
+        arrived, the branch of the newest block that has a child is kept instead.
         """
-        if len(self._open) <= MAX_ASIDE:
+        if len(self._open) <= MAX_SIDE_BLOCKS:
             return
         if certified not in self._open:
             parents = (self._open.get(node.header.parent) for node in self._open.values())
@@ -159,12 +159,12 @@ class BlockTree:
             certified = newest.id if newest is not None else b""
         kept = {node.id for node in self.branch(certified)} | {proposed}
         aside = sorted((node for node in self._open.values() if node.id not in kept), key=lambda node: node.round)
-        for node in aside[: max(0, len(aside) - MAX_ASIDE)]:
+        for node in aside[: max(0, len(aside) - MAX_SIDE_BLOCKS)]:
             del self.nodes[node.id]
             del self._open[node.id]
 
     def discard_through(self, height: int) -> None:
-        """Discard the uncommitted blocks up to a height that catch-up will bring as committed positions."""
+        """Discard the uncommitted blocks up to `height`, because catch-up will deliver those positions."""
         for node in [node for node in self._open.values() if node.height <= height]:
             del self.nodes[node.id]
             del self._open[node.id]
@@ -175,7 +175,7 @@ class BlockTree:
         return len(branch) if branch and self.is_joined(branch[-1]) else 0
 
     def forget_through(self, height: int) -> None:
-        """Discard everything up to a stable checkpoint, except the header of the block there."""
+        """Discard everything up to a stable checkpoint, keeping only the header at the checkpoint."""
         if height <= self.low:
             return
         known = self.nodes.get(self.decided.get(height, b""))

@@ -1,8 +1,7 @@
-"""How votes become quorum certificates, and how those are checked, behind a small interface.
+"""Pluggable schemes for building and validating quorum certificates.
 
-A certificate is always the library's `QuorumCertificate`: a statement, a bit map of signers, and byte strings as proof.
-A scheme defines what these strings are. An extension brings its own scheme with its options, see
-`bftkit_hotstuff.engine.engine_with`.
+Every scheme uses the library's `QuorumCertificate`, which holds a statement, a signer bitmap and opaque signature
+bytes. The scheme defines what those bytes mean. To add a scheme, see `bftkit_hotstuff.engine.engine_with`.
 """
 
 from collections.abc import Iterable
@@ -17,7 +16,7 @@ from bftkit_hotstuff.messages import Vote
 
 
 class Votes(VoteTally):
-    """The votes of one round, and the certificate that a quorum of them makes."""
+    """A tally that collects one round's votes into a quorum certificate."""
 
     __slots__ = ()
 
@@ -27,10 +26,11 @@ class Votes(VoteTally):
 
 
 class CertificateScheme(Protocol):
-    """Makes and checks quorum certificates.
+    """Interface for building and validating quorum certificates.
 
-    Each vote is signed with its member's key, which makes it evidence against that member. If certificates can't use
-    this signature, votes carry a *share* besides, which the scheme makes and checks.
+    Every vote is signed with the member's key so that it can serve as evidence of equivocation. If a scheme cannot
+    build certificates from these signatures, votes also carry a signature *share*, which the scheme creates and
+    verifies.
     """
 
     def share(self, context: EngineContext, statement: Statement) -> bytes:
@@ -48,11 +48,11 @@ class CertificateScheme(Protocol):
         ...
 
     def problem(self, context: EngineContext, certificate: QuorumCertificate) -> str | None:
-        """Return what is wrong with a certificate, or None: its form, and every proof that `claims` does not list."""
+        """Return why a certificate is invalid, or None. Must verify every proof that `claims` does not return."""
         ...
 
     def claims(self, certificate: QuorumCertificate) -> Iterable[MemberSignature]:
-        """List the signatures inside that the caller must verify with the keys of their members."""
+        """Return the certificate's signatures that the caller must verify against the members' keys."""
         ...
 
 
@@ -60,25 +60,25 @@ class Ed25519Certificates:
     """Certificates with one signature for each signer, taken from the votes."""
 
     def share(self, context: EngineContext, statement: Statement) -> bytes:
-        """Return nothing: certificates consist of the votes' signatures."""
+        """Return an empty share, because this scheme uses the votes' own signatures."""
         return b""
 
     def share_problem(
         self, context: EngineContext, signer: ReplicaIndex, statement: Statement, share: bytes
     ) -> str | None:
         """Reject any share, since this scheme uses none."""
-        return "a vote with a share that nothing needs" if share else None
+        return "the vote has a signature share, which Ed25519 certificates do not use" if share else None
 
     def votes(self, members: int) -> Votes:
         """Return an empty tally for the votes of one round."""
         return Votes(members)
 
     def problem(self, context: EngineContext, certificate: QuorumCertificate) -> str | None:
-        """Return what is wrong with the form of a certificate, or None."""
+        """Return why a certificate is malformed, or None."""
         return certificate_problem(certificate, context.membership, context.membership.quorum.quorum)
 
     def claims(self, certificate: QuorumCertificate) -> Iterable[MemberSignature]:
-        """List every signature inside."""
+        """Return every signature in the certificate."""
         return certificate.claims()
 
 

@@ -1,6 +1,6 @@
 """Compaction at stable checkpoints, positions learnt from peers, and the end of the epoch.
 
-The replica that hosts the engine makes the checkpoints.
+Checkpoints are created by the host replica, not by the engine.
 """
 
 from bftkit.core.inputs import CaughtUp, CheckpointStable, EpochEnded
@@ -14,7 +14,7 @@ from bftkit_hotstuff.state import State
 
 
 def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
-    """Discard all blocks up to a stable checkpoint, and replace earlier records by one; the window moves up."""
+    """Advance the window to a stable checkpoint, discard the blocks up to it, and compact the records."""
     if event.checkpoint.position < state.tree.low:
         return []
     state.stable = event.checkpoint
@@ -23,7 +23,7 @@ def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
     state.tree.forget_through(event.checkpoint.position)
     out: list[EngineOutput] = [Persist(snapshot(state), replaces_earlier=True)]
     if state.sealed is None:
-        count_timeouts(state, out)  # a replica that was left behind has not joined them, and may be needed for the TC
+        count_timeouts(state, out)  # a replica that was left behind has not timed out yet, and the TC may need it
     return out
 
 
@@ -47,7 +47,7 @@ def snapshot(state: State) -> CompactedState:
 
 
 def on_synced(state: State, event: CaughtUp) -> list[EngineOutput]:
-    """Skip positions that the replica learnt from its peers. Voting rights and the lock stay as they are."""
+    """Skip positions learnt through catch-up, leaving the last voted round and the lock unchanged."""
     out: list[EngineOutput] = []
     for ref in event.refs:
         note_ordered(state, ref)
@@ -74,6 +74,9 @@ def proved_block(position: int, proof: CommitProof | None) -> Header | None:
 
 
 def on_sealed(state: State, event: EpochEnded) -> list[EngineOutput]:
-    """Stop proposing, voting and timing at the end of the epoch; the replica proves the end to members that lag."""
+    """Stop all proposals, votes and timers when the epoch ends.
+
+    The host replica sends proof of the end to lagging members.
+    """
     state.sealed = event.position
     return []

@@ -1,4 +1,4 @@
-"""When a block is committed, and the proof of it (Jolteon Fig. 2, Commit; HotStuff §5).
+"""The commit rule and commit proofs (Jolteon Fig. 2, Commit; HotStuff §5).
 
 `commits_last` is the rule, `decide` applies it to the newest QC, and `commit_problem` checks a proof from elsewhere.
 """
@@ -30,7 +30,7 @@ _links: msgspec.msgpack.Decoder[_Chain] = msgspec.msgpack.Decoder(_Chain)
 
 
 def commits_last(chain: Sequence[Header], length: int) -> bool:
-    """Return whether a certified chain, the newest block first, commits its last block and all below that.
+    """Return whether a certified chain, ordered newest first, commits its oldest block and that block's ancestors.
 
     `length` is 2 under Jolteon's rules and 3 under those of the first HotStuff paper.
     """
@@ -84,10 +84,10 @@ def decide(state: State, out: list[EngineOutput]) -> None:
 
 
 def _close_gap(state: State, branch: list[BlockNode], out: list[EngineOutput]) -> None:
-    """Get what is missing between the committed height and a certified branch, given the newest block first.
+    """Fill the gap between the committed height and a certified branch, which is ordered newest first.
 
-    The voters for the branch have committed its lower part. That part comes by catch-up, so its blocks are discarded:
-    a state transfer may take long, and the branch grows meanwhile.
+    The branch's voters have already committed its lower part, which catch-up will deliver. Those blocks are discarded
+    to bound memory, because the branch keeps growing during a long state transfer.
     """
     settled = settled_height(state, branch)
     if settled > state.committed:
@@ -100,7 +100,7 @@ def _close_gap(state: State, branch: list[BlockNode], out: list[EngineOutput]) -
 
 
 def settled_height(state: State, branch: Sequence[BlockNode]) -> int:
-    """Return a height up to which f + 1 correct members have committed, as the votes for a certified branch show."""
+    """Return a height that f + 1 correct members must have committed in order to certify this branch."""
     # A correct member votes for a block with batches only within the window above its stable checkpoint, and for an
     # empty one only `MAX_LINKS` above its committed height: see `may_vote`.
     filled = next((node.height for node in branch if node.block.refs), 0)
@@ -108,7 +108,7 @@ def settled_height(state: State, branch: Sequence[BlockNode]) -> int:
 
 
 def voted_position(state: State) -> int | None:
-    """Return the height of the last block with batches on the branch of the newest QC; None if its block is missing.
+    """Return the height of the last non-empty block on the newest QC's branch; None if the QC's block is missing.
 
     A block is committed only after a quorum has voted for a descendant. Each of these voters has kept the block's QC
     or a newer one, and every newer QC is on a branch that contains the block (Jolteon, Lemma 2). Empty blocks do not
@@ -153,7 +153,7 @@ def links_of(chain: Sequence[Header]) -> bytes:
 
 
 def headers_of(links: bytes) -> tuple[Header, ...] | None:
-    """Decode `CommitProof.links`; None unless `links_of` would make exactly these bytes."""
+    """Decode `CommitProof.links`, or return None if the encoding is invalid or not canonical."""
     try:
         chain = _links.decode(links)
     except DECODE_ERRORS:
@@ -165,21 +165,21 @@ def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
     """Return why a proof does not show that its entry is committed, or None. The caller verifies the signatures."""
     certificate = entry.proof.certificate
     if certificate is None:
-        return "a decision without votes"
+        return "the commit proof has no votes"
     chain = headers_of(entry.proof.links)
     if not chain:
-        return "the links of a decision cannot be read"
+        return "the links in the commit proof cannot be read as block headers"
     length = context.options.chain_length
     if certificate.statement.view != chain[0].round or certificate.statement.content != chain[0].id:
-        return "the votes are about another block"
+        return "the commit proof's certificate is for another block"
     if not commits_last(chain[:length], length):
-        return "the certified chain does not decide"
+        return "the certified chain does not satisfy the commit rule"
     if not all(follows(child, parent) for child, parent in pairwise(chain)):
-        return "the blocks of the chain do not follow each other"
+        return "the blocks in the commit proof do not follow each other"
     if chain[-1].height != entry.position:
-        return "the chain leads to another position"
+        return "the commit proof is for another position"
     if chain[-1].content != refs_digest(entry.refs):
-        return "the chain leads to other batches"
+        return "the commit proof is for other batches"
     return block_refs_problem(context, entry.refs) or certificate_problem(context, certificate)
 
 
@@ -192,12 +192,12 @@ def history_length(state: State) -> int:
 
 
 def leader_record(header: Header) -> LeaderRecord:
-    """Return the history's record of a block."""
+    """Return the leader reputation record for a block."""
     return LeaderRecord(header.height, header.author, header.voters)
 
 
 def record_history(state: State, node: BlockNode) -> None:
-    """Add a newly committed block to the history, and note the members that voted for none of its blocks."""
+    """Add a committed block to the history, and penalize members that voted for no block in the history."""
     if state.history and state.history[-1].height != node.height - 1:
         state.history.clear()
     state.history.append(leader_record(node.header))
@@ -218,7 +218,7 @@ def voters_in(history: Sequence[LeaderRecord]) -> int:
 
 
 def rebuild_history(state: State, tip: Header | None) -> None:
-    """Build the history again from a committed block downwards, as far as its ancestors are in the tree."""
+    """Rebuild the history from a committed block and those of its ancestors that are in the tree."""
     history: list[LeaderRecord] = []
     header = tip
     while header is not None and header.height > state.context.start.position and len(history) < history_length(state):

@@ -1,4 +1,4 @@
-"""The options of HotStuff."""
+"""Configuration options for the HotStuff engine."""
 
 from typing import ClassVar, Literal
 
@@ -8,32 +8,36 @@ from bftkit.core.engine import MAX_WINDOW_CHECKPOINTS
 from bftkit_hotstuff.certificates import ED25519, CertificateScheme
 
 MAX_TIMEOUT_MS = 3_600_000
-"""No timeout is longer than an hour."""
+"""Maximum value of any timeout option (one hour)."""
 
 
 class HotStuffOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What can be set. All members of an epoch share it. ValueError if a value is out of range."""
+    """Options of the HotStuff engine, shared by all members of an epoch.
+
+    Raises:
+        ValueError: If a value is out of range.
+    """
 
     scheme: ClassVar[CertificateScheme] = ED25519
-    """How QCs are made and checked; the options type of a variant names another scheme."""
+    """The scheme that builds and validates QCs. Engine variants override it in a subclass."""
 
     rules: Literal["jolteon", "three_chain"] = "jolteon"
-    """Rules for voting and committing: Jolteon's (FC'22, two chains), or HotStuff's (PODC'19, three chains)."""
+    """Voting and commit rules: Jolteon's two-chain rules (FC'22) or HotStuff's three-chain rules (PODC'19)."""
     leaders: Literal["reputation", "round_robin"] = "reputation"
     """Whether all members lead in turn, or only those that voted for recently committed blocks.
 
-    Either way, a member that is down rarely costs a whole timeout. By reputation, it never becomes leader.
+    In both modes, a member that is down rarely costs a full timeout. Election by reputation passes over it.
     """
     batches_per_block: int = 64
-    """Batches that one block orders at most."""
+    """Maximum number of batches per block."""
     view_timeout_ms: int = 1_000
     """How long a member waits for a round to end before it sends a TIMEOUT."""
     timeout_cap_factor: int = 8
-    """The timeout grows by half with each round that fails in a row, up to this many times the base."""
+    """Maximum timeout, as a multiple of `view_timeout_ms`. The timeout grows by 50% with each failed round."""
     retransmit_ms: int | None = None
     """Delay before a message is sent again; a quarter of the timeout by default."""
     relay_delay_ms: int | None = None
-    """How long a batch waits here before it is forwarded to the leader; a quarter of the timeout by default."""
+    """Delay before a pending batch is forwarded to the leader. Defaults to a quarter of the timeout."""
     window_factor: int = 2
     """Length of the window above the newest stable checkpoint, in checkpoint intervals."""
 
@@ -48,16 +52,16 @@ class HotStuffOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         }
         for name, (value, lowest, highest) in ranges.items():
             if not lowest <= value <= highest:
-                raise ValueError(f"{name} is {value}, not between {lowest} and {highest}")
+                raise ValueError(f"{name} must be between {lowest} and {highest}, got {value}")
 
     @property
     def chain_length(self) -> int:
-        """Return how many certified blocks in consecutive rounds commit the lowest of them."""
+        """Return the number of certified blocks in consecutive rounds that a commit requires."""
         return 2 if self.rules == "jolteon" else 3
 
     @property
     def longest_timeout_ms(self) -> int:
-        """Return the longest timeout of a round, before it doubles for blocks that wait for a commit."""
+        """Return the maximum round timeout, excluding the extra backoff for a long uncommitted branch."""
         return self.view_timeout_ms * self.timeout_cap_factor
 
     @property

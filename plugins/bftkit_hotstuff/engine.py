@@ -1,4 +1,4 @@
-"""The engine: dispatch of inputs, messages and timers to their handlers, the `EngineSpec`, and the status text."""
+"""The engine class and its `EngineSpec`, with input dispatch and status reporting."""
 
 from collections.abc import Iterable, Sequence
 from functools import partial
@@ -105,7 +105,7 @@ def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
 def on_members_away(state: State, event: MembersAway) -> list[EngineOutput]:
     """Record which members are away, and send the last vote to all members if its collector is one of them.
 
-    A member that has connected gets this round's messages again.
+    Also resend the current round's messages to newly connected members.
     """
     out: list[EngineOutput] = []
     connected = tuple(peer for peer in state.others if peer not in event.unreachable)
@@ -121,7 +121,7 @@ def on_members_away(state: State, event: MembersAway) -> list[EngineOutput]:
 
 
 def on_nothing(state: State, event: ReadIndexRequest | TransferLeadership) -> list[EngineOutput]:
-    """Ignore an input that HotStuff has no use for: reads are ordered in the log, and each round has another leader."""
+    """Ignore read index requests and leadership transfers, which HotStuff does not support."""
     return []
 
 
@@ -144,10 +144,10 @@ class HotStuffEngine:
 
     def __init__(self, state: State) -> None:
         self.state = state
-        """All variables of the replica."""
+        """The engine's protocol state."""
 
     def start(self, now: int) -> list[EngineOutput]:
-        """Return the first outputs; called once, before any step."""
+        """Start the engine and return its initial outputs. Called once, before the first step."""
         self.state.now = self.state.entered_at = now
         out: list[EngineOutput] = []
         settle(self.state, out)
@@ -191,9 +191,9 @@ def settle(state: State, out: list[EngineOutput]) -> None:
 
 
 def _should_skip(state: State, leader: ReplicaIndex) -> bool:
-    """Return whether this replica should not wait for a slow leader."""
-    # Measurements must not cost liveness. After f failed rounds only the f slowest leaders are skipped, which leaves a
-    # chain of others; after n failed rounds, none is.
+    """Return whether to shorten the current round because its leader has been slow."""
+    # Skipping must not compromise liveness. After f failed rounds, only the f slowest leaders are skipped, which leaves
+    # enough leaders for a chain. After n failed rounds, no leader is skipped.
     failed = state.failures + state.skipped_rounds
     if failed >= state.quorum.members or window_is_full(state):
         return False
@@ -210,7 +210,7 @@ def is_redundant(engine: HotStuffEngine, sender: ReplicaIndex, message: HotStuff
 def build(
     context: EngineContext, genesis: Genesis, checkpoint: CheckpointCertificate, records: Sequence[HotStuffRecord]
 ) -> HotStuffEngine:
-    """Return an engine restored from the newest stable checkpoint and the records since."""
+    """Restore an engine from the latest stable checkpoint and the records persisted after it."""
     return HotStuffEngine(restore(context, checkpoint, records))
 
 
@@ -253,11 +253,11 @@ SPEC = EngineSpec(
     consecutive_leaders_needed=consecutive_leaders_needed,
     min_members=4,
 )
-"""How a replica hosts HotStuff."""
+"""The specification that a replica uses to host the HotStuff engine."""
 
 
 def engine_with(name: str, options_type: type[HotStuffOptions]) -> EngineSpec:
-    """Return HotStuff with another certificate scheme, as an engine with its own name; for extensions.
+    """Return the specification of a HotStuff variant with its own name and certificate scheme.
 
     `options_type` names the scheme, and adds options that all members must share for it, such as keys.
     """
@@ -277,7 +277,7 @@ def engine_with(name: str, options_type: type[HotStuffOptions]) -> EngineSpec:
 
 
 def status(state: State) -> EngineStatus:
-    """Say the round, the leader, and what is waited for and from whom."""
+    """Return the round, the leader, and what this replica is waiting for."""
     mode = "sealed" if state.sealed is not None else "timed out" if state.has_timed_out else "normal"
     waiting_for, waiting_on = what_is_missing(state)
     return EngineStatus(state.round, leader(state), state.committed, mode, waiting_for, waiting_on, _has_voted(state))
@@ -309,7 +309,7 @@ def what_is_missing(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
 
 
 def missing_timeouts(state: State) -> tuple[ReplicaIndex, ...]:
-    """List the members whose TIMEOUT for this round is not here."""
+    """Return the members whose TIMEOUT for the current round has not arrived."""
     return tuple(signer for signer, one in enumerate(state.timeouts) if one is None or one.round != state.round)
 
 

@@ -1,4 +1,4 @@
-"""Safety rules that HotStuff keeps beyond those of all engines; simulations check them after each step.
+"""HotStuff's safety invariants, which the simulator checks after each step.
 
 Most of them restrict what honest members sign, across crashes, rounds and Byzantine behaviour of others.
 """
@@ -12,17 +12,17 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.log import CommitEntry
 from bftkit.core.statement import Statement
 from bftkit_hotstuff.block_sync import MAX_WANTED
-from bftkit_hotstuff.block_tree import MAX_ASIDE
+from bftkit_hotstuff.block_tree import MAX_SIDE_BLOCKS
 from bftkit_hotstuff.commit import headers_of
 from bftkit_hotstuff.messages import MAX_BLOCKS, PROPOSAL_KIND, TIMEOUT_KIND, VOTE_KIND, block_of, round_of
 from bftkit_hotstuff.request_timers import RELAY, RETRANSMIT, ROUND
 from bftkit_hotstuff.state import State
 
 CHAINS = {"jolteon": 2, "three_chain": 3}
-"""For each rule set, how many certified blocks in consecutive rounds commit the lowest. Stated again on purpose."""
+"""Commit chain length for each rule set, duplicated here to keep the check independent of the engine."""
 
 ROUNDS_COUNTED = 18
-"""The most rounds whose votes a member counts: `voting.ROUNDS_AHEAD`, the current one and the one before."""
+"""Maximum number of rounds with a vote tally: `voting.ROUNDS_AHEAD` plus the current and previous rounds."""
 
 
 class HotStuffInvariants:
@@ -38,9 +38,9 @@ class HotStuffInvariants:
         self._decided: dict[int, bytes] = {}
         """Ids of committed blocks by height."""
         self._marks = [Marks()] * members
-        """For each member, its marks after the last step since its restart."""
+        """Each member's monotonic counters after its last step."""
         self._recorded = [Marks()] * members
-        """For each member, its marks as persisted."""
+        """Each member's monotonic counters as last persisted."""
 
     def signs(self, member: ReplicaIndex, statement: Statement) -> str | None:
         """Check a statement that an honest member is about to sign; return the problem or None."""
@@ -50,14 +50,14 @@ class HotStuffInvariants:
         elif kind == VOTE_KIND:
             return self._votes_for(member, number, statement.content)
         elif kind == PROPOSAL_KIND and number <= self._timed_out[member] and number not in self._voted[member]:
-            return f"it proposes in round {number} after it has timed out in round {self._timed_out[member]}"
+            return f"the member proposes in round {number} after it has timed out in round {self._timed_out[member]}"
         return None
 
     def _votes_for(self, member: ReplicaIndex, number: int, block: bytes) -> str | None:
         if number <= self._timed_out[member]:
-            return f"it votes in round {number} after it has timed out in round {self._timed_out[member]}"
+            return f"the member votes in round {number} after it has timed out in round {self._timed_out[member]}"
         known = self._voted[member].setdefault(number, block)
-        return None if known == block else f"it votes twice in round {number}"
+        return None if known == block else f"the member votes twice in round {number}"
 
     def decided(self, position: int, certificate: QuorumCertificate) -> str | None:
         """Check the certificate of a commit."""
@@ -69,13 +69,13 @@ class HotStuffInvariants:
         return None if first == block else f"two blocks are certified in round {number}"
 
     def landmarks(self, engine: Any) -> Any:
-        """Return a value that changes whenever a mark, a certificate or the committed branch changes."""
+        """Return a value that changes whenever a round number, a certificate or the committed branch changes."""
         state: State = engine.state
         certificates = id(state.high_qc), id(state.tc), id(state.lock)
         return state.round, state.voted_round, certificates, state.tree.committed, state.tree.low
 
     def forgotten(self, engine: Any, running: Container[str]) -> str | None:
-        """Return which pending work has no running timer, or None."""
+        """Describe any pending work that has no running timer, or return None."""
         state: State = engine.state
         if state.sealed is not None:
             return None
@@ -88,15 +88,15 @@ class HotStuffInvariants:
         return "batches for the leader" if state.tracked and RELAY not in running else None
 
     def stepped(self, member: ReplicaIndex, engine: Any) -> str | None:
-        """Check a member's variables: marks only rise, there is one committed branch, tables are bounded."""
+        """Check that a member's rounds never decrease, its commits agree with others, and its tables stay bounded."""
         state: State = engine.state
         marks = marks_of(state)
         if not marks.are_not_below(self._marks[member]):
-            return f"its marks fall: {marks} after {self._marks[member]}"
+            return f"a round number decreased: {marks} after {self._marks[member]}"
         self._marks[member] = marks
         newest = max(marks.high_qc, state.tc.round if state.tc is not None else 0)
         if state.round != newest + 1:
-            return f"it is in round {state.round}, and its newest certificate is of round {newest}"
+            return f"the member is in round {state.round}, but its newest certificate is from round {newest}"
         return (
             self._note_certified(state.high_qc)
             or _tc_problem(state)
@@ -109,7 +109,7 @@ class HotStuffInvariants:
     def _committed(self, state: State) -> str | None:
         tip = state.tree.tip
         if tip is not None and self._decided.setdefault(tip.height, tip.id) != tip.id:
-            return f"it has committed another block at height {tip.height} than another member"
+            return f"two members committed different blocks at height {tip.height}"
         return None
 
     def proved(self, member: ReplicaIndex, engine: Any, entry: CommitEntry) -> str | None:
@@ -117,21 +117,21 @@ class HotStuffInvariants:
         certificate = entry.proof.certificate
         chain = headers_of(entry.proof.links)
         if certificate is None or not chain:
-            return f"it takes height {entry.position} for decided without a chain"
+            return f"height {entry.position} was committed without a chain"
         if (round_of(certificate), block_of(certificate)) != (chain[0].round, chain[0].id):
-            return f"it takes height {entry.position} for decided by votes for another block"
+            return f"height {entry.position} was committed with votes for another block"
         length = CHAINS[engine.state.options.rules]
         rounds = [header.round for header in chain[:length]]
         if rounds != list(range(chain[0].round, chain[0].round - length, -1)):
-            return f"it takes height {entry.position} for decided by blocks of the rounds {rounds}"
+            return f"height {entry.position} was committed by an invalid chain with rounds {rounds}"
         if any(child.parent != parent.id for child, parent in pairwise(chain)):
-            return f"it takes height {entry.position} for decided by blocks that do not stand on each other"
+            return f"height {entry.position} was committed by blocks that do not extend each other"
         return None
 
     def recorded(self, member: ReplicaIndex, engine: Any) -> None:
-        """Note which of a member's marks are persisted, so that no restart may lower them (Jolteon Fig. 2).
+        """Record a member's persisted round numbers, which must survive a restart (Jolteon Fig. 2).
 
-        Of the newest certificates, only those in the last vote and the last TIMEOUT are.
+        Only the certificates in the last vote and the last TIMEOUT are guaranteed to be persisted.
         """
         state: State = engine.state
         voted = state.tree.get(state.voted_block)
@@ -147,7 +147,7 @@ class HotStuffInvariants:
 
 
 class Marks(NamedTuple):
-    """Variables of a member that never fall."""
+    """A member's round numbers that must never decrease."""
 
     round: int = 1
     voted_round: int = 0
@@ -155,12 +155,12 @@ class Marks(NamedTuple):
     lock: int = 0
 
     def are_not_below(self, others: "Marks") -> bool:
-        """Return whether each mark is at least as high as the other one."""
+        """Return whether every field is at least as high as the same field of `others`."""
         return all(own >= other for own, other in zip(self, others, strict=True))
 
 
 def marks_of(state: State) -> Marks:
-    """Return the marks of a member, with certificates by round."""
+    """Return a member's monotonic counters, representing each certificate by its round."""
     lock = round_of(state.lock) if state.lock is not None else 0
     return Marks(state.round, state.voted_round, round_of(state.high_qc), lock)
 
@@ -171,16 +171,16 @@ def _has_work(state: State) -> bool:
 
 
 def _tc_problem(state: State) -> str | None:
-    """Return why a member's TC is not made of a quorum's TIMEOUTs with the newest QC among them, or None."""
+    """Check that a member's TC has a quorum of TIMEOUTs and their newest QC. Return the problem or None."""
     tc = state.tc
     if tc is None:
         return None
     signers = {vote.signer for vote in tc.votes}
     if len(signers) < state.quorum.quorum or not all(0 <= signer < state.quorum.members for signer in signers):
-        return f"its certificate for the end of round {tc.round} is of the members {sorted(signers)}"
+        return f"the TC for round {tc.round} lacks a quorum: it is signed by members {sorted(signers)}"
     newest = max(vote.high_qc_round for vote in tc.votes)
     if round_of(tc.high_qc) < newest:
-        return f"its certificate for the end of round {tc.round} hides one of round {newest}"
+        return f"the TC for round {tc.round} hides a QC from round {newest}"
     return None
 
 
@@ -197,22 +197,22 @@ def _branch_problem(state: State, certificate: QuorumCertificate | None, what: s
         lowest = node.header
     joined = lowest is None or lowest.height != tip.height + 1 or lowest.parent == tip.id
     if not joined or (round_of(certificate) == tip.round and block_of(certificate) != tip.id):
-        return f"its {what}, of round {round_of(certificate)}, is on another branch than what it has committed"
+        return f"the {what} from round {round_of(certificate)} conflicts with the committed branch"
     return None
 
 
 def _size_problem(state: State) -> str | None:
     """Return which table has outgrown its bound, or None."""
-    if state.tree.uncommitted > state.longest_branch + MAX_BLOCKS + MAX_ASIDE:
-        return f"it keeps {state.tree.uncommitted} blocks that are not committed"
+    if state.tree.uncommitted > state.longest_branch + MAX_BLOCKS + MAX_SIDE_BLOCKS:
+        return f"the member keeps {state.tree.uncommitted} blocks that are not committed"
     tree = state.tree
     for node in tree.nodes.values():
         if node.height <= tree.low:
-            return f"it keeps a block at height {node.height}, and {tree.low} is stable"
+            return f"the member keeps a block at height {node.height}, although height {tree.low} is stable"
         if tree.is_orphan(node.header):
-            return f"it keeps a block at height {node.height} where another one is committed, or on another one"
+            return f"the member keeps a block at height {node.height} that conflicts with the committed branch"
     if len(state.votes) > ROUNDS_COUNTED:
-        return f"it counts votes in {len(state.votes)} rounds"
+        return f"the member counts votes in {len(state.votes)} rounds, more than {ROUNDS_COUNTED}"
     if len(state.wanted) > MAX_WANTED:
-        return f"it asks for {len(state.wanted)} blocks"
+        return f"the member asks for {len(state.wanted)} blocks, more than {MAX_WANTED}"
     return None

@@ -1,11 +1,11 @@
-"""Who leads a round: all members in turn, or by reputation (DiemBFT v4 §3.6; Cohen et al., "Carousel", FC'22).
+"""Leader election, round-robin or by reputation (DiemBFT v4 §3.6; Cohen et al., "Carousel", FC'22).
 
-By reputation, a leader has voted for recently committed blocks and is not the author of one of the last f. This needs
-the same history at all replicas. So the history is taken from the branch of the QC that began the round, which every
-replica with that branch computes alike, however far it has committed itself.
+Under reputation, a member is eligible if it voted for a recently committed block and authored none of the last f. All
+replicas must use the same history, so the history comes from the branch of the QC that started the round. Every replica
+with that branch elects the same leader, regardless of its own committed height.
 
-After a TC, or while nothing is committed, members lead in turn: replicas may know different QCs then, and one that has
-caught up may lack the history. Safety never depends on who leads.
+After a TC, or while nothing is being committed, election falls back to round-robin. Replicas may then know different
+QCs, and a replica that has just caught up may lack the history. Safety never depends on the choice of leader.
 """
 
 from bftkit.core.ids import ReplicaIndex
@@ -16,8 +16,8 @@ from bftkit_hotstuff.state import State
 
 
 def leader(state: State) -> ReplicaIndex | None:
-    """Return the leader of the current round; None if too much of the history is missing here."""
-    # Nearly every input needs it, and only the next certificate or commit changes it.
+    """Return the leader of the current round, or None if the local history is incomplete."""
+    # Cache the result: nearly every input needs it, and only a new certificate or commit changes it.
     block = block_of(state.high_qc)
     if state.elected is None or state.elected_for != (block, state.round, state.committed):
         state.elected = _leader_after(state, block, round_of(state.high_qc), state.round)
@@ -31,7 +31,7 @@ def next_leader(state: State, node: BlockNode) -> ReplicaIndex | None:
 
 
 def may_lead(state: State, block: Block) -> bool:
-    """Return whether a block's author leads its round; also True if too much of the history is missing here."""
+    """Return whether a block's author leads its round. Assume so if the local history is incomplete."""
     expected = _leader_after(state, block_of(block.justify), round_of(block.justify), block.round)
     return expected is None or expected == block.author
 
@@ -77,7 +77,7 @@ def _misses_the_last(state: State) -> bool:
 
 
 def _choose(state: State, history: list[LeaderRecord], round_number: int) -> ReplicaIndex | None:
-    """Return the leader for a round from a complete history: the member whose turn it is, if it is eligible."""
+    """Elect a round's leader, preferring the scheduled member. Return None if the history is incomplete."""
     scheduled = state.context.leaders.leader(round_number)
     if len(history) < history_length(state):
         first = state.context.start.position + 1
@@ -85,7 +85,7 @@ def _choose(state: State, history: list[LeaderRecord], round_number: int) -> Rep
         return scheduled if from_the_start else None
     mask = voters_in(history)
     faults = state.quorum.faults
-    # Carousel: eligible are the voters of the last n committed blocks, without the authors of the last f.
+    # Carousel: the voters of the last n committed blocks are eligible, except the authors of the last f.
     authors = {past.author for past in history[len(history) - faults :]} if faults else set()
     eligible = [member for member in range(state.quorum.members) if mask >> member & 1 and member not in authors]
     if scheduled in eligible or not eligible:

@@ -24,14 +24,14 @@ VOTE_KIND = "vote"
 TIMEOUT_KIND = "timeout"
 
 MAX_BLOCKS = 16
-"""Blocks in one `Blocks` message; a replica that needs more requests them from the last one on."""
+"""Maximum number of blocks in one `Blocks` message. Longer branches take several requests."""
 
 IDS_KEPT = 4_096
-"""Block ids in the cache: each step needs those of the newest blocks several times."""
+"""Size of the block id cache. Each step looks up the newest ids several times."""
 
 
 class WireStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Base of all unsigned structures here: encoded as an array, without unknown fields."""
+    """Base class for unsigned structures. They are encoded as arrays, and unknown fields are rejected."""
 
 
 def refs_digest(refs: Sequence[BatchRef]) -> bytes:
@@ -43,7 +43,7 @@ def refs_digest(refs: Sequence[BatchRef]) -> bytes:
 
 
 class Header(WireStruct, frozen=True):
-    """All that a block's id covers; so small that a chain of headers can prove a commit."""
+    """The fields that a block's id covers. Headers are small enough to include in commit proofs."""
 
     round: Number
     height: Number
@@ -52,14 +52,14 @@ class Header(WireStruct, frozen=True):
     """Id of the parent."""
     parent_round: Number
     voters: Bitmap
-    """Bit map of the parent's voters, so that all replicas with this block elect leaders from the same history."""
+    """Bitmap of the parent's voters, so that all replicas with this block elect leaders from the same history."""
     author: ReplicaIndex
     content: Digest
     """Digest of the batches, see `refs_digest`."""
 
     @property
     def id(self) -> bytes:
-        """Return the block's id, which votes name."""
+        """Return the block's id: the digest of this header."""
         return _id_of(self)
 
 
@@ -69,7 +69,7 @@ def _id_of(header: Header) -> bytes:
 
 
 class Block(WireStruct, frozen=True):
-    """Batches on top of a certified parent."""
+    """A list of batches that extends a certified parent block."""
 
     round: Positive
     height: Number
@@ -108,7 +108,7 @@ GENESIS = first_block(0)
 """The first block of a group's first epoch."""
 
 GENESIS_QC = first_certificate(0)
-"""Its certificate."""
+"""The QC of the genesis block."""
 
 
 def round_of(certificate: QuorumCertificate) -> int:
@@ -136,11 +136,11 @@ class TimeoutVote(WireStruct, frozen=True):
 
 
 class TimeoutCertificate(WireStruct, frozen=True):
-    """A quorum's TIMEOUTs for a round, with the newest QC that any of them names."""
+    """A quorum of TIMEOUTs for one round, together with the newest QC that they report."""
 
     round: Positive
     votes: Annotated[tuple[TimeoutVote, ...], Meta(max_length=MAX_MEMBERS)]
-    """By signer."""
+    """The signed TIMEOUTs, sorted by signer."""
     high_qc: QuorumCertificate
 
     @property
@@ -157,7 +157,7 @@ class Proposal(SignedMessage, tag="proposal", frozen=True):
 
     block: Block
     tc: TimeoutCertificate | None
-    """The TC of the round before, if the block's parent is from an earlier round."""
+    """The previous round's TC, or None if the block's parent is from the previous round."""
     signature: Signature = b""
 
     @property
@@ -186,7 +186,7 @@ class Vote(SignedMessage, tag="vote", frozen=True):
     block: Digest
     """Id of the block."""
     share: SchemeSignature = b""
-    """What certificates consist of if they can't use the signature, see `CertificateScheme`."""
+    """Signature share for schemes that cannot build QCs from `signature`. See `CertificateScheme`."""
     signature: Signature = b""
 
     def statement(self) -> Statement:
@@ -200,7 +200,7 @@ class Timeout(SignedMessage, tag="timeout", frozen=True):
     round: Positive
     high_qc: QuorumCertificate
     tc: TimeoutCertificate | None
-    """The TC that began the round, if the newest QC did not."""
+    """The TC that started the round, or None if a QC started it."""
     signature: Signature = b""
 
     def statement(self) -> Statement:
@@ -209,7 +209,7 @@ class Timeout(SignedMessage, tag="timeout", frozen=True):
 
 
 class Certificates(WireStruct, tag="certificates", frozen=True):
-    """The certificates that began the sender's round, for a member in an earlier one."""
+    """The certificates that started the sender's round, sent to bring a lagging member up to date."""
 
     high_qc: QuorumCertificate
     tc: TimeoutCertificate | None
@@ -228,7 +228,7 @@ class FetchBlocks(WireStruct, tag="fetch-blocks", frozen=True):
 
 
 class Blocks(WireStruct, tag="blocks", frozen=True):
-    """The reply: a block and its ancestors, children first; empty if the sender has discarded the block."""
+    """Reply to `FetchBlocks`: a block and its ancestors, newest first. Empty if the sender lacks the block."""
 
     block: Digest
     """Id of the requested block."""
@@ -238,14 +238,14 @@ class Blocks(WireStruct, tag="blocks", frozen=True):
 
 
 HotStuffMessage = Proposal | RelayedProposal | Vote | Timeout | Certificates | FetchBlocks | Blocks
-"""Every message between replicas."""
+"""Union of all HotStuff message types."""
 
 
 # --- Records ----------------------------------------------------------------------------------------------------------
 
 
 class Voted(WireStruct, tag="voted", frozen=True):
-    """A vote was cast for this block. Persisted before the vote, and before the author's proposal, is sent."""
+    """Record of a vote, persisted before the vote or this replica's own proposal is sent."""
 
     block: Block
     tc: TimeoutCertificate | None
@@ -257,7 +257,7 @@ class Voted(WireStruct, tag="voted", frozen=True):
 
 
 class TimedOutRound(WireStruct, tag="gave-up", frozen=True):
-    """This round timed out, with these certificates. Persisted before the TIMEOUT is sent."""
+    """Record of a round timeout and the current certificates, persisted before the TIMEOUT is sent."""
 
     round: int
     high_qc: QuorumCertificate
@@ -266,7 +266,7 @@ class TimedOutRound(WireStruct, tag="gave-up", frozen=True):
 
 
 class LeaderRecord(WireStruct, frozen=True):
-    """What leader reputation needs of a committed block: its author and its parent's voters."""
+    """The author of a committed block and its parent's voters, as used for leader reputation."""
 
     height: int
     author: ReplicaIndex
@@ -274,14 +274,14 @@ class LeaderRecord(WireStruct, frozen=True):
 
 
 class CompactedState(WireStruct, tag="snapshot", frozen=True):
-    """Replaces all earlier records at a stable checkpoint."""
+    """Snapshot of the engine's persistent state, which replaces all earlier records at a stable checkpoint."""
 
     voted_round: int
-    """No vote may follow in this round or below."""
+    """Highest round in which the replica voted or timed out. It may vote only in later rounds."""
     voted_block: bytes
     """Id of the block that got the last vote."""
     voted_tc: TimeoutCertificate | None
-    """The TC in its proposal: the author may have to send that again."""
+    """The TC in the proposal for `voted_block`, kept so that the author can resend the proposal."""
     timed_out: TimedOutRound | None
     """The last round that timed out."""
     high_qc: QuorumCertificate
@@ -290,7 +290,7 @@ class CompactedState(WireStruct, tag="snapshot", frozen=True):
     anchor: Header | None
     """The header of the block at the checkpoint, if it is known."""
     blocks: tuple[Block, ...]
-    """The blocks above it, parents first."""
+    """The blocks above the checkpoint, parents first."""
     history: tuple[LeaderRecord, ...]
     """Records of the latest committed blocks up to the checkpoint."""
 

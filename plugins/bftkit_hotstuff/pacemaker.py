@@ -1,6 +1,6 @@
 """Rounds: how they begin and how they time out (Jolteon Fig. 2, Advance Round and Timeout; DiemBFT v4 §3.5).
 
-A round begins only with a QC or a TC of the round before. A replica whose timer expires broadcasts a TIMEOUT with its
+A round begins only with a QC or a TC of the previous round. A replica whose timer expires broadcasts a TIMEOUT with its
 newest QC. f + 1 TIMEOUTs make the other replicas time out too, and a quorum of them makes a TC.
 """
 
@@ -72,7 +72,7 @@ def take_tc(state: State, tc: TimeoutCertificate | None, out: list[EngineOutput]
 
 
 def enter_round(state: State, number: int) -> None:
-    """Begin a round: reset everything that belongs to the last one."""
+    """Enter a round and reset the per-round state."""
     if state.has_timed_out:
         state.armed.pop(RETRANSMIT, None)
     if number != state.round + 1:
@@ -109,7 +109,7 @@ def send_certificates(state: State, peer: ReplicaIndex, out: list[EngineOutput])
 
 
 def may_resend(state: State, peer: ReplicaIndex) -> bool:
-    """Return whether a member may be sent something again; at most once for each retransmission delay."""
+    """Return whether a retransmission to a peer is allowed now. The limit is one per retransmission delay."""
     if peer == state.own or state.now - state.resent_at[peer] < state.options.retransmit_delay_ms:
         return False
     state.resent_at[peer] = state.now
@@ -120,7 +120,7 @@ def may_resend(state: State, peer: ReplicaIndex) -> bool:
 
 
 def on_round_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
-    """Time out if the round has used up its time. A full window is not the leader's fault and restarts the clock."""
+    """Time out if the round's deadline has passed. A full window extends the deadline instead."""
     out: list[EngineOutput] = []
     until = deadline(state)
     if until is None or until > state.now:
@@ -133,14 +133,18 @@ def on_round_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 
 
 def skip_round(state: State, out: list[EngineOutput]) -> None:
-    """Time out at once if the leader is away, or too few voters are left; called after each step while a member is."""
-    # Members that are away and still connected may be needed for a chain. After n failed rounds, they get their time.
+    """Time out immediately if the leader is away or too few voters remain.
+
+    Called after each step while any member is away.
+    """
+    # Members that are away but still connected may be needed for a chain, so they get the full timeout after n failed
+    # rounds.
     may_hurry = state.failures + state.skipped_rounds < state.quorum.members
     away = state.away if may_hurry else state.stopped
     if state.has_timed_out or not away:
         return
-    # Members learn of a stop or a return at different times, so one of them may have given up the round alone.
-    # A Byzantine one can give up every round, so this ends after n rounds too.
+    # Members learn of shutdowns and restarts at different times, so one may have timed out alone. A Byzantine member
+    # can time out in every round, so this shortcut also ends after n rounds.
     gone = {member for member, one in enumerate(state.timeouts) if one is not None and one.round == state.round}
     lacks_voters = bool(gone) and state.quorum.members - len(gone.union(away)) < state.quorum.quorum
     if (lacks_voters and may_hurry) or (leader(state) in away and has_work(state) and not window_is_full(state)):
@@ -172,7 +176,8 @@ def time_out(state: State, out: list[EngineOutput]) -> None:
     state.armed.pop(RETRANSMIT, None)
     out.append(Persist(state.timed_out))
     send_timeout(state, state.timed_out, out)
-    # A skipped leader could fetch them in each of its turns, at their origins' cost. A retransmission includes it.
+    # Omit a skipped leader, which could fetch the batches on every turn at their origins' expense. Retransmissions do
+    # include that leader.
     forward_to_all(state, out, but=leader(state) if state.is_skipping_leader else None)
 
 
@@ -192,7 +197,7 @@ def on_timeout(state: State, event: Received) -> list[EngineOutput]:
     take_tc(state, message.tc, out)
     if message.round < state.round:
         if state.now - state.entered_at >= state.options.retransmit_delay_ms:
-            send_certificates(state, event.sender, out)  # before that, what began the round may be on its way
+            send_certificates(state, event.sender, out)  # any earlier, the certificates may still be in flight
         return out
     known = state.timeouts[event.sender]
     if known is not None and known.round == message.round:
@@ -206,7 +211,7 @@ def on_timeout(state: State, event: Received) -> list[EngineOutput]:
 
 
 def _repeated(state: State, sender: ReplicaIndex, known: Timeout, message: Timeout, out: list[EngineOutput]) -> None:
-    """Handle a second TIMEOUT of a member for one round: report equivocation, or send this replica's own again."""
+    """Handle a member's second TIMEOUT for a round: report equivocation, or resend this replica's TIMEOUT."""
     first, second = known.statement(), message.statement()
     if first != second:
         state.report_equivocation(Evidence(sender, first, known.signature, second, message.signature), out)
@@ -215,7 +220,7 @@ def _repeated(state: State, sender: ReplicaIndex, known: Timeout, message: Timeo
 
 
 def count_timeouts(state: State, out: list[EngineOutput]) -> None:
-    """Time out with f + 1 other members, one of which is correct; make a TC of a quorum's TIMEOUTs (Jolteon Fig. 2)."""
+    """Time out after f + 1 TIMEOUTs, and form a TC after a quorum of them (Jolteon Fig. 2)."""
     heard = {signer: one for signer, one in enumerate(state.timeouts) if one is not None and one.round == state.round}
     if len(heard) >= state.quorum.weak:
         # A replica that timed out and crashed may never have sent its TIMEOUT. It sends the recorded one here, since it
@@ -263,9 +268,9 @@ def on_retransmit_timeout(state: State, event: TimerFired) -> list[EngineOutput]
 
 
 def repeat_round(state: State, peer: ReplicaIndex, out: list[EngineOutput]) -> None:
-    """Send a member that has connected what it needs to take part in this round; at most once in each round.
+    """Resend the current round's messages to a newly connected member, at most once per round.
 
-    All that was sent to it before is lost. It may lead this round or collect its votes, so that the others wait for it.
+    Earlier messages to the member were lost. If it is the leader or vote collector, the whole group is waiting for it.
     """
     if peer in state.repeated_to or state.sealed is not None:
         return

@@ -31,7 +31,7 @@ def propose(state: State, out: list[EngineOutput]) -> None:
     if not refs and not is_unfinished(state):
         broadcast_new_qc(state, out)
         return
-    # Jolteon Fig. 2, Propose: extend qc_high, with the TC of the round before if that round has no QC. Entering the
+    # Jolteon Fig. 2, Propose: extend qc_high, with the TC of the previous round if that round has no QC. Entering the
     # round took the QC inside that TC, so no correct member has a newer one that would forbid its vote.
     block = Block(state.round, height, state.own, refs, state.high_qc)
     node = state.tree.add(block)
@@ -55,7 +55,7 @@ def may_propose(state: State) -> bool:
 
 
 def is_joined(state: State) -> bool:
-    """Return whether every block from the newest certified one down to the committed one is here.
+    """Return whether all blocks between the committed tip and the newest certified block are stored locally.
 
     Without them, the leader might order a batch again that a missing block contains.
     """
@@ -86,7 +86,7 @@ def on_proposal(state: State, event: Received) -> list[EngineOutput]:
     if message.round != state.round:
         add_if_wanted(state, message.block)
     elif state.proposal is None:
-        # Relay only an accepted one: its author could send a refused one again and again.
+        # Relay only accepted proposals, because an author could resend a rejected one indefinitely.
         if accept(state, message, out, event.sender) and event.sender == message.block.author:
             relay(state, event.sender, RelayedProposal(message), out)
     elif state.proposal.block.author == message.block.author:
@@ -97,17 +97,17 @@ def on_proposal(state: State, event: Received) -> list[EngineOutput]:
 
 
 def on_relayed_proposal(state: State, event: Received) -> list[EngineOutput]:
-    """Process a proposal that another member than its author has sent."""
+    """Process a proposal relayed by a member other than its author."""
     return on_proposal(state, Received(event.now, event.sender, event.message.proposal))
 
 
 def accept(state: State, message: Proposal, out: list[EngineOutput], sender: ReplicaIndex) -> bool:
-    """Accept the first block that the round's leader proposes, and fetch what it lacks; return False if refused."""
+    """Accept the leader's first valid block and fetch its missing bodies and parent. Return False if rejected."""
     block = message.block
     if not is_valid_here(state, block, out):
         return False
     if not is_in_reach(state, block, out):
-        want_block(state, block.justify, out)  # if no member has committed more, only fetching leads there
+        want_block(state, block.justify, out)  # catch-up cannot help if no member has committed more
         return False
     if block.height <= state.committed or state.tree.is_orphan(block.header()) or repeats_a_batch(state, block):
         return False
@@ -127,13 +127,13 @@ def accept(state: State, message: Proposal, out: list[EngineOutput], sender: Rep
 
 
 def repeats_a_batch(state: State, block: Block) -> bool:
-    """Return whether a block names a batch of its uncommitted ancestors, which would be void."""
+    """Return whether a block repeats a batch from one of its uncommitted ancestors."""
     taken = state.tree.batches_in_branch(block_of(block.justify))
     return any(ref.digest in taken for ref in block.refs)
 
 
 def _note_complete(state: State, node: BlockNode) -> None:
-    """Record how long the leader took until its block was here with all batches."""
+    """Record how long the leader took to deliver its block and all batch bodies."""
     parent = state.tree.header(node.header.parent)
     is_next = parent is not None and node.round == parent.round + 1
     previous = parent.author if parent is not None and is_next else None
@@ -146,7 +146,7 @@ def is_valid_here(state: State, block: Block, out: list[EngineOutput]) -> bool:
         return False
     parent = state.tree.header(block_of(block.justify))
     if parent is not None and block.height != parent.height + 1:
-        out.append(Reject(block.author, "the height of its block is not that of the parent plus one"))
+        out.append(Reject(block.author, "the block's height is not its parent's height plus one"))
         return False
     return True
 
@@ -169,13 +169,16 @@ def recheck_proposal(state: State, out: list[EngineOutput]) -> None:
 
 
 def _on_second_proposal(state: State, node: BlockNode, message: Proposal, out: list[EngineOutput]) -> None:
-    """Handle another proposal of the same leader: its own one, now signed, a retransmission, or equivocation."""
+    """Handle a second proposal from the same leader in one round.
+
+    It is this replica's own proposal coming back signed, a retransmission, or equivocation.
+    """
     first = node.proposal
     second = message.statement()
     if second.content == node.id:
         if first is None or not first.signature:
             node.proposal = message
-            _note_complete(state, node)  # it left with this message, so the other members have it now, too
+            _note_complete(state, node)  # the broadcast has now been sent to the other members too
         elif may_resend(state, message.block.author):
             repeat_vote(state, node, out)  # a leader repeats its proposal only while it lacks a QC
     elif first is not None and first.signature:

@@ -1,7 +1,7 @@
 """Rebuilding a replica's state from its records after a restart.
 
-The records give back every vote, every timeout, the newest QC and the blocks above the stable checkpoint. Votes of
-other members, batch bodies and timers are not restored.
+The records restore this replica's votes and timeouts, the newest QC, and the blocks above the stable checkpoint. Other
+members' votes, batch bodies and timers are not restored.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,7 +24,7 @@ from bftkit_hotstuff.state import State, initial_state
 
 
 def restore(context: EngineContext, checkpoint: CheckpointCertificate, records: Sequence[HotStuffRecord]) -> State:
-    """Return the state that the records describe, above a stable checkpoint."""
+    """Rebuild the state by replaying the records on top of a stable checkpoint."""
     state = initial_state(context, checkpoint)
 
     for record in records:

@@ -1,8 +1,8 @@
 """Timers that make sure every pending batch is ordered, and forwarding of batches to the leader.
 
-A batch that a leader does not propose in time is forwarded to the leader, and only then the round's timeout starts. So
-no correct leader is blamed for a batch that it never received. Leaders change with each round, so a batch that one
-leader ignores is proposed by the next. Without pending work, no timer runs.
+If the leader does not propose a batch in time, the replica forwards the batch and only then starts the round timeout. A
+correct leader is therefore not blamed for a batch it never received. Leaders rotate every round, so a batch that one
+leader ignores is proposed by the next. No timer runs while the group is idle.
 """
 
 from itertools import islice
@@ -16,17 +16,17 @@ from bftkit_hotstuff.messages import block_of, round_of
 from bftkit_hotstuff.state import State, TrackedBatch
 
 ROUND = "round"
-"""When it fires, the round times out."""
+"""Timer that ends a round whose deadline has passed."""
 RELAY = "relay"
-"""When it fires, batches that no leader has proposed are forwarded to the leader."""
+"""Timer that forwards unproposed batches to the leader."""
 RETRANSMIT = "retransmit"
-"""When it fires, messages without effect so far are sent again."""
+"""Timer that retransmits unanswered messages."""
 
-ABANDONED_PART = 8
-"""A block that may lack votes gets this part (1/8) of the timeout to be certified, or more if rounds are slow."""
+ABANDONED_DIVISOR = 8
+"""Divisor of the timeout that gives the minimum wait for a QC after another member has timed out."""
 
-OFFERED_AT_ONCE = 64
-"""Batches that are forwarded in one message."""
+MAX_FORWARDED = 64
+"""Maximum number of batches forwarded in one message."""
 
 
 # --- Pending batches --------------------------------------------------------------------------------------------------
@@ -55,7 +55,7 @@ def newest_branch(state: State) -> list[BlockNode]:
 
 
 def is_unfinished(state: State) -> bool:
-    """Return whether blocks with batches need further blocks on top of them to be committed."""
+    """Return whether more blocks are needed to commit the batches already proposed."""
     branch = newest_branch(state)
     if any(node.block.refs for node in branch):
         return True
@@ -70,7 +70,7 @@ def is_unfinished(state: State) -> bool:
 
 
 def window_is_full(state: State) -> bool:
-    """Return whether no more batches may be ordered before the next stable checkpoint; the leader is not late then."""
+    """Return whether ordering more batches must wait for the next stable checkpoint."""
     if state.is_left_behind:
         return True
     return state.committed >= state.vote_limit or (not is_unfinished(state) and next_height(state) > state.vote_limit)
@@ -97,7 +97,7 @@ def forward_to_leader(state: State, leader: ReplicaIndex | None, out: list[Engin
     offered: list[BatchRef] = []
     waiting = False
     for digest, watched in state.tracked.items():
-        if watched.arrived > due or len(offered) == OFFERED_AT_ONCE:
+        if watched.arrived > due or len(offered) == MAX_FORWARDED:
             break
         if digest in in_blocks:
             continue
@@ -110,7 +110,10 @@ def forward_to_leader(state: State, leader: ReplicaIndex | None, out: list[Engin
 
 
 def _forward_around_link(state: State, leader: ReplicaIndex, out: list[EngineOutput]) -> None:
-    """Forward the oldest batch at once if its origin does not reach the leader, which would be idle and seem slow."""
+    """Forward the oldest batch immediately if its origin cannot reach the leader.
+
+    Otherwise the leader would sit idle and appear slow.
+    """
     oldest = next(iter(state.tracked.values()))
     if state.relays_to(leader, oldest.ref.origin) and oldest.offer_to(leader):
         out.append(ForwardBatches((oldest.ref,), leader))
@@ -119,7 +122,7 @@ def _forward_around_link(state: State, leader: ReplicaIndex, out: list[EngineOut
 def forward_to_all(state: State, out: list[EngineOutput], but: ReplicaIndex | None = None) -> None:
     """Forward pending batches to all members, or all `but` one, so that they track them and time out as well."""
     receivers = sum(1 << member for member in range(state.quorum.members) if member != but)
-    offered = [watched for _, watched in zip(range(OFFERED_AT_ONCE), state.tracked.values(), strict=False)]
+    offered = [watched for _, watched in zip(range(MAX_FORWARDED), state.tracked.values(), strict=False)]
     for watched in offered:
         watched.offered |= receivers
     if offered:
@@ -129,7 +132,7 @@ def forward_to_all(state: State, out: list[EngineOutput], but: ReplicaIndex | No
 
 def forward_to_member(state: State, peer: ReplicaIndex, out: list[EngineOutput]) -> None:
     """Forward the oldest pending batches to a member that may have missed them, without starting the round's clock."""
-    if refs := tuple(watched.ref for watched in islice(state.tracked.values(), OFFERED_AT_ONCE)):
+    if refs := tuple(watched.ref for watched in islice(state.tracked.values(), MAX_FORWARDED)):
         out.append(ForwardBatches(refs, peer))
 
 
@@ -137,7 +140,7 @@ def forward_to_member(state: State, peer: ReplicaIndex, out: list[EngineOutput])
 
 
 def deadline(state: State) -> int | None:
-    """Return when the round's time is over, or None while its clock does not run."""
+    """Return the current round's deadline, or None if its timeout is not running."""
     if state.has_timed_out or state.waiting_since is None:
         return None
     if state.grace_ms is not None:
@@ -145,17 +148,18 @@ def deadline(state: State) -> int | None:
         heard_at = state.slow_leaders.since if is_here else None
         return max(state.waiting_since, heard_at or 0) + state.grace_ms
     if may_lack_votes(state):
-        patience_ms = max(state.timeout_ms // ABANDONED_PART, 2 * state.slow_leaders.grace_ms)
+        wait_ms = max(state.timeout_ms // ABANDONED_DIVISOR, 2 * state.slow_leaders.grace_ms)
         heard_at = max(state.waiting_since, state.slow_leaders.since or 0)
-        return min(heard_at + patience_ms, state.waiting_since + state.timeout_ms)
+        return min(heard_at + wait_ms, state.waiting_since + state.timeout_ms)
     return state.waiting_since + state.timeout_ms
 
 
 def may_lack_votes(state: State) -> bool:
-    """Return whether this replica has voted in a round that another member has given up.
+    """Return whether this replica has voted in a round in which another member has timed out.
 
-    That member may have skipped the leader by mistake. If f others are silent, the block cannot be certified without
-    it. A Byzantine member may claim the same, so after one failed round every round gets its whole time.
+    That member may have skipped the leader by mistake. If f other members are silent, the block cannot be certified
+    without its vote. A Byzantine member could exploit this rule, so every round gets the full timeout after one
+    failure.
     """
     if state.failures or state.voted_round != state.round:
         return False
@@ -202,8 +206,8 @@ def _arm_round(state: State, out: list[EngineOutput]) -> None:
     if due is None:
         until = deadline(state)
         set_timer(state, out, ROUND, until - state.now if until is not None else state.timeout_ms)
-    # If the deadline has moved away, the timer stays: its handler checks the deadline. If a commit after failed rounds
-    # has brought the deadline nearer, the timer must be set again, or it would run for the old, longer timeout.
+    # If the deadline is now later, leave the timer alone, because its handler rechecks the deadline. If a commit after
+    # failed rounds made the deadline earlier, restart the timer.
     elif state.waiting_since is not None and (
         state.is_skipping_leader or may_lack_votes(state) or due > state.waiting_since + state.options.view_timeout_ms
     ):
@@ -228,5 +232,5 @@ def _retransmit_delay(state: State) -> int:
 
 
 def is_certified(state: State, round_number: int) -> bool:
-    """Return whether a QC of a round, or a newer one, is known."""
+    """Return whether a QC for this round or a later round is known."""
     return round_of(state.high_qc) >= round_number

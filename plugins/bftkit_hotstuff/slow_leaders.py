@@ -1,9 +1,9 @@
-"""Which leaders are so slow that replicas skip them for a while.
+"""Detection and temporary skipping of slow leaders.
 
-Without this, a Byzantine leader could propose just before the timeout, or never, each time that it leads (Amir et al.,
-"Prime", TDSC'11; Clement et al., "Aardvark", NSDI'09). Each replica judges by its own measurements, and f + 1 replicas
-that skip a leader make the others time out too. A measurement may be wrong, so the time that a skipped leader
-still gets depends on the evidence against it: see `grace_for`.
+Without this defence, a Byzantine leader could use every turn to propose just before the timeout, or not at all (Amir et
+al., "Prime", TDSC'11; Clement et al., "Aardvark", NSDI'09). Each replica relies on its own measurements, and once f + 1
+replicas skip a leader, the rest time out too. Measurements can be wrong, so a skipped leader gets a grace period that
+depends on the evidence against it. See `grace_for`.
 """
 
 from itertools import pairwise
@@ -11,40 +11,40 @@ from itertools import pairwise
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import Quorum
 
-TIMES_AS_LONG = 16
-"""A leader that delayed the others is skipped for 16 f times that delay, since f members may do the same."""
-TIMES_AS_SLOW = 2
+PENALTY_FACTOR = 16
+"""Penalty factor. A slow leader is skipped for this factor times f times the delay that it caused."""
+SLOW_FACTOR = 2
 """A leader is slow only if its proposal takes more than twice the usual time."""
-TIMEOUTS_PART = 32
-"""A delay below this part (1/32) of a round's timeout never counts as slow."""
-PATIENT_PART = 8
-"""A skipped leader that is within its budget of delays gets at least this part (1/8) of the timeout."""
-BUDGET_PART = 2
-"""A leader may cause delays of this part (1/2) of the timeout. Each one is forgotten after 16 f times its length."""
+MIN_DELAY_DIVISOR = 32
+"""Divisor of the round timeout that gives the delay below which a leader never counts as slow."""
+GRACE_DIVISOR = 8
+"""Divisor of the round timeout that gives the minimum grace period for a leader within its delay budget."""
+BUDGET_DIVISOR = 2
+"""Divisor of the round timeout that gives each leader's delay budget. A delay expires after 16 f times its length."""
 FAILURES_IN_A_ROW = 2
-"""Timed-out rounds of a leader since its last proposal, after which replicas that skip it do not wait at all."""
+"""Number of consecutive timeouts after which a skipped leader loses its grace period."""
 TURNS_PER_CHANCE = 8
-"""Such a leader gets the time of a prompt one in one of so many turns, so that a correct one can return."""
+"""A leader without a grace period gets one again once in this many turns, so that a correct leader can recover."""
 
 
 class SlowLeaderTracker:
-    """How long each leader's proposals took, until when each leader is skipped, and how much time it gets then."""
+    """Measures each leader's proposal latency and decides which leaders to skip, and for how long."""
 
     def __init__(self, own: ReplicaIndex, quorum: Quorum, timeout_ms: int) -> None:
         """Start without any measurement; `timeout_ms` is the base timeout of a round."""
         self.since: int | None = None
-        """When the last proposal was complete, from which the next one is measured; None while none is due."""
+        """Start time of the current latency measurement, or None if no proposal is expected."""
         self.until: int = 0
-        """After this time no leader is skipped, unless another one turns out to be slow."""
+        """Time at which the last of the current penalties expires."""
         self._own = own
         self._quorum = quorum
         self._timeout_ms = timeout_ms
         self._is_shorter = False  # whether the next proposal needs no votes before it
         self._took: dict[ReplicaIndex, int] = {}
         self._until = [0] * quorum.members
-        self._failed_until = [0] * quorum.members  # the part of `_until` that a leader has for more than being late
-        self._forgotten_at = [0] * quorum.members  # when all delays of each leader so far are forgotten
-        self._failed = [0] * quorum.members  # how many of its rounds have timed out since its last proposal
+        self._failed_until = [0] * quorum.members  # like `_until`, but only for failures, not mere lateness
+        self._forgotten_at = [0] * quorum.members  # when each leader's accumulated delays expire
+        self._failed = [0] * quorum.members  # each leader's timeouts since its last proposal
 
     def rest(self) -> None:
         """Stop measuring: no proposal is due."""
@@ -53,8 +53,8 @@ class SlowLeaderTracker:
     def on_proposal(self, leader: ReplicaIndex, now: int, before: ReplicaIndex | None = None) -> None:
         """Measure a proposal that has arrived with all its batches, and begin to measure the next one.
 
-        `before` led the round before. It may have caused the delay, by sending its block late to the voters or by
-        holding back its vote. A replica can't tell which of the two was slow, so it judges both.
+        `before` is the previous round's leader, which may have caused the delay by sending its block late or
+        withholding its vote. A replica cannot tell which leader was slow, so it penalizes both.
         """
         self._failed[leader] = 0
         if self.since is not None:
@@ -62,7 +62,7 @@ class SlowLeaderTracker:
             if not self._is_shorter:
                 self._took[leader] = (self._took.get(leader, took) + took) // 2
             is_known = len(self._took) >= self._quorum.members - self._quorum.faults
-            if is_known and leader != self._own and took > TIMES_AS_SLOW * self._usual_ms:
+            if is_known and leader != self._own and took > SLOW_FACTOR * self._usual_ms:
                 for member in (leader,) if before is None or before == leader else (leader, before):
                     self._judge(member, now, took)
                     self._charge(member, now, took)
@@ -77,9 +77,10 @@ class SlowLeaderTracker:
         was_skipped: bool = False,
         is_away: bool = False,
     ) -> None:
-        """Judge the leader of a round that a quorum has timed out, if it is known; a skip does not prolong itself.
+        """Penalize the leader of a timed-out round, if known. A skipped round does not extend the penalty.
 
-        A leader that is away has not failed. Its delay still counts: it may have said so just before the timeout.
+        A leader that is away does not count as failed. Its delay is still charged, because it may have announced its
+        absence just before the timeout.
         """
         since = self.since if self.since is not None else waiting_since
         if leader is not None and since is not None:
@@ -91,72 +92,75 @@ class SlowLeaderTracker:
         self.since, self._is_shorter = now, True
 
     def on_missed_votes(self, member: ReplicaIndex, now: int) -> None:
-        """Judge a member that voted for no recent block; its old measurements no longer count."""
+        """Penalize a member that voted for no recent block, and discard its latency measurements."""
         self._took.pop(member, None)
         self._judge(member, now, self._timeout_ms)
         self._failed_until[member] = self._until[member]
 
     def on_costly(self, member: ReplicaIndex, now: int) -> None:
-        """Judge a member whose proposals cost too much, as if its last rounds had timed out."""
+        """Penalize a member whose proposals are too expensive, as if its recent rounds had timed out."""
         self._failed[member] = max(self._failed[member], FAILURES_IN_A_ROW)
         self._judge(member, now, self._timeout_ms)
         self._failed_until[member] = self._until[member]
 
     def is_skipped(self, leader: ReplicaIndex, now: int) -> bool:
-        """Return whether replicas should not wait for this leader now."""
+        """Return whether a leader is currently being skipped."""
         return now < self._until[leader]
 
     def has_failed(self, leader: ReplicaIndex, now: int) -> bool:
-        """Return whether a leader is skipped and was not just late, as correct ones often are under load."""
+        """Return whether a leader is being skipped for a failure rather than for mere lateness."""
         return now < self._failed_until[leader]
 
     def slowest(self) -> list[ReplicaIndex]:
-        """Return the f members that are skipped for longest."""
+        """Return the f members whose penalties expire last."""
         by_end = sorted(range(self._quorum.members), key=lambda who: (-self._until[who], who))
         return by_end[: self._quorum.faults]
 
     def grace_for(self, leader: ReplicaIndex, now: int, round_number: int) -> int:
-        """Return how long a skipped leader may take to propose, and then its block to be certified.
+        """Return a skipped leader's grace period in milliseconds, which applies to its proposal and then to the QC.
 
-        Under load, correct leaders are often late, and while a faulty member withholds its vote, one early TIMEOUT
-        fails their round. So a leader gets `PATIENT_PART` of the timeout until its delays exceed a budget, and then the
-        time of a prompt one. After `FAILURES_IN_A_ROW` it mostly gets none, until a proposal arrives before the TC.
+        Correct leaders are often late under load, and if a faulty member withholds its vote, one early TIMEOUT makes
+        their round fail. A leader therefore gets at least the timeout divided by `GRACE_DIVISOR` until it exceeds its
+        delay budget, and `grace_ms` after that. After `FAILURES_IN_A_ROW` timeouts it gets no grace period on most
+        turns, until one of its proposals arrives before the TC.
         """
         if self._failed[leader] >= FAILURES_IN_A_ROW:
-            # By the round, so that all replicas give it the same chances.
+            # Use the round number so that all replicas grant the grace period on the same turns.
             return 0 if round_number // self._quorum.members % TURNS_PER_CHANCE else self.grace_ms
         if self._is_over_budget(leader, now):
             return self.grace_ms
-        return max(self.grace_ms, self._timeout_ms // PATIENT_PART)
+        return max(self.grace_ms, self._timeout_ms // GRACE_DIVISOR)
 
     @property
     def grace_ms(self) -> int:
         """Return the time within which a leader counts as prompt."""
-        return min(self._timeout_ms, TIMES_AS_SLOW * self._usual_ms)
+        return min(self._timeout_ms, SLOW_FACTOR * self._usual_ms)
 
     @property
     def _usual_ms(self) -> int:
         """Return how long proposals take when two leaders in a row are correct.
 
-        A Byzantine member can delay its own proposal and the next one. So the fastest pair of neighbours counts.
+        A Byzantine member can delay both its own proposal and the next, so use the fastest pair of consecutive leaders.
         """
         took = [self._took[who] for who in sorted(self._took)]
-        return min(map(max, pairwise([*took, *took[:1]])), default=self._timeout_ms // TIMEOUTS_PART)
+        return min(map(max, pairwise([*took, *took[:1]])), default=self._timeout_ms // MIN_DELAY_DIVISOR)
 
     def _judge(self, member: ReplicaIndex, now: int, took: int) -> None:
         # A longer delay than a timeout comes from the network or from many members, not from this leader alone.
         took = min(took, self._timeout_ms)
-        if member != self._own and took > self._timeout_ms // TIMEOUTS_PART:
-            self._until[member] = max(self._until[member], now + TIMES_AS_LONG * self._quorum.faults * took)
+        if member != self._own and took > self._timeout_ms // MIN_DELAY_DIVISOR:
+            self._until[member] = max(self._until[member], now + PENALTY_FACTOR * self._quorum.faults * took)
             self.until = max(self.until, self._until[member])
 
     def _charge(self, member: ReplicaIndex, now: int, took: int) -> None:
-        """Count the time by which a round took longer than that of a prompt leader."""
-        # Over the budget, a round may fail only because it got little time. That must not keep its leader there.
+        """Charge the time by which a round exceeded `grace_ms` to the leader's delay budget."""
+        # Over budget, a round may fail merely because it was shortened. Charging for that would prevent recovery.
         if not self._is_over_budget(member, now):
             delay = max(0, min(took, self._timeout_ms) - self.grace_ms)
             since = max(self._forgotten_at[member], now)
-            self._forgotten_at[member] = since + TIMES_AS_LONG * self._quorum.faults * delay
+            self._forgotten_at[member] = since + PENALTY_FACTOR * self._quorum.faults * delay
 
     def _is_over_budget(self, member: ReplicaIndex, now: int) -> bool:
-        return self._forgotten_at[member] - now > TIMES_AS_LONG * self._quorum.faults * self._timeout_ms // BUDGET_PART
+        return (
+            self._forgotten_at[member] - now > PENALTY_FACTOR * self._quorum.faults * self._timeout_ms // BUDGET_DIVISOR
+        )

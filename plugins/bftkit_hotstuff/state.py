@@ -1,10 +1,10 @@
-"""Everything that a HotStuff replica keeps in memory, and the invariants that each handler maintains.
+"""The state of a HotStuff replica, and the invariants that every handler maintains.
 
 * `round` is one more than the round of the newest of `high_qc` and `tc`: only certificates advance it, never a clock.
-* `voted_round` never falls, also across restarts. A replica neither votes nor proposes in that round or below. A
+* `voted_round` never decreases, also across restarts. A replica neither votes nor proposes in that round or below. A
   timeout raises it, so no vote follows a TIMEOUT in the same round.
-* `high_qc` never falls. It is at least as new as the QC in any block that this replica voted for, and in any TIMEOUT
-  that it sent.
+* `high_qc` never decreases. It is at least as new as the QC in any block that this replica voted for, and in any
+  TIMEOUT that it sent.
 * `tree.committed` rises by one with each `Commit`, or jumps with `CaughtUp`.
 * A batch that is here and not committed stays in `pending`, also while a block contains it: so an orphaned block loses
   no batch.
@@ -43,33 +43,33 @@ from bftkit_hotstuff.slow_leaders import SlowLeaderTracker
 from bftkit_hotstuff.validation import window_length
 
 LONG_AGO_MS = 1 << 40
-"""Longer than any delay: a time that far in the past means "never"."""
+"""An interval longer than any delay. Its negation is the timestamp for "never"."""
 
 REPORTS_KEPT = 64
-"""Reported equivocations that are remembered, so that each is reported once."""
+"""Number of recent equivocation reports kept to suppress duplicates."""
 
 BLOCKS_PER_DOUBLING = 32
-"""The timeout doubles with every so many certified blocks that wait for a commit."""
+"""Number of certified but uncommitted blocks per doubling of the round timeout."""
 
 
 @dataclass(slots=True)
 class TrackedBatch:
-    """A batch that is here and not committed. This replica sees to it that a leader proposes it."""
+    """An uncommitted, locally stored batch that this replica expects a leader to propose."""
 
     ref: BatchRef
     arrived: int
     offered: int = 0
-    """Bit mask of the members that this replica has forwarded it to."""
+    """Bit mask of the members to which this replica has forwarded the batch."""
 
     def offer_to(self, member: ReplicaIndex) -> bool:
-        """Record that the batch is forwarded to a member; return False if it was before."""
+        """Mark the batch as forwarded to a member. Return False if it was already marked."""
         before, self.offered = self.offered, self.offered | 1 << member
         return self.offered != before
 
 
 @dataclass(slots=True)
 class Wanted:
-    """A certified block that is missing here."""
+    """An outstanding fetch for a missing certified block."""
 
     sources: list[ReplicaIndex]
     """Members to ask, the block's voters first."""
@@ -78,25 +78,25 @@ class Wanted:
 
 @dataclass(slots=True)
 class State(TimerState):
-    """All variables of one replica in one epoch."""
+    """The protocol state of one replica in one epoch."""
 
     context: EngineContext
     options: HotStuffOptions
     chain_length: int
-    """Certified blocks in consecutive rounds that commit the lowest of them."""
+    """Number of certified blocks in consecutive rounds that a commit requires."""
     quorum: Quorum
     stable: CheckpointCertificate
     tree: BlockTree
     pending: PendingBatches
-    """Batches that are here and not committed."""
+    """Uncommitted batches whose bodies are stored locally."""
     timeouts: list[Timeout | None]
     """For each member, its TIMEOUT for the highest round."""
     resent_at: list[int]
-    """For each member, when it was last sent something again on request."""
+    """Time of the last rate-limited retransmission to each member."""
     slow_leaders: SlowLeaderTracker
     """Leaders that this replica does not wait for, since they were slow before."""
     history: list[LeaderRecord] = field(default_factory=list)
-    """The latest committed blocks, from which leaders are elected: without a gap up to `tree.committed`, or empty."""
+    """Recent committed blocks for leader election. The list is either empty or contiguous up to `tree.committed`."""
 
     round: int = 1
     entered_at: int = 0
@@ -104,31 +104,31 @@ class State(TimerState):
     voted_round: int = 0
     """The highest round in which this replica voted or timed out."""
     voted_block: bytes = b""
-    """Id of the block that it voted for last."""
+    """Id of the last block that this replica voted for."""
     voted_tc: TimeoutCertificate | None = None
-    """The TC in that block's proposal, kept to send the proposal again."""
+    """The TC in the proposal for `voted_block`, kept so that the proposal can be resent."""
     timed_out: TimedOutRound | None = None
-    """The last round that timed out here, with what the TIMEOUT says."""
+    """Record of the last round in which this replica timed out."""
     own_timeout: Timeout | None = None
-    """That TIMEOUT with its signature, once it has come back."""
+    """This replica's signed TIMEOUT, once the broadcast has been delivered locally."""
     timeout_sent_for: int = 0
     """The last round whose TIMEOUT was sent since this process started."""
     high_qc: QuorumCertificate = GENESIS_QC
     """The newest known QC (qc_high in the paper)."""
     undecided: QuorumCertificate | None = None
-    """The newest QC, if its branch is all here and commits nothing: `decide` need not look again."""
+    """A QC whose complete branch is known to commit nothing, cached so that `decide` can skip it."""
     tc: TimeoutCertificate | None = None
     """The newest TC, unless the newest QC is newer."""
     lock: QuorumCertificate | None = None
     """QC of the locked block; always None under Jolteon's rules."""
     proposal: BlockNode | None = None
-    """This round's block, if it is here."""
+    """The current round's block, or None if it has not arrived."""
     rivals: dict[ReplicaIndex, Proposal] = field(default_factory=dict)
-    """Proposals of other authors in this round, kept while a missing parent hides who leads it."""
+    """Competing proposals for this round, kept until the missing parent arrives and identifies the leader."""
     votes: dict[int, Votes] = field(default_factory=dict)
     """Votes by round, for the last round and the next few."""
     unannounced: bool = False
-    """Whether this replica formed `high_qc` itself and has not sent it to any other."""
+    """Whether this replica formed `high_qc` and has not yet sent it to any peer."""
     accused: dict[tuple[ReplicaIndex, str, int], None] = field(default_factory=dict)
     """Signer, kind and round of the latest equivocations that were reported."""
     tracked: dict[bytes, TrackedBatch] = field(default_factory=dict)
@@ -136,31 +136,31 @@ class State(TimerState):
     wanted: dict[bytes, Wanted] = field(default_factory=dict)
     """Certified blocks that are being fetched, by id."""
     relays: dict[tuple[ReplicaIndex, ReplicaIndex], int] = field(default_factory=dict)
-    """For an author and a member that lacked its newest block: until when that member gets the author's messages."""
+    """For each (author, member) pair, the time until which the author's messages are relayed to the member."""
     failures: int = 0
-    """Rounds since the last commit that timed out after their full time."""
+    """Number of rounds since the last commit that ran for their full timeout."""
     grace_ms: int | None = None
-    """If this round has a slow leader: the time that it gets instead of the timeout."""
+    """Grace period that replaces the timeout if the current leader is being skipped; otherwise None."""
     elected: ReplicaIndex | None = None
-    """The leader that was computed last, if it was known."""
+    """Cached result of the last leader election, or None if the leader was unknown."""
     elected_for: tuple[bytes, int, int] = (b"", 0, 0)
-    """The certified block, the round and the committed height for which it was computed."""
+    """Cache key for `elected`: the certified block, the round and the committed height."""
     away: tuple[ReplicaIndex, ...] = ()
-    """Members that have said that they stop, and are not back."""
+    """Members that have announced a shutdown and have not returned."""
     stopped: tuple[ReplicaIndex, ...] = ()
-    """Those of them that are not connected."""
+    """The members in `away` that are also disconnected."""
     connected: tuple[ReplicaIndex, ...] = ()
-    """The other members that have a connection to this one."""
+    """Peers that are connected to this replica."""
     repeated_to: set[ReplicaIndex] = field(default_factory=set)
     """Members that have connected in this round, and were sent its messages again."""
     given_up: int = 0
-    """The last round that timed out here at once, because members were away."""
+    """The last round in which this replica timed out immediately because members were away."""
     skipped_rounds: int = 0
-    """Rounds since the last commit that timed out early, because their leaders were away, or slow before."""
+    """Number of rounds since the last commit that ended early because the leader was away or skipped."""
     waiting_since: int | None = None
     """When the round's timeout began to run; None while there is nothing to wait for."""
     retransmissions: int = 0
-    """How often this round's messages were sent again."""
+    """Number of retransmissions in the current round."""
     settled: int = 0
     """A height up to which f + 1 correct members are known to have committed."""
     behind_reported_at: int = -LONG_AGO_MS
@@ -176,7 +176,7 @@ class State(TimerState):
             del self.accused[next(iter(self.accused))]
         out.append(ReportEquivocation(evidence))
 
-    # --- Names of the paper ---
+    # --- Notation from the paper ---
 
     @property
     def own(self) -> ReplicaIndex:
@@ -197,23 +197,23 @@ class State(TimerState):
     def is_left_behind(self) -> bool:
         """Return whether the group has passed this replica's window.
 
-        It then commits nothing, votes for no other member's block, and does not time out: only a stable checkpoint
-        discards the records of those, and none comes while its application hangs.
+        Such a replica does not commit, vote for other members' blocks, or time out. Each of those actions adds records
+        that only a stable checkpoint can discard, and there are no checkpoints while the application hangs.
         """
         return self.settled > self.vote_limit
 
     @property
     def branch_limit(self) -> int:
-        """Return the last height at which any block may get a vote: a proof of its commit reaches no further."""
+        """Return the maximum height at which any block may receive a vote, given the size limit of commit proofs."""
         return self.tree.committed + MAX_LINKS
 
     @property
     def longest_branch(self) -> int:
-        """Return how far a certified block may stand above the committed height of its voters; see `may_vote`."""
+        """Return the maximum distance between a certified block and its voters' committed height. See `may_vote`."""
         return max(window_length(self.context), MAX_LINKS)
 
     def relays_to(self, peer: ReplicaIndex, author: ReplicaIndex) -> bool:
-        """Return whether a member has lately lacked a proposal of this author, as if their link were cut."""
+        """Return whether to relay an author's messages to a peer that recently missed one of its proposals."""
         return self.relays.get((author, peer), 0) > self.now
 
     def vote_for(self, node: BlockNode) -> Vote:
@@ -224,28 +224,28 @@ class State(TimerState):
 
     @property
     def entry_tc(self) -> TimeoutCertificate | None:
-        """Return the TC that shows why this round has begun; None if the newest QC shows it."""
+        """Return the TC that started the current round, or None if a QC started it."""
         return None if self.round == round_of(self.high_qc) + 1 else self.tc
 
     @property
     def is_skipping_leader(self) -> bool:
-        """Return whether this round has a slow leader, and so less time."""
+        """Return whether the current round is shortened because its leader has been slow."""
         return self.grace_ms is not None
 
     @property
     def has_timed_out(self) -> bool:
-        """Return whether this round has timed out here."""
+        """Return whether this replica has timed out in the current round."""
         return self.timed_out is not None and self.timed_out.round == self.round
 
     @property
     def others(self) -> tuple[ReplicaIndex, ...]:
-        """List the other members, beginning behind the own index."""
+        """Return the other members in circular order, starting after this replica."""
         members = self.quorum.members
         return tuple((self.own + step) % members for step in range(1, members))
 
     @property
     def timeout_ms(self) -> int:
-        """Return this round's timeout: half as long again for each round that failed since the last commit, with a cap.
+        """Return the round timeout, which grows by 50% per failed round since the last commit, up to a cap.
 
         It also doubles with every `BLOCKS_PER_DOUBLING` certified blocks that wait for a commit. So the number of
         waiting blocks grows only with the logarithm of an outage's length, and they stay below `MAX_LINKS`.
@@ -278,4 +278,4 @@ def initial_state(context: EngineContext, checkpoint: CheckpointCertificate) -> 
 
 
 MAX_LINKS = 1_024
-"""Headers in the proof of one commit, and so the number of blocks that may wait for one above the committed height."""
+"""Maximum number of headers in a commit proof. It also limits the length of an uncommitted branch."""

@@ -1,4 +1,4 @@
-"""Validation of messages before the engine gets them: form, signatures inside, referenced batches.
+"""Stateless validation of HotStuff messages and certificates.
 
 These functions are pure and run outside the engine, possibly in parallel.
 """
@@ -39,11 +39,11 @@ def window_length(context: EngineContext) -> int:
     return max(factor * interval, interval + chain - 1)
 
 
-# --- Form -------------------------------------------------------------------------------------------------------------
+# --- Structure --------------------------------------------------------------------------------------------------------
 
 
 def check(context: EngineContext, sender: ReplicaIndex, message: HotStuffMessage) -> str | None:
-    """Return what is wrong with the form of a message, or None. The caller verifies the signatures."""
+    """Return why a message is malformed, or None if it is well-formed. The caller verifies the signatures."""
     return None if type(message) is FetchBlocks else _CHECKS[type(message)](context, sender, message)
 
 
@@ -54,45 +54,45 @@ def block_refs_problem(context: EngineContext, refs: Sequence[BatchRef]) -> str 
 
 
 def certificate_problem(context: EngineContext, certificate: QuorumCertificate) -> str | None:
-    """Return what is wrong with the form of a QC, or None. The QC of an epoch's first block has one valid form."""
+    """Return why a QC is malformed, or None. The only valid QC for round 0 is that of the epoch's first block."""
     statement = certificate.statement
     if statement.view == 0:
         is_first = certificate == first_certificate(context.start.position)
-        return None if is_first else "a certificate of round 0 is not that of the first block"
+        return None if is_first else "a certificate for round 0 must certify the epoch's first block"
     if statement.kind != VOTE_KIND or statement.position:
-        return "a certificate is made of something else than votes for a block"
+        return "a certificate contains something other than votes for a block"
     scheme: CertificateScheme = context.options.scheme
     return scheme.problem(context, certificate)
 
 
 def timeout_certificate_problem(context: EngineContext, tc: TimeoutCertificate) -> str | None:
-    """Return what is wrong with the form of a TC, or None: a quorum signed it, and it holds the newest QC they name."""
+    """Return why a TC is malformed, or None. A TC needs a quorum of signers and the newest QC that they report."""
     signers = [vote.signer for vote in tc.votes]
     if signers != sorted(set(signers)) or not all(signer < len(context.membership) for signer in signers):
         return "the signers of a timeout certificate are not distinct members in order"
     if len(signers) < context.membership.quorum.quorum:
         return "a timeout certificate has too few signers"
     if not all(vote.high_qc_round < tc.round for vote in tc.votes):
-        return "a timeout certificate names QCs that are newer than itself"
+        return "a timeout certificate reports a QC from its own round or a newer one"
     if round_of(tc.high_qc) != tc.high_qc_round:
-        return "a timeout certificate does not hold the newest QC that it names"
+        return "a timeout certificate does not hold the newest QC that its signers report"
     return certificate_problem(context, tc.high_qc)
 
 
 def _entry_problem(context: EngineContext, round_number: int, qc: QuorumCertificate, tc: Any) -> str | None:
-    """Return why these certificates do not begin a round, or None: one of them must be of the round before."""
+    """Return why the certificates do not justify entering a round, or None. One must be from the previous round."""
     if round_of(qc) >= round_number:
-        return "a certificate is not of an earlier round"
+        return "the QC is not from an earlier round than the message"
     if round_number == round_of(qc) + 1:
-        return None if tc is None else "a timeout certificate that is not needed"
+        return None if tc is None else "the message has a timeout certificate that is not needed"
     if tc is None or round_number != tc.round + 1:
-        return "no certificate shows why the round before was skipped"
+        return "no timeout certificate shows why the previous round was skipped"
     return timeout_certificate_problem(context, tc)
 
 
 def _block_problem(context: EngineContext, block: Block) -> str | None:
     if round_of(block.justify) >= block.round:
-        return "a block is not of a later round than its parent"
+        return "a block is not from a later round than its parent"
     first = context.start.position + 1
     if block.height < first or (round_of(block.justify) == 0 and block.height != first):
         return "a block has an impossible height"
@@ -139,7 +139,7 @@ def _check_blocks(context: EngineContext, sender: ReplicaIndex, message: Blocks)
         if problem is not None:
             return problem
         if block.header().id != expected:
-            return "a block that was not requested"
+            return "the reply contains a block that was not requested"
         expected = block.justify.statement.content
     return None
 
@@ -160,7 +160,7 @@ _CHECKS: dict[type, Callable[[EngineContext, ReplicaIndex, Any], str | None]] = 
 def claims(
     sender: ReplicaIndex, message: HotStuffMessage, scheme: CertificateScheme = ED25519
 ) -> Iterator[MemberSignature]:
-    """Yield the signatures in a message, also those in its certificates; the caller verifies them."""
+    """Yield every signature in a message, including those in certificates, for the caller to verify."""
     match message:
         case Proposal():
             yield MemberSignature(sender, message.statement(), message.signature)
@@ -202,9 +202,9 @@ def references(message: HotStuffMessage) -> Iterable[BatchRef]:
 
 
 def routing_key(message: HotStuffMessage) -> bytes:
-    """Return the shard of a message; messages in one shard are processed in order.
+    """Return the routing key of a message. Messages with the same key are processed in order.
 
-    Each round's proposal and votes share a shard, and all other messages share another one.
+    A round's proposal and votes share one key, and all other messages share another.
     """
     match message:
         case Proposal() | Vote():
@@ -212,6 +212,3 @@ def routing_key(message: HotStuffMessage) -> bytes:
         case RelayedProposal(proposal):
             return b"%d" % proposal.round
     return b"rounds"
-
-
-# --- Proofs -----------------------------------------------------------------------------------------------------------

@@ -22,12 +22,12 @@ ROUNDS_AHEAD = 16
 
 
 def may_vote(state: State, node: BlockNode) -> bool:
-    """Return whether this replica may vote for a block: the parent is here, the window allows it, and the rules too."""
+    """Return whether a block has a known parent, lies within the window, and satisfies the voting rules."""
     block = node.block
     if state.tree.header(node.header.parent) is None or node.round != state.round:
         return False
-    # Empty blocks may stand above the window, so that the blocks at its end can be committed; but no higher than a
-    # proof of that commit can reach.
+    # Empty blocks may exceed the window so that its last blocks can be committed, but only as far as a commit proof can
+    # reach.
     if node.height > (state.vote_limit if block.refs else state.branch_limit):
         return False
     tc = node.proposal.tc if node.proposal is not None else None
@@ -70,7 +70,7 @@ def lock_of(state: State, node: BlockNode) -> QuorumCertificate | None:
 
 
 def try_vote(state: State, out: list[EngineOutput]) -> None:
-    """Vote for this round's block if its batches are here and the rules allow it; called after each step."""
+    """Vote for the current block if its batches are available and the rules allow it. Called after each step."""
     node = state.proposal
     if node is None or node.missing or state.voted_round >= node.round:
         return
@@ -94,12 +94,12 @@ def cast_vote(state: State, node: BlockNode, out: list[EngineOutput]) -> None:
 
 
 def send_vote(state: State, node: BlockNode, out: list[EngineOutput]) -> None:
-    """Send a vote to the leader of the next round; to all members if that leader is unknown or may not make the QC."""
+    """Send a vote to the next leader, or broadcast it if that leader is unknown or might not form the QC."""
     collector = next_leader(state, node)
     vote = state.vote_for(node)
-    patience, now = state.slow_leaders, state.now
+    tracker, now = state.slow_leaders, state.now
     # A late collector makes the author's round fail. The others then blame the author, and need its vote too.
-    suspects = patience.is_skipped if node.block.author == state.own else patience.has_failed
+    suspects = tracker.is_skipped if node.block.author == state.own else tracker.has_failed
     if collector is None or collector in state.away or suspects(collector, now) or suspects(node.block.author, now):
         out.append(Broadcast(vote))
     else:
@@ -113,7 +113,7 @@ def repeat_vote(state: State, node: BlockNode, out: list[EngineOutput]) -> None:
 
 
 def on_vote(state: State, event: Received) -> list[EngineOutput]:
-    """Count a vote. A quorum of equal votes is the block's QC, which begins the next round."""
+    """Count a vote. A quorum of matching votes forms the block's QC, which starts the next round."""
     out: list[EngineOutput] = []
     message: Vote = event.message
     if state.sealed is not None or is_certified(state, message.round):

@@ -1,6 +1,6 @@
 """Water marks (PBFT §4.3), positions learnt from peers, and the end of the epoch.
 
-The replica that hosts the engine makes the checkpoints.
+Checkpoints are created by the host replica, not by the engine.
 """
 
 from bftkit.core.batch import BatchRef
@@ -14,7 +14,7 @@ from bftkit_pbft.state import State
 
 
 def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
-    """Advance the water marks to a stable checkpoint, and replace earlier records by one; also in a view change."""
+    """Advance the water marks to a stable checkpoint and compact the records, even during a view change."""
     out: list[EngineOutput] = []
     if event.checkpoint.position < state.own_stable:
         return out
@@ -47,7 +47,7 @@ def advance_window(state: State, checkpoint: CheckpointCertificate) -> None:
 
 
 def take_back(state: State, refs: list[BatchRef]) -> None:
-    """Return batches without a proposal to the pending ones; forget those that were held for their proposal alone."""
+    """Requeue the tracked batches of abandoned proposals, and drop the untracked ones."""
     for ref in refs:
         if ref.digest in state.ordered:
             continue
@@ -104,6 +104,9 @@ def on_synced(state: State, event: CaughtUp) -> list[EngineOutput]:
 
 
 def on_sealed(state: State, event: EpochEnded) -> list[EngineOutput]:
-    """Stop proposing, voting and timing at the end of the epoch; the replica proves the end to members that lag."""
+    """Stop all proposals, votes and timers when the epoch ends.
+
+    The host replica sends proof of the end to lagging members.
+    """
     state.sealed = event.position
     return []

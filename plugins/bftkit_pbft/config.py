@@ -1,30 +1,34 @@
-"""The options of PBFT."""
+"""Configuration options for the PBFT engine."""
 
 import msgspec
 
 from bftkit.core.engine import MAX_WINDOW_CHECKPOINTS
 
 MAX_TIMEOUT_MS = 3_600_000
-"""Upper limit of every timeout: an hour."""
+"""Maximum value of any timeout option (one hour)."""
 
 
 class PbftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What can be set. All members of an epoch share it. ValueError if a value is out of range."""
+    """Options of the PBFT engine, shared by all members of an epoch.
+
+    Raises:
+        ValueError: If a value is out of range.
+    """
 
     in_flight: int = 8
-    """Undecided proposals that a primary may have at the same time."""
+    """Maximum number of undecided proposals that the primary may have in flight."""
     batches_per_proposal: int = 16
-    """Batches that one proposal orders at most."""
+    """Maximum number of batches per proposal."""
     view_timeout_ms: int = 1_000
-    """How long a backup waits for the primary before it suspects it."""
+    """How long a backup waits for progress before suspecting the primary."""
     timeout_cap_factor: int = 8
-    """The timeout doubles with each view that fails, up to this many times the base."""
+    """Maximum timeout, as a multiple of `view_timeout_ms`. The timeout doubles with each failed view."""
     retransmit_ms: int | None = None
-    """Delay before a message is sent again, at most the view timeout; a quarter of it by default."""
+    """Retransmission delay. Defaults to a quarter of the view timeout and must not exceed the view timeout."""
     relay_delay_ms: int | None = None
-    """How long a batch waits here before it is forwarded to the primary; a quarter of the view timeout by default."""
+    """Delay before a pending batch is forwarded to the primary. Defaults to a quarter of the view timeout."""
     window_factor: int = 2
-    """Length L of the window in checkpoint intervals, as far as a VIEW-CHANGE has room for it."""
+    """Window length L, in checkpoint intervals. L is reduced if a VIEW-CHANGE would not fit in one message."""
 
     def __post_init__(self) -> None:
         ranges = {
@@ -38,11 +42,12 @@ class PbftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         }
         for name, (value, lowest, highest) in ranges.items():
             if not lowest <= value <= highest:
-                raise ValueError(f"{name} is {value}, not between {lowest} and {highest}")
+                raise ValueError(f"{name} must be between {lowest} and {highest}, got {value}")
         if self.retransmit_delay_ms > self.view_timeout_ms:
-            # A suspicion counts for one view timeout. If it were repeated later, f + 1 might never count together.
+            # A suspicion expires after one view timeout. With slower retransmission, f + 1 suspicions might never
+            # overlap.
             raise ValueError(
-                f"retransmit_ms is {self.retransmit_ms}, more than view_timeout_ms, {self.view_timeout_ms}"
+                f"retransmit_ms ({self.retransmit_ms}) must not exceed view_timeout_ms ({self.view_timeout_ms})"
             )
 
     @property

@@ -1,4 +1,4 @@
-"""The engine: dispatch of inputs, messages and timers to their handlers, the `EngineSpec`, and the status text."""
+"""The engine class and its `EngineSpec`, with input dispatch and status reporting."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -103,7 +103,7 @@ MESSAGE_HANDLERS: dict[type, Handler] = {
 }
 
 FETCHES = (FetchProposal, FetchNewView, FetchViewChange)
-"""Messages that only cause a reply."""
+"""Request types that trigger a reply without advancing the protocol."""
 
 TIMER_HANDLERS: dict[str, Handler] = {
     WATCH: on_watch_timeout,
@@ -114,14 +114,14 @@ TIMER_HANDLERS: dict[str, Handler] = {
 
 
 def on_received(state: State, event: Received) -> list[EngineOutput]:
-    """Pass a message to the handler of its type; a replica that is left behind takes only fetches from others."""
+    """Dispatch a message to its handler. A replica that is left behind handles only fetch requests from peers."""
     if state.is_left_behind and event.sender != state.own and not isinstance(event.message, FETCHES):
         return []
     return MESSAGE_HANDLERS[type(event.message)](state, event)
 
 
 def on_nothing(state: State, event: ReadIndexRequest | TransferLeadership) -> list[EngineOutput]:
-    """Ignore an input that PBFT has no use for: reads are ordered in the log, and view changes replace the primary."""
+    """Ignore read index requests and leadership transfers, which PBFT does not support."""
     return []
 
 
@@ -144,10 +144,10 @@ class PbftEngine:
 
     def __init__(self, state: State) -> None:
         self.state = state
-        """All variables of the replica."""
+        """The engine's protocol state."""
 
     def start(self, now: int) -> list[EngineOutput]:
-        """Return the first outputs; called once, before any step."""
+        """Start the engine and return its initial outputs. Called once, before the first step."""
         self.state.now = now
         out = start_again(self.state)
         arm_timers(self.state, out)
@@ -174,12 +174,12 @@ class PbftEngine:
 
 
 def is_redundant(engine: PbftEngine, sender: ReplicaIndex, message: PbftMessage) -> bool:
-    """Return whether a vote is not needed any more, so that its signature need not be verified."""
+    """Return whether a vote is no longer needed and can be dropped without verifying its signature."""
     return isinstance(message, Prepare | CommitVote) and is_redundant_vote(engine.state, sender, message)
 
 
 def voted_position(engine: PbftEngine) -> int:
-    """Return the last position for which this replica has sent a COMMIT: a decision needs a quorum of those."""
+    """Return the highest position that this replica has committed or sent a COMMIT for."""
     # PBFT §4.2: a replica sends COMMIT only with a prepared certificate. It keeps that through view changes and
     # restarts, until a stable checkpoint covers the position.
     state = engine.state
@@ -190,7 +190,7 @@ def voted_position(engine: PbftEngine) -> int:
 def build(
     context: EngineContext, genesis: Genesis, checkpoint: CheckpointCertificate, records: Sequence[PbftRecord]
 ) -> PbftEngine:
-    """Return an engine restored from the newest stable checkpoint and the records since."""
+    """Restore an engine from the latest stable checkpoint and the records persisted after it."""
     return PbftEngine(restore(context, checkpoint, records))
 
 
@@ -221,11 +221,11 @@ SPEC = EngineSpec(
     window=window_length,
     min_members=4,
 )
-"""How a replica hosts PBFT."""
+"""The specification that a replica uses to host the PBFT engine."""
 
 
 def status(state: State) -> EngineStatus:
-    """Say the view, the primary, and what is waited for and from whom."""
+    """Return the view, the primary, and what this replica is waiting for."""
     mode = "sealed" if state.sealed is not None else "normal" if state.active else "view change"
     waiting_for, waiting_on = what_is_missing(state)
     return EngineStatus(state.view, state.primary, state.committed, mode, waiting_for, waiting_on, _has_voted(state))

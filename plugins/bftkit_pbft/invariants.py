@@ -1,4 +1,4 @@
-"""Safety rules that PBFT keeps beyond those of all engines; simulations check them after each step.
+"""PBFT's safety invariants, which the simulator checks after each step.
 
 Most of them restrict what honest members sign, across crashes, views and Byzantine behaviour of others.
 """
@@ -30,7 +30,7 @@ class PbftInvariants:
 
     def __init__(self, members: int) -> None:
         self._floor = [0] * members
-        """For each member, the highest view that it has asked for: it signs no vote in a lower one (PBFT §4.4)."""
+        """The highest view that each member has requested. It must not vote in a lower view (PBFT §4.4)."""
         self._prepared: dict[tuple[int, int], bytes] = {}
         """The proposal that prepared, by view and position: there is only one (PBFT §4.2)."""
         self._decided: dict[int, tuple[int, bytes]] = {}
@@ -49,9 +49,9 @@ class PbftInvariants:
             self._floor[member] = max(self._floor[member], view)
             return None
         if kind in _OF_A_VIEW and view < self._floor[member]:
-            return f"it signs a {kind} of view {view} after it has asked for view {self._floor[member]}"
+            return f"the member signs a {kind} of view {view} after requesting view {self._floor[member]}"
         if kind == NEW_VIEW_KIND and view < self._floor[member]:
-            return f"it begins view {view} after it has asked for view {self._floor[member]}"
+            return f"the member begins view {view} after requesting view {self._floor[member]}"
         if kind == COMMIT_KIND:
             prepared = self._prepared.setdefault((view, position), statement.content)
             if prepared != statement.content:
@@ -60,7 +60,7 @@ class PbftInvariants:
             self._voted.setdefault(position, {})[view, statement.content] = None
             decided = self._decided.get(position)
             if decided is not None and view > decided[0] and statement.content != decided[1]:
-                return f"in view {view} it votes against what view {decided[0]} decided at position {position}"
+                return f"in view {view} the member votes against what view {decided[0]} decided at position {position}"
         return None
 
     def decided(self, position: int, certificate: QuorumCertificate) -> str | None:
@@ -68,7 +68,7 @@ class PbftInvariants:
         statement = certificate.statement
         known = self._decided.get(position)
         if known is not None and known[1] != statement.content:
-            return f"position {position} is decided twice, differently"
+            return f"position {position} is decided twice with different proposals"
         if known is None or statement.view < known[0]:
             self._decided[position] = (statement.view, statement.content)
         for view, content in self._voted.get(position, {}):
@@ -83,7 +83,7 @@ class PbftInvariants:
         return state.view, state.active, state.stable, state.committed, kept, len(state.candidates)
 
     def forgotten(self, engine: Any, running: Container[str]) -> str | None:
-        """Return which pending work has no running timer, or None (PBFT §4.4, §4.5.2)."""
+        """Describe any pending work that has no running timer, or return None (PBFT §4.4, §4.5.2)."""
         state: State = engine.state
         if state.sealed is not None:
             return None
@@ -104,25 +104,25 @@ class PbftInvariants:
         return None
 
     def stepped(self, member: ReplicaIndex, engine: Any) -> str | None:
-        """Check a member's variables: views and water marks never fall, and tables stay within their bounds."""
+        """Check that a member's view and water mark never decrease, and that its tables stay bounded."""
         state: State = engine.state
         if state.view < self._view[member] or state.low < self._low[member]:
-            return f"its view or its low water mark falls: view {state.view}, low {state.low}"
+            return f"the view or low water mark decreased: view {state.view}, low {state.low}"
         self._view[member], self._low[member] = state.view, state.low
         if state.slots and not state.low < min(state.slots) <= max(state.slots) <= state.window_end:
-            return f"it keeps positions outside ({state.low}, {state.window_end}]"
+            return f"the member keeps positions outside ({state.low}, {state.window_end}]"
         if any(not state.slots.keys() >= set(positions) for positions in state.waiting.values()):
-            return "it waits for bodies of positions that it has discarded"
+            return "the member waits for bodies of positions that it has discarded"
         if any(len(kept) > VIEWS_KEPT for kept in state.view_changes):
-            return "it keeps too many view changes of one member"
+            return "the member keeps too many view changes from one sender"
         if any(len(early) > 2 * window_length(state.context) + state.options.in_flight for early in state.early):
-            return "it keeps too many messages of later views"
+            return "the member keeps too many messages of later views"
         if any(not _proved(state, message) for kept in state.view_changes for message in kept.values()):
-            return "it keeps a view change whose certificates are not of a quorum"
+            return "the member keeps a view change whose certificates lack a quorum"
         if len(state.candidates) > len(state.view_changes):
-            return "it keeps more new views than there are members"
+            return "the member keeps more new views than there are members"
         if any(len(candidate.named) > len(state.view_changes) for candidate in state.candidates.values()):
-            return "it keeps more view changes for a new view than there are members"
+            return "the member keeps more view changes for a new view than there are members"
         return None
 
     def recorded(self, member: ReplicaIndex, engine: Any) -> None:
@@ -130,7 +130,7 @@ class PbftInvariants:
         self._recorded[member] = (engine.state.view, engine.state.low)
 
     def restarted(self, member: ReplicaIndex) -> None:
-        """Note that a member has lost what it had not persisted."""
+        """Reset the expected state of a restarted member to what it had persisted."""
         self._view[member], self._low[member] = self._recorded[member]
 
 

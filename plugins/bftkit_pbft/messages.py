@@ -23,16 +23,16 @@ VIEW_CHANGE_KIND = "view-change"
 NEW_VIEW_KIND = "new-view"
 
 MAX_WINDOW = 8_192
-"""More positions than any window has: no message has room for this many prepared certificates."""
+"""Upper bound on the window length. This many prepared certificates never fit in one message."""
 
 
 def proposal_digest(refs: Sequence[BatchRef]) -> bytes:
-    """Return the digest that PREPARE and COMMIT contain: of the batches only, not of the view."""
+    """Return the proposal digest used in PREPARE and COMMIT. It covers the batches but not the view."""
     return digest_of("pbft proposal", refs)
 
 
 class WireStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Base of all unsigned structures here: encoded as an array, without unknown fields."""
+    """Base class for unsigned structures. They are encoded as arrays, and unknown fields are rejected."""
 
 
 # --- Normal case, PBFT §4.2 -------------------------------------------------------------------------------------------
@@ -96,7 +96,7 @@ class PreparedProof(WireStruct, frozen=True):
     """An element of the set P: a proposal with a quorum's PREPAREs for it."""
 
     certificate: QuorumCertificate
-    """Over the "prepare" statement."""
+    """Quorum certificate over the proposal's "prepare" statement."""
     refs: Refs
 
     @property
@@ -118,7 +118,7 @@ class ViewChange(SignedMessage, tag="view-change", frozen=True):
     checkpoint: CheckpointCertificate
     """The sender's stable checkpoint: h and C in the paper."""
     prepared: Annotated[tuple[PreparedProof, ...], Meta(max_length=MAX_WINDOW)]
-    """P: for each position in (h, h + L] the prepared certificate of the highest view, by position."""
+    """The set P: the highest-view prepared certificate for each position in (h, h + L], sorted by position."""
     signature: Signature = b""
 
     def statement(self) -> Statement:
@@ -154,9 +154,9 @@ class NewView(SignedMessage, tag="new-view", frozen=True):
 
     view: Positive
     votes: Annotated[tuple[ViewChangeName, ...], Meta(max_length=MAX_MEMBERS)]
-    """V, by signer."""
+    """The set V: references to the VIEW-CHANGE messages, sorted by signer."""
     proposals: Annotated[tuple[Reproposal, ...], Meta(max_length=MAX_WINDOW)]
-    """O, by position, without gaps; a null proposal where nothing prepared."""
+    """The set O: proposals for consecutive positions, with a null proposal wherever nothing was prepared."""
     signature: Signature = b""
 
     def statement(self) -> Statement:
@@ -176,7 +176,7 @@ class FetchViewChange(WireStruct, tag="fetch-view-change", frozen=True):
 
 
 class ViewChangeCopy(WireStruct, tag="view-change-copy", frozen=True):
-    """A VIEW-CHANGE of another member, forwarded."""
+    """A VIEW-CHANGE forwarded on behalf of its signer."""
 
     signer: ReplicaIndex
     view_change: ViewChange
@@ -189,7 +189,7 @@ class FetchNewView(WireStruct, tag="fetch-new-view", frozen=True):
 
 
 class NewViewCopy(WireStruct, tag="new-view-copy", frozen=True):
-    """A primary's NEW-VIEW, forwarded."""
+    """A NEW-VIEW forwarded on behalf of the primary."""
 
     signer: ReplicaIndex
     new_view: NewView
@@ -203,7 +203,7 @@ class FetchProposal(WireStruct, tag="fetch-proposal", frozen=True):
 
 
 class PrePrepareCopy(WireStruct, tag="pre-prepare-copy", frozen=True):
-    """A primary's PRE-PREPARE, forwarded."""
+    """A PRE-PREPARE forwarded on behalf of the primary."""
 
     signer: ReplicaIndex
     pre_prepare: PrePrepare
@@ -223,14 +223,14 @@ PbftMessage = (
     | FetchProposal
     | PrePrepareCopy
 )
-"""Every message between replicas."""
+"""Union of all PBFT message types."""
 
 
 # --- Records ----------------------------------------------------------------------------------------------------------
 
 
 class Accepted(WireStruct, tag="accepted", frozen=True):
-    """This proposal was accepted. Persisted before the PREPARE, or a primary's PRE-PREPARE, is sent."""
+    """Record of an accepted proposal, persisted before the PREPARE or PRE-PREPARE is sent."""
 
     view: int
     position: int
@@ -238,19 +238,19 @@ class Accepted(WireStruct, tag="accepted", frozen=True):
 
 
 class Prepared(WireStruct, tag="prepared", frozen=True):
-    """An element of P. Persisted before the COMMIT is sent."""
+    """Record of a prepared certificate (an element of P), persisted before the COMMIT is sent."""
 
     proof: PreparedProof
 
 
 class ViewLeft(WireStruct, tag="view-left", frozen=True):
-    """All views below that of the VIEW-CHANGE were left. Persisted before the VIEW-CHANGE is sent."""
+    """Record that this replica left all earlier views, persisted before its VIEW-CHANGE is sent."""
 
     view_change: ViewChange
 
 
 class ViewEntered(WireStruct, tag="view-entered", frozen=True):
-    """A view has begun with this NEW-VIEW, and its proposals are accepted."""
+    """Record that this replica entered a view and accepted the proposals in its NEW-VIEW."""
 
     new_view: NewView
     checkpoint: CheckpointCertificate
@@ -258,7 +258,7 @@ class ViewEntered(WireStruct, tag="view-entered", frozen=True):
 
 
 class CompactedState(WireStruct, tag="snapshot", frozen=True):
-    """Replaces all earlier records at a stable checkpoint."""
+    """Snapshot of the engine's persistent state, which replaces all earlier records at a stable checkpoint."""
 
     view: int
     active: bool
@@ -266,7 +266,7 @@ class CompactedState(WireStruct, tag="snapshot", frozen=True):
     view_change: ViewChange | None
     """This replica's VIEW-CHANGE for `view`, while the NEW-VIEW is missing."""
     new_view: NewView | None
-    """The NEW-VIEW of the last view that began here; None in view 0."""
+    """The NEW-VIEW of the last view that this replica entered, or None in view 0."""
     prepared: tuple[PreparedProof, ...]
     accepted: tuple[Accepted, ...]
 

@@ -81,7 +81,7 @@ def on_new_view_copy(state: State, event: Received) -> list[EngineOutput]:
 def consider_new_view(
     state: State, sender: ReplicaIndex, signer: ReplicaIndex, new_view: NewView
 ) -> list[EngineOutput]:
-    """Verify a NEW-VIEW, or fetch the VIEW-CHANGEs that this needs; repeated ones do no harm."""
+    """Verify a NEW-VIEW, fetching any missing VIEW-CHANGEs first. Duplicates are harmless."""
     out: list[EngineOutput] = []
     if state.sealed is not None or new_view.view < state.view:
         return out
@@ -116,7 +116,7 @@ def report_two_new_views(signer: ReplicaIndex, first: NewView, second: NewView, 
 
 
 def missing_votes(state: State, candidate: PendingNewView) -> list[FetchViewChange]:
-    """Return requests for the VIEW-CHANGEs that a NEW-VIEW names and that are not here."""
+    """Return fetch requests for the missing VIEW-CHANGEs that a NEW-VIEW refers to."""
     return [
         FetchViewChange(candidate.new_view.view, name.signer, name.digest)
         for name in candidate.new_view.votes
@@ -132,7 +132,7 @@ def find_vote(state: State, candidate: PendingNewView, name: ViewChangeName) -> 
 
 
 def keep_named(state: State, signer: ReplicaIndex, vote: ViewChange) -> None:
-    """Keep a VIEW-CHANGE that a NEW-VIEW names, although its signer sent another one to this replica.
+    """Keep a VIEW-CHANGE that a NEW-VIEW refers to, even if its signer sent this replica a different one.
 
     Otherwise, a Byzantine member could keep this replica out of the view by equivocating in its VIEW-CHANGE.
     """
@@ -207,7 +207,7 @@ def enter_view(
 
 
 def begin_view(state: State, new_view: NewView, votes: dict[ReplicaIndex, ViewChange]) -> None:
-    """Set the variables of a new view."""
+    """Reset the per-view state for a new view."""
     state.view = new_view.view
     state.active = True
     state.committed_in_view = False

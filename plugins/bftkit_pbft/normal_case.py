@@ -33,7 +33,6 @@ from bftkit_pbft.messages import (
 )
 from bftkit_pbft.request_timers import note_committed, note_progress, note_proposed, track_request
 from bftkit_pbft.state import MAX_SILENCE_MS, Slot, State
-from bftkit_pbft.window import may_vote
 
 Vote = PrePrepare | Prepare | CommitVote
 
@@ -70,10 +69,10 @@ def propose(state: State, out: list[EngineOutput]) -> None:
     """Propose pending batches at the next positions, as far as the pipeline and the window allow (PBFT §4.2)."""
     if not state.leads or not len(state.pending):
         return
-    under_way = state.batches_under_way()
+    in_flight = state.batches_in_flight()
     while (
         state.pending.should_propose(
-            len(under_way), sum(ref.size for ref in under_way), state.options.batches_per_proposal
+            len(in_flight), sum(ref.size for ref in in_flight), state.options.batches_per_proposal
         )
         and state.next_position <= max(state.committed, state.low) + state.options.in_flight
         and state.next_position <= state.vote_limit
@@ -83,7 +82,7 @@ def propose(state: State, out: list[EngineOutput]) -> None:
         slot.pre_prepare = PrePrepare(state.view, slot.position, refs)
         accept(state, slot, refs, proposal_digest(refs), out)
         state.next_position += 1
-        under_way += refs
+        in_flight += refs
 
 
 def on_pre_prepare(state: State, event: Received) -> list[EngineOutput]:
@@ -120,11 +119,11 @@ def consider_proposal(
     else:
         if slot.pre_prepare is not None and slot.pre_prepare.signature:
             if sender != state.own:
-                repeat_votes(state, slot, sender, out)  # it repeats its proposal only while it lacks votes
-        # Any member can make a PRE-PREPARE from the primary's PREPARE for a proposal of the NEW-VIEW. Stored, it would
-        # count as a new proposal, whose batches must wait for their turn.
+                repeat_votes(state, slot, sender, out)  # the primary retransmits only while it lacks votes
+        # Any member can turn the primary's PREPARE for a NEW-VIEW proposal into a PRE-PREPARE. Storing that message
+        # would make the proposal count as new, and subject its batches to rate limits.
         elif not reproposed(state, slot.position):
-            slot.pre_prepare = message  # the own message has come back signed, or this replica has restarted
+            slot.pre_prepare = message  # our own message, now signed, or a retransmission after a restart
         vote(state, slot, out)
     return out
 
@@ -136,10 +135,10 @@ def reproposed(state: State, position: int) -> bool:
 
 
 def repeats_a_batch(state: State, message: PrePrepare) -> bool:
-    """Return whether a proposal names a batch that has another position in the window: it would be void.
+    """Return whether a proposal repeats a batch that is already ordered at another position in the window.
 
-    That is no proof of a fault. A primary that has taken over a state may not know of a batch below its checkpoint; its
-    retransmission is accepted once that checkpoint is stable here too.
+    A repeated batch does not prove that the primary is faulty. After a state transfer, the primary may be unaware of a
+    batch below its checkpoint. This replica accepts the retransmitted proposal once it has the same stable checkpoint.
     """
     position = message.position
     return position > state.committed and any(
@@ -148,14 +147,14 @@ def repeats_a_batch(state: State, message: PrePrepare) -> bool:
 
 
 def suspect_costly_primary(state: State) -> list[EngineOutput]:
-    """Broadcast that this replica suspects the primary; not again at once. It stays in the view until others agree."""
+    """Broadcast `Suspect`, at most once per retransmission delay, without leaving the view."""
     view, heard = state.suspected[state.own]
     is_repeated = view == state.view and state.now - heard < state.options.retransmit_delay_ms
     return [] if is_repeated else [Broadcast(Suspect(state.view))]
 
 
 def accept(state: State, slot: Slot, refs: tuple[BatchRef, ...], digest: bytes, out: list[EngineOutput]) -> None:
-    """Accept a proposal: fetch missing bodies, and vote once all are here."""
+    """Accept a proposal, fetch its missing bodies, and vote once all bodies are available."""
     state.place(slot, refs, digest)
     for ref in refs:
         note_proposed(state, ref)
@@ -166,10 +165,10 @@ def accept(state: State, slot: Slot, refs: tuple[BatchRef, ...], digest: bytes, 
 
 
 def request_bodies(state: State, slot: Slot) -> FetchBatches:
-    """Return the request for a slot's missing bodies. Those of a new proposal may have to wait for their turn."""
+    """Return a request for a slot's missing bodies. Fetches for a new proposal are subject to rate limits."""
     # Only a quorum's certificate lifts the limits. That the position is committed says nothing about this proposal.
     is_new = slot.pre_prepare is not None and slot.decision is None
-    # The primary comes first: it has what it proposes.
+    # Ask the primary first, since it must have the batches that it proposes.
     refs, sources = tuple(slot.missing.values()), (state.primary, *state.others)
     return FetchBatches(refs, sources, state.primary) if is_new else FetchBatches(refs, sources, None, slot.position)
 
@@ -177,11 +176,16 @@ def request_bodies(state: State, slot: Slot) -> FetchBatches:
 # --- PREPARE and COMMIT -----------------------------------------------------------------------------------------------
 
 
-def vote(state: State, slot: Slot, out: list[EngineOutput]) -> None:
-    """Send the PREPARE and the COMMIT that are due for a slot, each after its record.
+def may_vote(state: State, position: int) -> bool:
+    """Return whether this replica may vote for a position: in an active view, between the water marks (PBFT §4.3)."""
+    return state.active and state.sealed is None and state.low < position <= state.vote_limit
 
-    A vote vouches for the bodies, so it waits for them. "Prepared" means a quorum of equal PREPAREs, of which the
-    PRE-PREPARE is one.
+
+def vote(state: State, slot: Slot, out: list[EngineOutput]) -> None:
+    """Persist and broadcast the PREPARE and COMMIT for a slot as soon as each is allowed.
+
+    A vote attests that the batch bodies are stored, so the replica does not vote while any are missing. A proposal is
+    prepared once it has a quorum of matching PREPAREs, counting the PRE-PREPARE as one.
     """
     if slot.refs is None or slot.missing or not may_vote(state, slot.position):
         return
@@ -201,14 +205,14 @@ def vote(state: State, slot: Slot, out: list[EngineOutput]) -> None:
 
 
 def own_prepare(state: State, slot: Slot) -> PrePrepare | Prepare:
-    """Return this replica's PREPARE for a slot, unsigned: at the primary, that is its PRE-PREPARE if it has one."""
+    """Return this replica's unsigned PREPARE for a slot. The primary uses its PRE-PREPARE if there is one."""
     if slot.pre_prepare is not None and state.primary == state.own:
         return PrePrepare(state.view, slot.position, slot.pre_prepare.refs)
     return Prepare(state.view, slot.position, slot.digest)
 
 
 def on_prepare(state: State, event: Received) -> list[EngineOutput]:
-    """Count a PREPARE. A quorum of equal ones makes the proposal prepared (PBFT §4.2)."""
+    """Count a PREPARE. A proposal is prepared once it has a quorum of matching PREPAREs (PBFT §4.2)."""
     out: list[EngineOutput] = []
     message: Prepare = event.message
     slot = admit(state, event.sender, message, out)
@@ -230,7 +234,7 @@ def on_prepare(state: State, event: Received) -> list[EngineOutput]:
 
 
 def on_commit(state: State, event: Received) -> list[EngineOutput]:
-    """Count a COMMIT. A quorum of equal ones decides the position (PBFT §4.2)."""
+    """Count a COMMIT. A quorum of matching COMMITs decides the position (PBFT §4.2)."""
     out: list[EngineOutput] = []
     message: CommitVote = event.message
     state.last_commit_votes[event.sender] = message.position
@@ -279,11 +283,11 @@ def report_double_vote(slot: Slot, evidence: Evidence, out: list[EngineOutput]) 
 
 
 def decide(state: State, slot: Slot, out: list[EngineOutput]) -> None:
-    """Decide a position once a quorum of COMMITs for its proposal is here."""
+    """Decide a position once its proposal has a quorum of COMMITs."""
     if slot.decision is not None or slot.refs is None or slot.position <= state.committed:
         return
-    # PBFT §4.2 also wants the proposal prepared here. The quorum of COMMITs implies that it is prepared at a correct
-    # member.
+    # PBFT §4.2 also requires the proposal to be prepared locally. That is unnecessary, because a quorum of COMMITs
+    # implies that a correct member has prepared it.
     certificate = slot.commits.certificate(slot.digest, state.quorum.quorum)
     if certificate is not None:
         slot.decision = Commit(slot.position, slot.refs, CommitProof(certificate))
@@ -292,7 +296,7 @@ def decide(state: State, slot: Slot, out: list[EngineOutput]) -> None:
 
 
 def deliver(state: State, out: list[EngineOutput]) -> None:
-    """Output decided positions in order, without a gap, once their bodies are here (PBFT §4.2).
+    """Emit consecutive decided positions whose batch bodies are available (PBFT §4.2).
 
     Also try to propose: every commit frees a slot in the primary's pipeline.
     """
@@ -318,7 +322,7 @@ def deliver(state: State, out: list[EngineOutput]) -> None:
 
 
 def admit(state: State, sender: ReplicaIndex, message: Vote, out: list[EngineOutput]) -> Slot | None:
-    """Return the slot of a message; None if it is of another view or outside the window."""
+    """Return the slot for a message, or None if the message is for another view or outside the window."""
     if state.sealed is not None:
         return None
     if message.view != state.view or not state.active:
@@ -337,7 +341,7 @@ def admit(state: State, sender: ReplicaIndex, message: Vote, out: list[EngineOut
 
 
 def buffer_early(state: State, sender: ReplicaIndex, message: Vote, out: list[EngineOutput]) -> None:
-    """Keep a message of a view that has not begun here, and fetch the NEW-VIEW of a later view."""
+    """Buffer a message for a view that this replica has not entered, and fetch the NEW-VIEW of a later view."""
     state.early[sender].append((sender, message))
     state.seen_view[sender] = max(state.seen_view[sender], message.view)
     if message.view > state.view:
@@ -364,14 +368,14 @@ def send_newer_view(state: State, peer: ReplicaIndex, view: int, out: list[Engin
 
 
 def just_entered(state: State) -> bool:
-    """Return whether this view is so young that its NEW-VIEW may still be on the way to other members."""
+    """Return whether the view started so recently that its NEW-VIEW may still be in flight to other members."""
     return state.active and state.now - state.entered_at < state.options.retransmit_delay_ms
 
 
 def may_resend(state: State, peer: ReplicaIndex, signer: ReplicaIndex | None = None) -> bool:
     """Return whether a member may now be sent a signer's VIEW-CHANGE, or the NEW-VIEW if `signer` is None.
 
-    Both may be long, while a request takes a few bytes: at most once for each retransmission delay.
+    A small request can trigger a large reply, so each message is resent at most once per retransmission delay.
     """
     told = state.resent_at[peer]
     if peer == state.own or state.now - told.get(signer, -MAX_SILENCE_MS) < state.options.retransmit_delay_ms:
@@ -381,7 +385,7 @@ def may_resend(state: State, peer: ReplicaIndex, signer: ReplicaIndex | None = N
 
 
 def send_new_view(state: State, peer: ReplicaIndex, out: list[EngineOutput]) -> None:
-    """Send the NEW-VIEW of the last view that began here, at a limited rate."""
+    """Send a peer the NEW-VIEW of the last view that this replica entered, subject to a rate limit."""
     if state.new_view is None or not may_resend(state, peer):
         return
     signer = state.context.leaders.leader(state.new_view.view)
@@ -414,13 +418,13 @@ def note_ahead(state: State, sender: ReplicaIndex, position: int, out: list[Engi
 
 
 def repeat_commit(state: State, slot: Slot, peer: ReplicaIndex, out: list[EngineOutput]) -> None:
-    """Send this replica's COMMIT of this view to one member again."""
+    """Resend this replica's COMMIT for a slot to one peer."""
     if slot.commit_voted and may_vote(state, slot.position):
         out.append(Send(peer, CommitVote(state.view, slot.position, slot.digest)))
 
 
 def repeat_votes(state: State, slot: Slot, peer: ReplicaIndex, out: list[EngineOutput]) -> None:
-    """Send this replica's votes of this view to one member again."""
+    """Resend this replica's PREPARE and COMMIT for a slot to one peer."""
     if slot.voted and may_vote(state, slot.position):
         out.append(Send(peer, own_prepare(state, slot)))
         repeat_commit(state, slot, peer, out)

@@ -1,8 +1,8 @@
 """Rebuilding a replica's state from its records after a restart.
 
-The records give back every vote, every prepared certificate, the view and whether it is active. Votes of other members,
-batch bodies and timers are not restored. The replica's own votes are sent again only by the retransmission timer, after
-`CaughtUp` has told the engine what is committed.
+The records restore this replica's votes, its prepared certificates, the view, and whether the view is active. Other
+members' votes, batch bodies and timers are not restored. The retransmission timer resends the replica's votes after
+`CaughtUp` has reported which positions are committed.
 """
 
 from collections.abc import Callable, Sequence
@@ -30,7 +30,7 @@ from bftkit_pbft.window import window_length
 
 
 def restore(context: EngineContext, checkpoint: CheckpointCertificate, records: Sequence[PbftRecord]) -> State:
-    """Return the state that the records describe, above a stable checkpoint."""
+    """Rebuild the state by replaying the records on top of a stable checkpoint."""
     state = initial_state(context, checkpoint)
     for record in records:
         _REPLAYS[type(record)](state, record)

@@ -1,9 +1,10 @@
 """Timers that make sure every pending batch is ordered, and the deadline after which a backup suspects the primary.
 
-PBFT §4.4 starts a backup's timer when it knows of a request that is not executed. Here the batch is first forwarded to
-the primary, and its time runs from there, so that no correct primary is suspected for a batch that it never received.
-The batches of one origin are ordered first in, first out. So only the oldest of each origin has a deadline, and a long
-queue alone makes no primary suspect. A primary without room for a batch gets it again until it proposes it.
+In PBFT §4.4, a backup starts its timer as soon as it knows of an unexecuted request. This engine first forwards the
+batch to the primary and starts the timeout then, so a correct primary is not suspected over a batch it never received.
+
+Batches from one origin are ordered first in, first out. Only each origin's oldest batch has a deadline, so a long queue
+alone does not cause suspicion. If the primary has no room for a batch, backups keep forwarding it until it is proposed.
 """
 
 from bftkit.core.batch import BatchRef
@@ -14,23 +15,23 @@ from bftkit.core.timers import cancel_timer, set_timer
 from bftkit_pbft.state import State, TrackedBatch
 
 WATCH = "watch"
-"""When it fires after the deadline, the primary is suspected."""
+"""Timer that makes the replica suspect the primary if the deadline has passed."""
 RELAY = "relay"
-"""When it fires, batches that the primary has not proposed are forwarded to it."""
+"""Timer that forwards unproposed batches to the primary."""
 RETRANSMIT = "retransmit"
-"""When it fires, messages without effect so far are sent again."""
+"""Timer that retransmits unanswered messages."""
 VIEW_CHANGE = "view-change"
-"""When it fires before the NEW-VIEW has come, the replica moves to the next view."""
+"""Timer that moves the replica to the next view if no NEW-VIEW arrives."""
 
-OFFERED_AT_ONCE = 64
-"""Batches that are forwarded in one message."""
+MAX_FORWARDED = 64
+"""Maximum number of batches forwarded in one message."""
 
 
 # --- Pending batches --------------------------------------------------------------------------------------------------
 
 
 def track_request(state: State, ref: BatchRef) -> None:
-    """Start to track a held batch that is not committed."""
+    """Start tracking a locally stored batch until it is committed."""
     queue = state.tracked[ref.origin]
     if ref.digest in queue:
         return
@@ -45,13 +46,13 @@ def track_request(state: State, ref: BatchRef) -> None:
 
 
 def restart_head_timer(state: State, origin: ReplicaIndex) -> None:
-    """Start the time of the batch that is now the oldest of its origin."""
+    """Restart the timeout for an origin's oldest batch."""
     state.head_since[origin] = state.now
     state.window_full_at[origin] = None
 
 
 def note_proposed(state: State, ref: BatchRef) -> None:
-    """Start the time of a batch that the primary has proposed; again if it was forwarded before."""
+    """Start or restart a batch's timeout when the primary first proposes it."""
     watched = state.unforwarded.pop(ref.digest, None) or state.tracked[ref.origin].get(ref.digest)
     if watched is not None and not watched.is_proposed:
         watched.since, watched.is_proposed = state.now, True
@@ -70,7 +71,7 @@ def note_committed(state: State, ref: BatchRef) -> None:
 
 
 def restart_timers(state: State) -> None:
-    """Give the primary of a new view its full time for each batch."""
+    """Restart the timeouts of all tracked batches for the primary of a new view."""
     for origin in range(len(state.tracked)):
         restart_head_timer(state, origin)
     waiting = [watched for queue in state.tracked for watched in queue.values()]
@@ -101,7 +102,7 @@ def has_undecided(state: State) -> bool:
 
 
 def deadline(state: State) -> int | None:
-    """Return when the primary's time is over, or None while no work waits for it."""
+    """Return the time by which the primary must make progress, or None if no work is pending."""
     timeout = state.view_timer.timeout_ms
     times: list[int] = []
     if has_undecided(state):
@@ -120,11 +121,11 @@ def window_is_full(state: State) -> bool:
 
 
 def extend_for_full_window(state: State) -> bool:
-    """Restart the primary's time if the window is full; return whether it was.
+    """Extend the primary's deadline if the window is full, and return whether it was extended.
 
-    Then the next stable checkpoint is late, not the primary. But a primary that has ignored a batch gets no extension:
-    with room again, it must propose the oldest batch of each origin first, so none of them may wait for a whole
-    checkpoint interval.
+    A full window means that the next stable checkpoint is late, which is not the primary's fault. However, a primary
+    that starves an origin gets no extension. Whenever the window advances, the primary must propose each origin's
+    oldest batch first, so none of those batches should wait for a whole checkpoint interval.
     """
     if not window_is_full(state):
         return False
@@ -138,7 +139,7 @@ def extend_for_full_window(state: State) -> bool:
 
 
 def starves_origin(state: State) -> bool:
-    """Return whether a batch has waited, not proposed, since the window was full one checkpoint interval ago."""
+    """Return whether an origin's oldest batch is still unproposed a checkpoint interval after the window filled."""
     interval = state.context.limits.checkpoint_interval
     for origin, queue in enumerate(state.tracked):
         head = next(iter(queue.values())) if queue else None
@@ -158,7 +159,7 @@ def starves_origin(state: State) -> bool:
 def arm_timers(state: State, out: list[EngineOutput]) -> None:
     """Start the timers that pending work needs; called after each step.
 
-    No timer is stopped or moved for a single batch. Its handler finds out that the work is done, or not due yet.
+    Timers are not reset for every batch. Instead, each handler checks whether any work is overdue when its timer fires.
     """
     armed, active, undecided = state.armed, state.active, state.top > state.committed
     if state.sealed is not None:
@@ -185,7 +186,7 @@ def arm_timers(state: State, out: list[EngineOutput]) -> None:
 
 
 def start_view_change_timer(state: State, out: list[EngineOutput]) -> None:
-    """Start to wait for the NEW-VIEW once a quorum has left the views below (PBFT §4.5.2)."""
+    """Start the NEW-VIEW timeout once a quorum has left all earlier views (PBFT §4.5.2)."""
     if state.active or VIEW_CHANGE in state.armed:
         return
     # Members in higher views count too, since their VIEW-CHANGE for this view may have been lost. So do members that
@@ -205,16 +206,16 @@ def behind_view(state: State) -> tuple[ReplicaIndex, ...]:
 
 
 def note_progress(state: State, out: list[EngineOutput]) -> None:
-    """Restart the primary's time after a commit, with the base timeout."""
+    """Reset the primary's deadline and the timeout backoff after a commit."""
     state.progress_at = state.now
-    # After failed views, the watch timer runs for longer than that and must be set again.
+    # After failed views, the watch timer is running with a longer timeout and must be restarted.
     if state.view_timer.failures:
         cancel_timer(state, out, WATCH)
     state.view_timer.progressed()
 
 
 def watch_delay(state: State) -> int:
-    """Return how long the primary still has; after the deadline, the delay until the suspicion is sent again."""
+    """Return the time until the primary's deadline, or the retransmission delay if the deadline has passed."""
     until = deadline(state)
     if until is None:
         return state.view_timer.timeout_ms
@@ -222,7 +223,7 @@ def watch_delay(state: State) -> int:
 
 
 def retransmit_delay(state: State) -> int:
-    """Return the delay until the next retransmission; in a view change it doubles while no other member moves."""
+    """Return the delay until the next retransmission. It backs off exponentially in a stalled view change."""
     if state.active:
         return state.options.retransmit_delay_ms
     shortest = max(state.options.retransmit_delay_ms, state.view_timer.timeout_ms // 4)
@@ -237,7 +238,7 @@ def on_relay_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
     due = state.now - state.options.relay_after_ms
     offered: list[BatchRef] = []
     for watched in state.unforwarded.values():
-        if max(watched.arrived, state.entered_at) > due or len(offered) == OFFERED_AT_ONCE:
+        if max(watched.arrived, state.entered_at) > due or len(offered) == MAX_FORWARDED:
             break
         watched.since = state.now
         offered.append(watched.ref)

@@ -20,17 +20,17 @@ from bftkit_pbft.request_timers import RETRANSMIT, oldest_tracked
 from bftkit_pbft.state import Slot, State
 
 REPEATED_POSITIONS = 32
-"""Positions whose messages are sent again at the same time, the oldest first."""
+"""Maximum number of positions whose messages are retransmitted together, oldest first."""
 
 REPEATED_BATCHES = 64
-"""Batches that are forwarded to a member that has connected."""
+"""Maximum number of batches forwarded to a member when it reconnects."""
 
 CANDIDATE_ROUNDS = 16
 """After this many retransmissions, unverified NEW-VIEWs are dropped: a Byzantine primary may have made them."""
 
 
 def on_retransmit_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
-    """Send this replica's messages without effect again, and fetch missing ones."""
+    """Retransmit unanswered messages and fetch missing ones."""
     out: list[EngineOutput] = []
     if state.unsettled_since is None:
         return out
@@ -89,9 +89,9 @@ def repeat_position(state: State, position: int, slot: Slot | None, out: list[En
 
 
 def repeat_undecided(state: State, peer: ReplicaIndex, out: list[EngineOutput]) -> None:
-    """Send a member that has connected this replica's VIEW-CHANGE or votes again, and forward the waiting batches.
+    """Resend this replica's VIEW-CHANGE or votes to a reconnected member, and forward the pending batches.
 
-    That happens again only after those positions are committed, or the view has moved on.
+    This is not repeated for the same member until those positions are committed or the view changes.
     """
     if (state.view, state.active, state.committed) < state.repeats_from.get(peer, (0, False, 0)):
         return
@@ -111,7 +111,7 @@ def repeat_undecided(state: State, peer: ReplicaIndex, out: list[EngineOutput]) 
 def forward_again(state: State, out: list[EngineOutput]) -> None:
     """Forward each origin's oldest batch to the primary again, if it has not proposed it.
 
-    A correct primary may have had no room for it. Since it is suspected if the batch waits on, it gets another chance.
+    A correct primary may have had no room for the batch, so it gets another chance before it is suspected.
     """
     refs = tuple(
         watched.ref

@@ -1,7 +1,7 @@
-"""All variables of a PBFT replica, and the invariants that each handler maintains.
+"""The state of a PBFT replica, and the invariants that every handler maintains.
 
-* `view` never falls, also across restarts. While `active` is False the replica proposes, prepares and commits nothing;
-  only a valid NEW-VIEW sets it again (PBFT §4.4).
+* `view` never decreases, also across restarts. While `active` is False the replica proposes, prepares and commits
+  nothing; only a valid NEW-VIEW sets it again (PBFT §4.4).
 * `slots` holds positions in (low, low + L + K] only. Votes are cast in (low, low + L] only (PBFT §4.3).
 * A replica accepts at most one proposal for a position in a view, and votes for no other.
 * A slot's `prepared` is kept until a stable checkpoint covers its position.
@@ -31,8 +31,36 @@ from bftkit_pbft.messages import (
     ViewChange,
     proposal_digest,
 )
-from bftkit_pbft.view_timer import ViewTimer
 from bftkit_pbft.window import window_length
+
+
+@dataclass(slots=True)
+class ViewTimer:
+    """Computes the view timeout, in milliseconds.
+
+    The timeout doubles with each failed view and resets after a commit (PBFT §4.5.2). The cap bounds the recovery time
+    after an outage of any length.
+    """
+
+    base_ms: int
+    """Initial timeout, which is restored after each commit."""
+    cap_factor: int = 8
+    """Upper limit of the timeout, in multiples of the base."""
+    failures: int = 0
+    """Consecutive views without a commit."""
+
+    @property
+    def timeout_ms(self) -> int:
+        """Return the current timeout."""
+        return self.base_ms * min(self.cap_factor, 1 << min(self.failures, 16))
+
+    def failed(self) -> None:
+        """Record that a view ended without a commit."""
+        self.failures += 1
+
+    def progressed(self) -> None:
+        """Record a commit."""
+        self.failures = 0
 
 
 @dataclass(slots=True)
@@ -45,11 +73,11 @@ class Slot:
     refs: tuple[BatchRef, ...] | None = None
     """Batches of the accepted proposal."""
     digest: bytes = b""
-    """Its digest."""
+    """Digest of the accepted proposal."""
     pre_prepare: PrePrepare | None = None
     """The message with the proposal; None if a NEW-VIEW contained it."""
     missing: dict[bytes, BatchRef] = field(default_factory=dict)
-    """Batches of the proposal whose bodies are not here yet; they hold the votes back."""
+    """Proposed batches whose bodies have not arrived. The replica does not vote while any are missing."""
     voted: bool = False
     """Whether this replica has persisted the proposal and sent its PREPARE."""
     commit_voted: bool = False
@@ -64,14 +92,14 @@ class Slot:
 
 @dataclass(slots=True)
 class TrackedBatch:
-    """A batch that is here and not committed. This replica sees to it that a primary proposes it."""
+    """An uncommitted, locally stored batch that this replica expects the primary to propose."""
 
     ref: BatchRef
     arrived: int
     since: int | None = None
-    """When the primary of this view got it: forwarded to it, or proposed by it."""
+    """When the batch was forwarded to or proposed by the current primary, or None if neither has happened."""
     is_proposed: bool = False
-    """Whether the primary has proposed it."""
+    """Whether the current primary has proposed the batch."""
 
 
 @dataclass(slots=True)
@@ -86,7 +114,7 @@ class PendingNewView:
 
 @dataclass(slots=True)
 class State(TimerState):
-    """All variables of one replica in one epoch."""
+    """The protocol state of one replica in one epoch."""
 
     context: EngineContext
     options: PbftOptions
@@ -96,20 +124,20 @@ class State(TimerState):
     own_stable: int
     """The position of the newest stable checkpoint whose state this replica has. A NEW-VIEW may move h above it."""
     window: int
-    """L, how many positions above h may be voted on."""
+    """The window length L: the number of positions above the low water mark that may receive votes."""
     committed: int
     """The last position that was committed here or learnt from peers."""
     view_timer: ViewTimer
     pending: PendingBatches
-    """Batches that wait to be proposed; all bodies are here."""
+    """Batches waiting to be proposed. Their bodies are stored locally."""
     early: list[deque[tuple[ReplicaIndex, Prepare | CommitVote | PrePrepare]]]
-    """For each sender, its latest messages of views that have not begun here; bounded."""
+    """A bounded buffer per sender of messages for views that this replica has not entered yet."""
     view_changes: list[dict[int, ViewChange]]
     """For each member, its VIEW-CHANGEs for the highest few views above the current one."""
     tracked: list[dict[bytes, TrackedBatch]]
     """For each origin, its uncommitted batches in order of arrival."""
     head_since: list[int]
-    """For each origin, since when its oldest tracked batch is the oldest."""
+    """For each origin, when its oldest tracked batch reached the head of the queue."""
     window_full_at: list[int | None]
     """For each origin, the committed position when a full window first held up its oldest tracked batch."""
     ahead: list[int]
@@ -117,7 +145,7 @@ class State(TimerState):
     suspected: list[tuple[int, int]]
     """For each member, the view whose primary it suspected last, and when its message arrived."""
     seen_view: list[int]
-    """For each member, the highest view of its proposals and votes that came before that view began here."""
+    """For each member, the highest view in which it was seen proposing or voting ahead of this replica."""
     fetched_at: list[int]
     """For each member, when it was last asked for a NEW-VIEW."""
     resent_at: list[dict[ReplicaIndex | None, int]]
@@ -132,53 +160,53 @@ class State(TimerState):
     next_position: int = 1
     """Position of the primary's next proposal."""
     held: dict[bytes, BatchRef] = field(default_factory=dict)
-    """Batches whose bodies are durable here, as long as the engine needs them."""
+    """Batches that the engine still needs and whose bodies are durably stored, by digest."""
     waiting: dict[bytes, list[int]] = field(default_factory=dict)
     """For each missing body, the positions that need it."""
     ordered: dict[bytes, int] = field(default_factory=dict)
     """For each batch in an accepted or decided proposal above h, its position."""
     unforwarded: dict[bytes, TrackedBatch] = field(default_factory=dict)
-    """Tracked batches that the primary of this view has neither been sent nor proposed."""
+    """Tracked batches that have been neither forwarded to nor proposed by the current primary."""
     tracked_count: int = 0
     """Number of tracked batches."""
     entered_at: int = 0
-    """When this view began here."""
+    """When this replica entered the current view."""
     progress_at: int = 0
-    """When the last commit was, or when the first proposal after it arrived."""
+    """Time of the last commit, or of the first proposal after an idle period."""
     unheard_since: tuple[int, int] | None = None
-    """Time and position since which this primary has learnt its decisions only from the commits of peers."""
+    """Time and position at which this primary began to learn of commits only through catch-up."""
     last_commit_votes: dict[ReplicaIndex, int] = field(default_factory=dict)
-    """Position of the last COMMIT that has arrived from each member, also if it came too late to count."""
+    """Position of the last COMMIT received from each member, even if it arrived too late to count."""
     committed_in_view: bool = False
     view_change_rounds: int = 0
-    """Retransmissions of this replica's VIEW-CHANGE since another member last moved."""
+    """Number of VIEW-CHANGE retransmissions since a new VIEW-CHANGE last arrived from a peer."""
     view_change_sent_at: int = 0
-    """When it was broadcast last."""
+    """When this replica last broadcast its VIEW-CHANGE."""
     own_view_change: ViewChange | None = None
     """This replica's VIEW-CHANGE for `view`, unsigned, while `active` is False."""
     new_view: NewView | None = None
-    """The NEW-VIEW of the last view that began here; None in view 0."""
+    """The NEW-VIEW of the last view that this replica entered, or None in view 0."""
     new_view_votes: dict[ReplicaIndex, ViewChange] = field(default_factory=dict)
-    """The VIEW-CHANGEs (V) that `new_view` names, as far as they are here."""
+    """The locally available VIEW-CHANGEs (the set V) that `new_view` refers to."""
     candidates: dict[ReplicaIndex, PendingNewView] = field(default_factory=dict)
     """For each member, the latest NEW-VIEW from it that can't be verified yet."""
     away: tuple[ReplicaIndex, ...] = ()
-    """Members that have said that they stop or cannot lead."""
+    """Members that have announced that they are shutting down or cannot lead."""
     unreachable: tuple[ReplicaIndex, ...] = ()
-    """Members without a connection to this one."""
+    """Members that are not connected to this replica."""
     repeats_from: dict[ReplicaIndex, tuple[int, bool, int]] = field(default_factory=dict)
-    """For a member that has connected: `view`, `active` and `committed` from which it may be sent messages again."""
+    """For each reconnected member, the (`view`, `active`, `committed`) to reach before resending to it again."""
     skipped_view: int = -1
     """The last view whose primary this replica has suspected without waiting for a timeout."""
     follows_again_at: int = 0
-    """From when it may give up another view for the sake of members that have left it."""
+    """Earliest time at which this replica may again abandon a view to join members that have left it."""
     behind_reported: int = 0
     """Highest position for which this replica asked to catch up."""
     unsettled_since: int | None = None
-    """Since when messages of this replica have waited for their effect without a break; None while none does."""
+    """Start of the current period with unanswered messages, or None if there are none."""
     retransmissions: int = 0
 
-    # --- Names of the paper ---
+    # --- Notation from the paper ---
 
     @property
     def own(self) -> ReplicaIndex:
@@ -197,14 +225,15 @@ class State(TimerState):
 
     @property
     def window_end(self) -> int:
-        """Return the last position of which messages are kept: one checkpoint interval above H."""
+        """Return the last position for which messages are kept: one checkpoint interval above the high water mark."""
         return self.vote_limit + self.context.limits.checkpoint_interval
 
     @property
     def is_left_behind(self) -> bool:
         """Return whether a NEW-VIEW has moved h more than a window above this replica's own stable checkpoint.
 
-        If it followed further views while its application hangs, each would add a window to its memory and log.
+        Such a replica stops following view changes. Otherwise, while its application hangs, every new view would add
+        another window to its memory and log.
         """
         return self.stable.checkpoint.position > self.own_stable + self.window
 
@@ -225,9 +254,9 @@ class State(TimerState):
         order = ((self.primary + step) % members for step in range(members))
         return tuple(index for index in order if index != self.own)
 
-    # --- Changes that keep the invariants ---
+    # --- Invariant-preserving updates ---
 
-    def batches_under_way(self) -> list[BatchRef]:
+    def batches_in_flight(self) -> list[BatchRef]:
         """List the batches in the primary's undecided proposals."""
         slots = map(self.slots.get, range(self.committed + 1, self.next_position))
         return [ref for slot in slots if slot is not None and slot.decision is None for ref in slot.refs or ()]
@@ -241,7 +270,7 @@ class State(TimerState):
         return slot
 
     def place(self, slot: Slot, refs: tuple[BatchRef, ...], digest: bytes) -> None:
-        """Accept a proposal in a slot without one in this view."""
+        """Assign a proposal to a slot that has none in the current view."""
         slot.refs, slot.digest = refs, digest
         if self.top <= self.committed:
             self.progress_at = self.now
@@ -256,7 +285,7 @@ class State(TimerState):
                 self.pending.discard(ref.digest)
 
     def leave_proposals(self) -> list[BatchRef]:
-        """Reset all slots at the end of a view; return the held batches that have no proposal any more."""
+        """Reset all slots at the end of a view, and return the stored batches that are no longer proposed."""
         freed: list[BatchRef] = []
         members = self.quorum.members
         self.waiting.clear()
@@ -323,7 +352,7 @@ class State(TimerState):
         return freed
 
     def body_arrived(self, ref: BatchRef) -> list[Slot]:
-        """Record a durable body; return the slots that lacked only this one."""
+        """Record that a batch body is durable, and return the slots that now have all their bodies."""
         self.held[ref.digest] = ref
         complete: list[Slot] = []
         for position in self.waiting.pop(ref.digest, ()):
@@ -366,7 +395,7 @@ def initial_state(context: EngineContext, checkpoint: CheckpointCertificate) -> 
 
 
 MAX_SILENCE_MS = 1 << 40
-"""Longer than any delay: a time that far in the past means "never"."""
+"""An interval longer than any delay. Its negation is the timestamp for "never"."""
 
 
 def place_again(state: State, position: int, refs: tuple[BatchRef, ...], *, voted: bool) -> None:

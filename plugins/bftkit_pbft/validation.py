@@ -1,4 +1,4 @@
-"""Validation of messages before the engine gets them: form, signatures inside, proofs of commits.
+"""Stateless validation of PBFT messages and commit proofs.
 
 These functions are pure and run outside the engine, possibly in parallel.
 """
@@ -32,12 +32,12 @@ from bftkit_pbft.messages import (
 )
 from bftkit_pbft.window import window_length
 
-# --- Form -------------------------------------------------------------------------------------------------------------
+# --- Structure --------------------------------------------------------------------------------------------------------
 
 
 def check(context: EngineContext, sender: ReplicaIndex, message: PbftMessage) -> str | None:
-    """Return what is wrong with the form of a message, or None. The caller verifies the signatures."""
-    rule = _CHECKS.get(type(message))  # the types of the other messages say all about their form
+    """Return why a message is malformed, or None if it is well-formed. The caller verifies the signatures."""
+    rule = _CHECKS.get(type(message))  # the decoder fully validates the other message types
     return None if rule is None else rule(context, sender, message)
 
 
@@ -50,17 +50,21 @@ def _check_pre_prepare(context: EngineContext, sender: ReplicaIndex, message: Pr
     if sender != context.leaders.leader(message.view):
         return "the sender of a pre-prepare is not the primary of its view"
     if not message.refs:
-        return "a pre-prepare names no batch; null proposals stand in new views only"
+        return "a pre-prepare contains no batch; null proposals are allowed only in a NEW-VIEW"
     return _refs_problem(context, message.refs)
 
 
 def _checkpoint_problem(context: EngineContext, checkpoint: CheckpointCertificate) -> str | None:
     if checkpoint.certificate is None:
-        return None if checkpoint.checkpoint == context.start else "only the start of the epoch has no certificate"
+        return (
+            None
+            if checkpoint.checkpoint == context.start
+            else "a checkpoint other than the start of the epoch has no certificate"
+        )
     if not checkpoint.is_about_its_checkpoint():
-        return "a certificate is about another checkpoint"
+        return "the certificate is for another checkpoint"
     if checkpoint.position <= context.start.position:
-        return "the start of an epoch has no certificate"
+        return "a checkpoint at or before the start of an epoch must have no certificate"
     quorum = context.membership.quorum.quorum
     return certificate_problem(checkpoint.certificate, context.membership, quorum)
 
@@ -68,14 +72,14 @@ def _checkpoint_problem(context: EngineContext, checkpoint: CheckpointCertificat
 def _prepared_problem(context: EngineContext, view: int, proof: PreparedProof) -> str | None:
     statement = proof.certificate.statement
     if statement.kind != PREPARE_KIND:
-        return "a prepared certificate is made of other votes"
+        return "a prepared certificate contains votes other than PREPAREs"
     if statement.view >= view:
-        return "a prepared certificate is not of an earlier view"
+        return "a prepared certificate is not from an earlier view"
     if statement.content != proposal_digest(proof.refs):
         return "a prepared certificate is for another proposal"
     quorum = context.membership.quorum.quorum
     if len(proof.certificate.signatures) > quorum:
-        return "a prepared certificate holds more votes than it takes"  # a longer one may not fit a forwarded copy
+        return "a prepared certificate holds more votes than a quorum"  # a forwarded copy might exceed the size limit
     return certificate_problem(proof.certificate, context.membership, quorum) or _refs_problem(context, proof.refs)
 
 
@@ -101,14 +105,14 @@ def _check_new_view(context: EngineContext, sender: ReplicaIndex, message: NewVi
         return "the sender of a new view is not its primary"
     signers = [name.signer for name in message.votes]
     if signers != sorted(set(signers)) or not all(signer < members for signer in signers):
-        return "the view changes of a new view are not of distinct members in order"
+        return "the view changes in a NEW-VIEW must be from distinct members in order"
     if len(signers) < context.membership.quorum.quorum:
-        return "a new view names too few view changes"
+        return "a NEW-VIEW refers to too few view changes for a quorum"
     if len(message.proposals) > window_length(context):
-        return "a new view begins with more proposals than the window holds"
+        return "a NEW-VIEW contains more proposals than the window holds"
     for index, proposal in enumerate(message.proposals):
         if proposal.position != message.proposals[0].position + index:
-            return "the proposals of a new view have a gap"
+            return "the proposals in a NEW-VIEW have a gap"
         problem = _refs_problem(context, proposal.refs)
         if problem is not None:
             return problem
@@ -150,7 +154,7 @@ _CHECKS: dict[type, Callable[[EngineContext, ReplicaIndex, Any], str | None]] = 
 
 
 def claims(sender: ReplicaIndex, message: PbftMessage) -> Iterator[MemberSignature]:
-    """Yield the signatures in a message, also those in its certificates; the caller verifies them."""
+    """Yield every signature in a message, including those in certificates, for the caller to verify."""
     match message:
         case Prepare() | CommitVote() | PrePrepare() | NewView():
             yield MemberSignature(sender, message.statement(), message.signature)
@@ -187,9 +191,9 @@ def references(message: PbftMessage) -> Iterable[BatchRef]:
 
 
 def routing_key(message: PbftMessage) -> bytes:
-    """Return the shard of a message; messages in one shard are processed in order.
+    """Return the routing key of a message. Messages with the same key are processed in order.
 
-    Each position has a shard, and all messages about view changes share another one.
+    Each position has its own key, and all view change messages share one key.
     """
     match message:
         case PrePrepare() | Prepare() | CommitVote() | FetchProposal():
@@ -203,16 +207,16 @@ def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
     """Return why a proof does not show that its entry is committed, or None. The caller verifies the signatures."""
     certificate = entry.proof.certificate
     if certificate is None:
-        return "a decision without votes"
+        return "the commit proof has no votes"
     statement = certificate.statement
     if statement.kind != COMMIT_KIND:
-        return "a decision is proved by other votes than commits"
+        return "the commit proof contains votes other than COMMITs"
     if statement.position != entry.position:
-        return "the votes are about another position"
+        return "the commit proof is for another position"
     if statement.content != proposal_digest(entry.refs):
-        return "the votes are about other batches"
+        return "the commit proof is for other batches"
     if entry.proof.links:
-        return "a decision of PBFT has no links"
+        return "a PBFT commit proof must have no links"
     return _refs_problem(context, entry.refs) or certificate_problem(
         certificate, context.membership, context.membership.quorum.quorum
     )

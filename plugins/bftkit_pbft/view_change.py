@@ -27,7 +27,7 @@ from bftkit_pbft.retransmission import forward_to_all, repeat_undecided
 from bftkit_pbft.state import State
 
 VIEWS_KEPT = 3
-"""VIEW-CHANGEs that are kept of each member, those for the highest views: this bounds the memory."""
+"""Maximum number of VIEW-CHANGEs stored per member. Those for the highest views are kept."""
 
 
 # --- Leaving a view ---------------------------------------------------------------------------------------------------
@@ -36,7 +36,7 @@ VIEWS_KEPT = 3
 def on_watch_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
     """Broadcast that this replica suspects the primary, if the oldest batch has waited too long.
 
-    The timer is set again, and so repeats the message.
+    The timer is then restarted, so the message repeats until there is progress.
     """
     out: list[EngineOutput] = []
     until = deadline(state)
@@ -44,8 +44,8 @@ def on_watch_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
         return out
     if extend_for_full_window(state):
         return out
-    # PBFT §4.4 has a backup leave the view at once. A replica that was cut off for a while would then wait outside
-    # until the others follow. Here it stays and votes until f + 1 members suspect the primary.
+    # In PBFT §4.4 a backup leaves the view immediately, so a briefly partitioned replica is sidelined until the others
+    # follow. In this engine it stays and votes until f + 1 members suspect the primary.
     out.append(Broadcast(Suspect(state.view)))
     forward_to_all(state, out)
     return out
@@ -58,7 +58,7 @@ def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
 
 
 def on_members_away(state: State, event: MembersAway) -> list[EngineOutput]:
-    """Record which members are away, for `skip_view`. One that connects again gets the messages that it has missed."""
+    """Record which members are away, and resend missed messages to members that have reconnected."""
     out: list[EngineOutput] = []
     for member in state.unreachable:
         if member in event.unreachable or state.sealed is not None:
@@ -73,24 +73,25 @@ def on_members_away(state: State, event: MembersAway) -> list[EngineOutput]:
 
 
 def skip_view(state: State, out: list[EngineOutput]) -> None:
-    """Suspect the primary at once if its view can decide nothing, and another view could.
+    """Suspect the primary immediately if the current view cannot make progress but another view could.
 
-    Called after each step while a member is away or the view changes. The replica only suspects: a Byzantine
-    primary may tell a single backup that it is away, which would then wait alone in the next view.
+    Called after each step while a member is away or a view change is in progress. The replica does not leave the view
+    yet: a Byzantine primary could announce its absence to a single backup, which would then wait alone in the next
+    view.
     """
     if state.skipped_view == state.view or state.sealed is not None or state.own in state.away:
         return
     absent = {*state.away, *state.unreachable}
     needed, present = state.quorum.quorum, state.quorum.members - len(absent)
     if state.primary in state.away:
-        # It votes in the view change for as long as it is connected.
+        # The primary still takes part in the view change while it is connected.
         is_useless = present + (state.primary not in state.unreachable) >= needed
     elif not state.active:
         # As with the timer, a quorum must have left the views below (PBFT §4.5.2).
         is_useless = state.primary in absent and VIEW_CHANGE in state.armed
     else:
-        # A member that has left the view alone is needed once another one stops. A Byzantine one can leave every
-        # view, so each replica does this once in a timeout.
+        # A member that left the view on its own is needed for a quorum once another member stops. A Byzantine member
+        # can leave every view, so follow at most once per timeout.
         left = sum(view > state.view and member not in absent for member, view in enumerate(highest_views(state)))
         is_useless = present - left < needed <= present and state.now >= state.follows_again_at
         if is_useless:
@@ -101,7 +102,7 @@ def skip_view(state: State, out: list[EngineOutput]) -> None:
 
 
 def on_suspect(state: State, event: Received) -> list[EngineOutput]:
-    """Record that a member suspects the primary; it counts for one view timeout."""
+    """Record that a member suspects the primary. The suspicion expires after one view timeout."""
     out: list[EngineOutput] = []
     message: Suspect = event.message
     if state.sealed is not None:
@@ -128,10 +129,11 @@ def follow_suspicion(state: State, out: list[EngineOutput]) -> None:
 
 
 def on_caught_up(state: State, event: CaughtUp) -> list[EngineOutput]:
-    """Skip positions learnt from peers; a primary leaves its view if it learns all its decisions so for a timeout.
+    """Skip positions learnt through catch-up, and step down as primary if votes are not arriving.
 
-    Such a primary reaches a quorum but does not hear one. It proposes only as fast as it fetches commits, and that is
-    often enough to keep the backups from suspecting it. The paper has no such rule; leaving a view is always safe.
+    A primary that learns of commits only through catch-up for a whole timeout can send to a quorum but not receive from
+    one. It proposes only as fast as it fetches commits, which is slow but may be enough to avoid suspicion. The paper
+    has no such rule, but leaving a view is always safe.
     """
     missed = state.committed + 1
     slot = state.slots.get(missed)
@@ -146,7 +148,10 @@ def on_caught_up(state: State, event: CaughtUp) -> list[EngineOutput]:
 
 
 def _hears_quorum(state: State, position: int) -> bool:
-    """Count late COMMITs too: a Byzantine backup can send each decision before the slowest correct vote arrives."""
+    """Return whether a quorum has sent COMMITs for `position` or later.
+
+    Late COMMITs count, because a Byzantine backup can deliver each decision before the slowest correct vote arrives.
+    """
     voters = {member for member, voted in state.last_commit_votes.items() if voted >= position}
     return len(voters | {state.own}) >= state.quorum.quorum
 
@@ -160,10 +165,10 @@ def on_view_change_timeout(state: State, event: TimerFired) -> list[EngineOutput
 
 
 def leave_view(state: State, view: int, out: list[EngineOutput]) -> None:
-    """Leave all views below this one for good, and broadcast a VIEW-CHANGE (PBFT §4.4)."""
+    """Permanently leave all views below `view` and broadcast a VIEW-CHANGE (PBFT §4.4)."""
     if state.sealed is not None:
         return
-    # A primary that is away says nothing about how long messages take.
+    # An absent primary is not a sign of network delay, so it does not increase the timeout.
     if not state.committed_in_view and state.skipped_view != state.view and state.primary not in state.away:
         state.view_timer.failed()
     state.view, state.active, state.committed_in_view = view, False, False

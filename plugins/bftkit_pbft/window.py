@@ -1,26 +1,20 @@
-"""The window of positions between the water marks (PBFT §4.3): which positions may get votes, and how long it is."""
-
-from typing import TYPE_CHECKING
+"""The length of the window between the low and high water marks (PBFT §4.3)."""
 
 from bftkit.core.batch import REF_BYTES
 from bftkit.core.engine import MESSAGE_BYTES, EngineContext
 from bftkit_pbft.config import PbftOptions
 
-if TYPE_CHECKING:
-    from bftkit_pbft.state import State
-
 SIGNATURE_BYTES = 66
 """Encoded size of a signature."""
 
 PROOF_BYTES = 80
-"""Upper limit for the rest of a prepared certificate, without its bit map."""
+"""Maximum size of a prepared certificate, excluding its signatures, bitmap and batch references."""
 
 TRACK_BYTES = 12
-"""Upper limit for an origin and a number among the used ones of a checkpoint."""
+"""Maximum encoded size of one used (origin, batch number) pair in a checkpoint."""
 
 HEAD_BYTES = 512
-"""Upper limit for the rest of a VIEW-CHANGE or its copy, without the signatures and the used numbers of its
-checkpoint."""
+"""Maximum size of the fixed fields of a VIEW-CHANGE or its forwarded copy."""
 
 
 def window_length(context: EngineContext) -> int:
@@ -36,8 +30,3 @@ def window_length(context: EngineContext) -> int:
     tracks = TRACK_BYTES * context.limits.open_batches
     fitting = (MESSAGE_BYTES - HEAD_BYTES - bitmap - (SIGNATURE_BYTES + tracks) * members) // proof
     return min(options.window_factor * context.limits.checkpoint_interval, fitting)
-
-
-def may_vote(state: "State", position: int) -> bool:
-    """Return whether this replica may vote for a position: in an active view, between the water marks (PBFT §4.3)."""
-    return state.active and state.sealed is None and state.low < position <= state.vote_limit

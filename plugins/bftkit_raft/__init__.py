@@ -1,5 +1,5 @@
-"""Raft: Ongaro's protocol with pre-vote, check-quorum, leadership transfer and linearizable reads; it orders digests.
+"""The Raft engine, with pre-vote, check-quorum, leadership transfer and linearizable reads.
 
-Source: Ongaro, "Consensus: Bridging Theory and Practice" (thesis, Stanford 2014). README.md maps its sections to
-functions and lists what differs.
+Start with `state.py`, then read `election.py` and `replication.py`. Section numbers refer to Ongaro, "Consensus:
+Bridging Theory and Practice" (thesis, Stanford 2014). README.md maps sections to functions and lists the differences.
 """

@@ -19,11 +19,11 @@ def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
         skip_to(state, position, 0)
     state.discard_through(position)
     state.low = position
-    # In memory, a window's length of entries stays below the checkpoint, for followers that lag a little. Sent through
-    # a state transfer instead, they might fall behind again each time, while checkpoints follow each other quickly.
+    # Keep one window of entries below the checkpoint in memory for followers that lag slightly. If they needed a state
+    # transfer instead, frequent checkpoints could leave them behind again after every transfer.
     kept_from = position - window_length(state.context)
     if kept_from > state.log.base:
-        state.log.begin_behind(kept_from, state.log.term_at(kept_from))
+        state.log.compact_through(kept_from, state.log.term_at(kept_from))
     return [Persist(snapshot(state), replaces_earlier=True)]
 
 
@@ -31,7 +31,7 @@ def snapshot(state: State) -> CompactedState:
     """Return one record that replaces all earlier ones."""
     log = state.log
     begin = max(log.base, state.low)
-    # Term and vote are in it too, or a restart would allow a second vote in the term.
+    # The record must include the term and vote; otherwise the member could vote twice in a term after a restart.
     return CompactedState(
         state.term,
         state.vote,
@@ -39,7 +39,7 @@ def snapshot(state: State) -> CompactedState:
         log.term_at(begin),
         log.highest_term,
         state.reads.incarnation,
-        log.behind(begin, len(log.entries)),
+        log.entries_after(begin, len(log.entries)),
     )
 
 
@@ -61,14 +61,17 @@ def on_synced(state: State, event: CaughtUp) -> list[EngineOutput]:
 
 
 def skip_to(state: State, position: int, term: int) -> None:
-    """Commit everything up to a position without output; `term` is that of the entry there, 0 if it is unknown."""
-    # With the same entry there, the log holds all before it too (Raft Fig. 3.2, Log Matching). Otherwise, it begins
-    # anew after the position. Entries after a different one can't have been committed and are deleted. If the term is
-    # unknown they stay, since this member may have acknowledged them.
+    """Advance the commit index to `position` without emitting `Commit` outputs.
+
+    `term` is the term of the entry at that position, or 0 if unknown.
+    """
+    # If the log has the same entry at this position, all earlier entries match too (Raft Fig. 3.2, Log Matching).
+    # Otherwise the log restarts after the position. Entries that follow a conflicting entry cannot be committed and are
+    # deleted. If the term is unknown they are kept, because this member may have acknowledged them.
     log = state.log
     if position <= log.last and term and log.term_at(position) == term:
         if state.leads:
-            behind = log.behind(state.commit, position - state.commit)
+            behind = log.entries_after(state.commit, position - state.commit)
             state.uncommitted_bytes -= sum(ref.size for entry in behind for ref in entry.refs)
     else:
         if state.role is not Role.FOLLOWER:
@@ -77,14 +80,14 @@ def skip_to(state: State, position: int, term: int) -> None:
         if position < log.last and term:
             state.truncate(position + 1)
         state.discard_through(position)
-        log.begin_behind(position, term)
+        log.compact_through(position, term)
     state.commit = position
     if position > state.matched:
         drop_deferred_through(state, position)
 
 
 def leader_is_stale(state: State, position: int, term: int) -> bool:
-    """Return whether the entries of this member's leader conflict with one that was committed at a position."""
+    """Return whether the current leader's log conflicts with the entry committed at `position`."""
     if state.leader is None or state.leads or not term or position <= state.commit:
         return False
     if position <= state.matched:
@@ -94,7 +97,7 @@ def leader_is_stale(state: State, position: int, term: int) -> bool:
 
 
 def on_sealed(state: State, event: EpochEnded) -> list[EngineOutput]:
-    """Stop taking part at the end of the epoch; the replica proves the end to members that lag."""
+    """Stop participating when the epoch ends. The host replica sends proof of the end to lagging members."""
     out: list[EngineOutput] = []
     if state.leads:
         send_last_commit(state, out)

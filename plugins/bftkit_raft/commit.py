@@ -1,4 +1,4 @@
-"""When an entry is committed (Raft §3.5, §3.6.2), and which followers must learn of it at once."""
+"""The commit rule (Raft §3.5, §3.6.2), and which followers are notified of a commit immediately."""
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.batch_queue import LITTLE_BYTES
@@ -19,26 +19,26 @@ def commit_through(state: State, position: int, out: list[EngineOutput]) -> None
 
 
 def note_committed(state: State, refs: tuple[BatchRef, ...]) -> None:
-    """At a leader: mark the followers that wait for the entry which was just committed.
+    """Mark the followers that the leader must notify immediately of the entry it just committed.
 
-    The others learn of it with the next entry or heartbeat (Raft §3.5).
+    Other followers receive the commit index with the next entry or heartbeat (Raft §3.5).
     """
     position, size = state.commit, 0
     # All members wait for the start of a term, for a checkpoint, and for a step of a reconfiguration.
     concerns_all = not refs or position % state.context.limits.checkpoint_interval == 0
     for ref in refs:
-        state.progress[ref.origin].commit_due = position  # it answers the clients
+        state.progress[ref.origin].commit_due = position  # the origin replies to the clients
         concerns_all |= ref.control
         size += ref.size
     state.uncommitted_bytes -= size
-    # Beside long batches one more message costs little, and until it arrives they take their origin's places.
+    # An extra message is cheap compared with large batches, which count against their origin's limit until it arrives.
     if concerns_all or size >= LITTLE_BYTES:
         for progress in state.progress:
             progress.commit_due = position
 
 
 def commit_by_counting(state: State, out: list[EngineOutput]) -> None:
-    """At a leader: commit what a quorum has acknowledged, but only if that entry is of the current term."""
+    """Commit up to the highest entry that a quorum has acknowledged, provided it is from the leader's term."""
     matches = sorted([progress.match for progress in state.progress], reverse=True)
     reached = matches[state.quorum.quorum - 1]
     # Raft §3.6.2, Fig. 3.7: a later leader may overwrite an entry of an earlier term although a majority holds it. So
@@ -48,5 +48,5 @@ def commit_by_counting(state: State, out: list[EngineOutput]) -> None:
 
 
 def learn_commit(state: State, out: list[EngineOutput]) -> None:
-    """At a follower: commit what the leader has committed, as far as this log is known to equal the leader's."""
+    """Advance a follower's commit index to the leader's, but not past the point where their logs match."""
     commit_through(state, min(state.leader_commit, state.matched), out)

@@ -1,4 +1,4 @@
-"""The options of Raft."""
+"""Configuration options for the Raft engine."""
 
 import msgspec
 
@@ -7,46 +7,50 @@ from bftkit.core.engine import MAX_WINDOW_CHECKPOINTS
 from bftkit_raft.messages import MAX_ENTRIES
 
 MAX_TIMEOUT_MS = 3_600_000
-"""Upper limit of every timeout: an hour."""
+"""Maximum value of any timeout option (one hour)."""
 
 HEARTBEATS_PER_TIMEOUT = 10
-"""Minimum of heartbeats in an election timeout: broadcast time << election timeout (Raft §3.9)."""
+"""Minimum number of heartbeats per election timeout (Raft §3.9: broadcast time << election timeout)."""
 
 ENTRY_BYTES = 8
-"""Upper limit for the encoded size of an entry, without its references."""
+"""Maximum encoded size of an entry, excluding its batch references."""
 
 MESSAGE_BYTES = 524_288
-"""Upper limit for the entries in one AppendEntries: half of what fits a frame."""
+"""Maximum total size of the entries in one AppendEntries message: half the frame limit."""
 
 
 class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What can be set. All members of an epoch share it. ValueError if a value is out of range."""
+    """Options of the Raft engine, shared by all members of an epoch.
+
+    Raises:
+        ValueError: If a value is out of range.
+    """
 
     election_timeout_ms: int = 600
-    """T: without a message of a leader, a member starts an election after T to 2 T."""
+    """Election timeout T. A member starts an election after T to 2 T without a message from the leader."""
     heartbeat_ms: int = 50
     """Interval between heartbeats; at most a tenth of the election timeout."""
     in_flight: int = 16
-    """Entries that a leader may append before they are committed."""
+    """Maximum number of uncommitted entries in the leader's log."""
     batches_per_entry: int = 16
-    """Batches that one entry orders at most."""
+    """Maximum number of batches per log entry."""
     uncommitted_bytes: int = 67_108_864
-    """Bytes of uncommitted batches above which a leader appends nothing more."""
+    """Total size of uncommitted batches at which the leader stops appending."""
     relay_delay_ms: int | None = None
-    """How long a batch waits here before it is forwarded to the leader; a quarter of the election timeout by default.
+    """Delay before a pending batch is forwarded to the leader. Defaults to a quarter of the election timeout.
 
-    It is at least one heartbeat interval.
+    The effective delay is at least one heartbeat interval.
     """
     lease_reads: bool = False
-    """Whether a leader serves reads by its clock, without a new round, while a quorum has replied lately.
+    """Whether the leader serves reads under a time-based lease instead of confirming them with a quorum.
 
-    This is correct only if no member's clock is off by more than `clock_drift_percent`, or jumps (Raft §6.4.1). The
-    clock of a suspended machine stands still: a leader that wakes up may serve stale reads for a moment.
+    Leases are safe only if no member's clock jumps or drifts by more than `clock_drift_percent` (Raft §6.4.1). The
+    clock of a suspended machine stops, so a leader may briefly serve stale reads when it resumes.
     """
     clock_drift_percent: int = 10
-    """Maximum error of any clock's rate, for reads by lease."""
+    """Maximum clock drift that lease reads tolerate."""
     window_factor: int = 4
-    """Positions above the stable checkpoint that may be ordered, in checkpoint intervals."""
+    """How far the log may grow past the stable checkpoint, in checkpoint intervals."""
 
     def __post_init__(self) -> None:
         ranges = {
@@ -61,7 +65,7 @@ class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         }
         for name, (value, lowest, highest) in ranges.items():
             if not lowest <= value <= highest:
-                raise ValueError(f"{name} is {value}, not between {lowest} and {highest}")
+                raise ValueError(f"{name} must be between {lowest} and {highest}, got {value}")
 
     @property
     def relay_after_ms(self) -> int:
@@ -70,24 +74,25 @@ class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return max(delay, self.heartbeat_ms)
 
     @property
-    def entries_at_once(self) -> int:
-        """Return how many entries of any size fit one message; at least one."""
+    def entries_per_message(self) -> int:
+        """Return the number of entries that are guaranteed to fit in one message."""
         longest = ENTRY_BYTES + REF_BYTES * self.batches_per_entry
         return min(MAX_ENTRIES, MESSAGE_BYTES // longest)
 
     @property
     def lease_ms(self) -> int:
-        """Return how long a lease lasts by the leader's clock, from when its round was sent.
+        """Return the lease duration on the leader's clock, measured from when the heartbeat round was sent.
 
-        The follower waits T by a clock that may be fast, and the leader's clock may be slow.
+        The lease is shorter than the election timeout because a follower's clock may be fast and the leader's slow.
         """
         drift = self.clock_drift_percent
         return self.election_timeout_ms * (100 - drift) // (100 + drift)
 
     @property
     def silence_ms(self) -> int:
-        """Return how long a restarted member neither grants nor requests votes, with leases.
+        """Return how long a restarted member must not grant or request votes when leases are enabled.
 
-        It may have replied to a heartbeat just before it stopped: one longest election timeout, and its clock's drift.
+        The member may have extended a lease just before it stopped, so it waits for the longest election timeout plus
+        clock drift.
         """
         return 2 * self.election_timeout_ms * (100 + self.clock_drift_percent) // 100

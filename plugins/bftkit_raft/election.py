@@ -1,8 +1,8 @@
-"""Elections and role changes (Raft §3.4), with pre-vote (§9.6), and votes refused while a leader is alive (§4.2.3).
+"""Elections and role changes (Raft §3.4), with pre-vote (§9.6) and leader stickiness (§4.2.3).
 
-A member first asks whether it could win; that changes no state at the others. Members with a live leader refuse. Only
-an election that the leader itself has requested (§3.10) ignores both rules. `leader.py` has check-quorum (§6.2), the
-leader's side.
+Before starting an election, a member asks whether it could win. This pre-vote changes no state on other members.
+Members that have a live leader refuse to vote. Only a leadership transfer (§3.10) bypasses both rules. Conversely, a
+leader steps down when it loses contact with a quorum (check-quorum, §6.2).
 """
 
 from bftkit.core.ids import ReplicaIndex
@@ -24,18 +24,18 @@ def on_election_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 
 
 def election_delay_ms(state: State) -> int:
-    """Return how many milliseconds the next election must wait at least; 0 or less if it may start now."""
+    """Return the milliseconds until an election may start; zero or negative if it may start now."""
     remaining = state.quiet_since + state.options.election_timeout_ms - state.now
     return max(remaining, state.no_vote_until - state.now)
 
 
 def start_pre_vote(state: State) -> list[EngineOutput]:
-    """Ask all members whether they would vote for this one."""
+    """Become a pre-candidate and request pre-votes from all members."""
     become_follower(state, None)
     state.role = Role.PRE_CANDIDATE
     state.quiet_since = state.now
     log = state.log
-    # Raft §9.6: no term rises, so a member that was cut off can't depose a leader when it returns.
+    # Raft §9.6: a pre-vote increments no term, so a partitioned member cannot depose the leader when it rejoins.
     return [Broadcast(RequestVote(state.term + 1, log.last, log.last_term, pre=True))]
 
 
@@ -48,7 +48,7 @@ def start_election(state: State, *, transfer: bool) -> list[EngineOutput]:
     state.quiet_since = state.now
     log = state.log
     request = RequestVote(state.term, log.last, log.last_term, transfer=transfer)
-    # The broadcast comes back to this member too. Its own vote counts then, when the record is durable.
+    # The broadcast is also delivered locally, so this member counts its own vote only once the record is durable.
     return [Persist(HardState(state.term, state.own)), Broadcast(request)]
 
 
@@ -56,7 +56,10 @@ def start_election(state: State, *, transfer: bool) -> list[EngineOutput]:
 
 
 def on_request_vote(state: State, event: Received) -> list[EngineOutput]:
-    """Vote at most once in a term, and only for a log at least as up-to-date; refuse while a leader is alive."""
+    """Grant at most one vote per term, and only to a candidate whose log is at least as up-to-date.
+
+    A member that has a live leader refuses to vote.
+    """
     out: list[EngineOutput] = []
     message: RequestVote = event.message
     # Raft §4.2.3: a member with a live leader refuses, and neither its term nor a timer changes. If the leader itself
@@ -111,18 +114,18 @@ def on_vote(state: State, event: Received) -> list[EngineOutput]:
 def become_leader(state: State) -> list[EngineOutput]:
     """Become the leader, and append an entry of the new term.
 
-    The entry commits all before it (Raft §3.6.2, §6.4). It has no batches, so it may stand after the window's end;
-    otherwise a new leader could never commit a full window.
+    Committing this entry commits all earlier entries (Raft §3.6.2, §6.4). It has no batches and may lie past the end of
+    the window; otherwise a new leader could never commit a full window.
     """
     out: list[EngineOutput] = []
     log = state.log
     state.role, state.leader = Role.LEADER, state.own
     state.votes = 0
     state.progress = [Progress(log.last + 1, state.now) for _ in range(state.quorum.members)]
-    # The own log was durable before the own vote was cast.
+    # This member's log was durable before it voted for itself.
     state.progress[state.own].accepted(log.last)
     state.uncommitted_bytes = sum(
-        ref.size for entry in log.behind(state.commit, len(log.entries)) for ref in entry.refs
+        ref.size for entry in log.entries_after(state.commit, len(log.entries)) for ref in entry.refs
     )
     state.round = 0
     state.lease_is_over = False
@@ -135,14 +138,14 @@ def become_leader(state: State) -> list[EngineOutput]:
 
 
 def adopt_term(state: State, term: int, out: list[EngineOutput]) -> None:
-    """Enter a later term: without a vote, and without a known leader (Raft §3.3)."""
+    """Move to a later term as a follower with no vote and no known leader (Raft §3.3)."""
     state.term, state.vote = term, None
     out.append(Persist(HardState(term, None)))
     become_follower(state, None)
 
 
 def become_follower(state: State, leader: ReplicaIndex | None) -> None:
-    """Follow a leader of the current term, or wait for one; end everything that belongs to another role."""
+    """Become a follower in the current term and reset all role-specific state. `leader` is None if unknown."""
     honour_lease(state)
     if state.leads:
         state.quiet_since = state.now
@@ -156,20 +159,27 @@ def become_follower(state: State, leader: ReplicaIndex | None) -> None:
     state.progress = []
     state.round_sent_at.clear()
     state.lease_from = None
-    # A leadership transfer ends with the leader's role, however it loses that (hashicorp/raft#696).
+    # Abort any leadership transfer, regardless of why the leader steps down (hashicorp/raft#696).
     state.transfer = None
     state.reads.requeue()
 
 
 def honour_lease(state: State) -> None:
-    """With leases, grant no vote until the lease of this member's leader has expired (Raft §6.4.1)."""
+    """If leases are enabled, withhold votes until the current leader's lease has expired (Raft §6.4.1)."""
     # The leader may still serve reads by its lease, since it does not know of the later term.
     if state.options.lease_reads and state.leader is not None and not state.leads:
         state.no_vote_until = max(state.no_vote_until, state.heard_at + state.options.election_timeout_ms)
 
 
 def has_live_leader(state: State) -> bool:
-    """Return whether the leader's last message is younger than an election timeout (Raft §4.2.3)."""
+    """Return whether this member is the leader or heard from it within the election timeout (Raft §4.2.3)."""
     if state.leads:
         return True
     return state.leader is not None and state.now - state.heard_at < state.options.election_timeout_ms
+
+
+def has_lost_quorum(state: State) -> bool:
+    """Return whether less than a quorum, counting the leader, replied within the last election timeout."""
+    since = state.now - state.options.election_timeout_ms
+    alive = sum(1 for peer in state.others if state.progress[peer].heard_at >= since)
+    return alive + 1 < state.quorum.quorum

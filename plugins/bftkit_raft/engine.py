@@ -1,4 +1,4 @@
-"""The engine: dispatch of inputs, messages and timers to their handlers, the `EngineSpec`, and the status text."""
+"""The engine class and its `EngineSpec`, with input dispatch and status reporting."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -25,7 +25,6 @@ from bftkit_raft.checkpointing import on_sealed, on_stable, on_synced
 from bftkit_raft.config import RaftOptions
 from bftkit_raft.election import adopt_term, on_election_timeout, on_request_vote, on_vote
 from bftkit_raft.follower import on_append_entries, on_available, on_snapshot_needed
-from bftkit_raft.leader import on_heartbeat_timeout
 from bftkit_raft.leadership_transfer import on_timeout_now, on_transfer
 from bftkit_raft.messages import (
     AppendAccepted,
@@ -51,7 +50,7 @@ from bftkit_raft.reads import (
 from bftkit_raft.recovery import restore, start_again
 from bftkit_raft.replication import on_append_accepted, on_append_rejected, propose, send_appends
 from bftkit_raft.state import Role, State
-from bftkit_raft.timers import ELECTION, HEARTBEAT, READ, RELAY, arm_timers, on_relay_timeout
+from bftkit_raft.timers import ELECTION, HEARTBEAT, READ, RELAY, arm_timers, on_heartbeat_timeout, on_relay_timeout
 from bftkit_raft.validation import check, claims, commit_problem, references, routing_key, window_length
 
 MESSAGE_HANDLERS: dict[type, Handler] = {
@@ -104,10 +103,10 @@ class RaftEngine:
 
     def __init__(self, state: State) -> None:
         self.state = state
-        """All variables of the member."""
+        """The engine's protocol state."""
 
     def start(self, now: int) -> list[EngineOutput]:
-        """Return the first outputs; called once, before any step."""
+        """Start the engine and return its initial outputs. Called once, before the first step."""
         self.state.now = now
         out = start_again(self.state)
         arm_timers(self.state, out)
@@ -142,7 +141,7 @@ class RaftEngine:
 def build(
     context: EngineContext, genesis: Genesis, checkpoint: CheckpointCertificate, records: Sequence[RaftRecord]
 ) -> RaftEngine:
-    """Return an engine restored from the newest stable checkpoint and the records since."""
+    """Restore an engine from the latest stable checkpoint and the records persisted after it."""
     return RaftEngine(restore(context, checkpoint, records))
 
 
@@ -165,11 +164,11 @@ SPEC = EngineSpec(
     answers_reads=True,
     transfers_lead=True,
 )
-"""How a replica hosts Raft."""
+"""The specification that a replica uses to host the Raft engine."""
 
 
 def status(state: State) -> EngineStatus:
-    """Say the term, the leader, and what is waited for and from whom."""
+    """Return the term, the leader, and what this member is waiting for."""
     mode = "sealed" if state.sealed is not None else state.role.value
     waiting_for, waiting_on = what_is_missing(state)
     return EngineStatus(state.term, state.leader, state.commit, mode, waiting_for, waiting_on, _has_voted(state))
@@ -194,7 +193,7 @@ def what_is_missing(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
     if state.role is Role.FOLLOWER:
         return "a leader", state.others
     silent = tuple(member for member in range(state.quorum.members) if not state.votes >> member & 1)
-    return f"votes for the term {state.term + (state.role is Role.PRE_CANDIDATE)}", silent
+    return f"votes for term {state.term + (state.role is Role.PRE_CANDIDATE)}", silent
 
 
 def missing_for_leader(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
@@ -218,7 +217,7 @@ def missing_for_follower(state: State, leader: ReplicaIndex) -> tuple[str, tuple
     """Return what a follower needs to continue."""
     if state.deferred:
         missing = {ref.digest for entry in state.deferred for ref in entry.refs if ref.digest not in state.held}
-        return f"bodies of {len(missing)} batches behind position {state.matched}", (leader,)
+        return f"bodies of {len(missing)} batches after position {state.matched}", (leader,)
     if state.log.last > state.commit:
         return f"the commit of position {state.commit + 1}", (leader,)
     if len(state.pending):

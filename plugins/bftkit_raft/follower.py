@@ -1,7 +1,7 @@
-"""How a follower appends its leader's entries (Raft §3.5), and how batch bodies arrive.
+"""The follower's side of log replication (Raft §3.5).
 
-An entry enters the log only when the bodies of its batches are durable here, since the acknowledgement vouches for them
-too. Until then it waits in `deferred`, with all entries after it.
+An acknowledgement covers batch bodies as well as entries, so a follower appends an entry only after its bodies are
+durable. Until then, the entry and all later entries wait in `deferred`.
 """
 
 from bftkit.core.ids import ReplicaIndex
@@ -22,13 +22,13 @@ from bftkit_raft.state import Role, State
 # --- AppendEntries ----------------------------------------------------------------------------------------------------
 
 MAX_DEFERRED = 1_024
-"""Entries that may wait for an earlier body. After a hot swap, the sender may be Byzantine."""
+"""Limit on deferred entries past the window. It is needed because the sender may be Byzantine after a hot swap."""
 
 
 def accept_leader(state: State, sender: ReplicaIndex, term: int, out: list[EngineOutput]) -> bool:
     """Process the term and the sender of a leader's message; return whether it is from the current leader."""
     if term < state.term:
-        out.append(Send(sender, AppendRejected(state.term, 0, 0, 0, 0)))  # its sender steps down (Raft §3.3)
+        out.append(Send(sender, AppendRejected(state.term, 0, 0, 0, 0)))  # makes the stale leader step down (Raft §3.3)
         return False
     if state.leads or (state.leader is not None and state.leader != sender):
         out.append(Reject(sender, f"a second leader in term {term}"))
@@ -47,15 +47,16 @@ def on_append_entries(state: State, event: Received) -> list[EngineOutput]:
         return out
     if contradicts_decision(state, message):
         depose_stale_leader(state, out)
-        out.append(Send(event.sender, AppendRejected(state.term, 0, 0, 0, 0)))  # its sender steps down (Raft §3.3)
+        # makes the stale leader step down (Raft §3.3)
+        out.append(Send(event.sender, AppendRejected(state.term, 0, 0, 0, 0)))
         return out
     # An acknowledgement is due for entries and for a new round, not for a mere update of the commit index.
     is_due = bool(message.entries) or message.round > state.leader_round
     state.leader_round = max(state.leader_round, message.round)
     if not matches_before(state, message):
         if message.previous_position > state.window_end:
-            # The window was full, so entries before these were not taken. A rejection would make the leader send them
-            # again at once, and without end; an acknowledgement says how far this log is.
+            # Earlier entries were dropped because the window was full. A rejection would make the leader resend them in
+            # a tight loop, so acknowledge the current match position instead.
             acknowledge(state, out)
         else:
             out.append(Send(event.sender, rejection(state, message)))
@@ -70,7 +71,7 @@ def on_append_entries(state: State, event: Received) -> list[EngineOutput]:
 
 
 def contradicts_decision(state: State, message: AppendEntries) -> bool:
-    """Return whether the leader's log has another entry at a committed position; unknown terms are no evidence."""
+    """Return whether the message conflicts with a committed entry. Entries with unknown terms are ignored."""
     log, position = state.log, message.previous_position
     if position > state.commit:
         return False
@@ -84,15 +85,15 @@ def contradicts_decision(state: State, message: AppendEntries) -> bool:
 
 
 def depose_stale_leader(state: State, out: list[EngineOutput]) -> None:
-    """Leave a leader whose log lacks a committed entry, by entering the next term."""
-    # A leader has all entries that were committed before its term (Raft §3.6.3). So this entry was committed in a later
-    # term, which has reached this member only as a decision. To append this leader's entries after it would corrupt the
-    # log.
+    """Move to the next term to depose a leader whose log lacks a committed entry."""
+    # A leader has every entry committed before its term (Raft §3.6.3). This entry must therefore have been committed in
+    # a later term, which this member knows only through catch-up. Appending the stale leader's entries after it would
+    # corrupt the log.
     adopt_term(state, state.term + 1, out)
 
 
 def matches_before(state: State, message: AppendEntries) -> bool:
-    """Say whether this log, with what is deferred, is the leader's up to `previous_position` (Raft §3.5)."""
+    """Return whether the log, including deferred entries, matches up to `previous_position` (Raft §3.5)."""
     previous, log = message.previous_position, state.log
     if previous <= max(state.commit, state.matched):
         return True  # committed entries are the same at all members
@@ -113,7 +114,7 @@ def rejection(state: State, message: AppendEntries) -> AppendRejected:
 
 
 def append_from_leader(state: State, message: AppendEntries, out: list[EngineOutput]) -> None:
-    """Skip the entries that are here, and append the others as soon as their batch bodies are here."""
+    """Skip entries that are already in the log, and append the rest once their batch bodies are available."""
     log, previous, entries = state.log, message.previous_position, message.entries
     count, known = len(entries), 0
     # Raft Fig. 3.1: only "if an existing entry conflicts with a new one" are entries deleted. A late message that
@@ -133,21 +134,21 @@ def append_from_leader(state: State, message: AppendEntries, out: list[EngineOut
 def log_reaches(state: State, position: int, term: int) -> bool:
     """Return whether the log itself holds the leader's entry at a position, not only `deferred` (Raft §3.5).
 
-    The log may still hold another leader's entries in the place of the deferred ones.
+    The log may still hold a previous leader's entries at the deferred positions.
     """
     return position <= state.commit or state.log.term_at(position) == term
 
 
 def drop_deferred_through(state: State, position: int) -> None:
-    """Note that the log equals the leader's up to a position, and remove the deferred entries up to there."""
+    """Advance `matched` to `position` and drop the deferred entries up to that position."""
     state.deferred = state.deferred[position - state.matched :]
     state.matched = position
 
 
 def defer_entries(state: State, reached: int, entries: tuple[LogEntry, ...]) -> None:
-    """Add new entries after a position to the deferred ones, up to the end of the window.
+    """Defer the new entries that follow position `reached`, up to the end of the window.
 
-    Empty entries may exceed the window, but at most `MAX_DEFERRED` wait. The leader sends the others again.
+    Empty entries may exceed the window until `MAX_DEFERRED` entries are waiting. The leader resends the rest.
     """
     end = state.matched + len(state.deferred)
     for entry in entries[max(0, end - reached) :] if reached <= end else ():
@@ -188,7 +189,7 @@ def append_complete(state: State, out: list[EngineOutput]) -> None:
 
 
 def acknowledge(state: State, out: list[EngineOutput]) -> None:
-    """Tell the leader up to where this log equals its own, and commit accordingly."""
+    """Send the match position to the leader and advance the commit index."""
     if state.leader is not None:
         out.append(Send(state.leader, AppendAccepted(state.term, state.matched, state.leader_round)))
     learn_commit(state, out)

@@ -1,4 +1,4 @@
-"""Safety rules of Raft (Fig. 3.2) beyond those of all engines; simulations check them after each step."""
+"""Raft's safety invariants (Fig. 3.2), which the simulator checks after each step."""
 
 from collections.abc import Container
 from typing import Any, NamedTuple
@@ -12,7 +12,7 @@ from bftkit_raft.timers import ELECTION, HEARTBEAT, READ, RELAY
 from bftkit_raft.validation import window_length
 
 COMPARED = 16
-"""Entries at the end of a log that are compared with those of other members."""
+"""Number of entries at the end of each log that are compared across members."""
 
 
 class CommittedEntry(NamedTuple):
@@ -22,7 +22,7 @@ class CommittedEntry(NamedTuple):
     """Term of the entry."""
     refs: tuple[BatchRef, ...]
     committed_in: int
-    """Term in which a member first knew of the commit; not below the term of the commit itself."""
+    """Term in which the commit was first observed. The commit happened in this term or earlier."""
 
 
 class RaftInvariants:
@@ -34,9 +34,9 @@ class RaftInvariants:
         self._votes: dict[tuple[ReplicaIndex, int], ReplicaIndex] = {}
         """The vote of each member and term, as persisted or counted: there is only one (Raft §3.4)."""
         self._doubled = ""
-        """Problem found in the records: a member that has voted twice."""
+        """Description of a double vote found in the persisted records, or an empty string."""
         self._entries: dict[tuple[int, int], tuple[int, tuple[BatchRef, ...]]] = {}
-        """For a position and a term: the term of the entry before, and the batches (Log Matching)."""
+        """The previous entry's term and the batches, keyed by position and term (Log Matching)."""
         self._led: dict[ReplicaIndex, tuple[int, int]] = {}
         """For each leader, its term and the end of its log (Leader Append-Only)."""
         self._committed: dict[int, CommittedEntry] = {}
@@ -44,7 +44,7 @@ class RaftInvariants:
         self._highest = 0
         """Highest position that any member knows to be committed."""
         self._compared = [(0, 0)] * members
-        """For each member, up to where its log was compared with others, and the term of the entry there."""
+        """For each member, the position and term of the last entry that was compared."""
         self._term = [0] * members
         self._commit = [0] * members
         self._recorded = [0] * members
@@ -52,36 +52,43 @@ class RaftInvariants:
 
     def signs(self, member: ReplicaIndex, statement: Statement) -> str | None:
         """Check a statement that a member is about to sign: Raft signs only checkpoints."""
-        return f"it signs a {statement.kind}" if statement.kind != "checkpoint" else None
+        return (
+            f"the member signs a {statement.kind}, but Raft signs only checkpoints"
+            if statement.kind != "checkpoint"
+            else None
+        )
 
     def decided(self, position: int, certificate: QuorumCertificate) -> str | None:
         """Check the proof of a commit: it must have no certificate."""
         return f"position {position} is decided by a certificate"
 
     def stepped(self, member: ReplicaIndex, engine: Any) -> str | None:
-        """Check a member's variables against its earlier ones and against the other members."""
+        """Check a member's state against its previous state and against the other members."""
         state: State = engine.state
         if state.term < self._term[member] or state.commit < self._commit[member]:
-            return f"its term or its commit index falls: term {state.term}, commit {state.commit}"
+            return f"the term or commit index decreased: term {state.term}, commit {state.commit}"
         self._term[member], self._commit[member] = state.term, state.commit
         log = state.log
         if not log.base <= state.commit <= log.last or not (state.leads or state.commit <= state.matched <= log.last):
-            return f"its marks are out of order: {log.base}, {state.commit}, {state.matched}, {log.last}"
+            return (
+                f"base, commit, matched and last are out of order: {log.base}, {state.commit}, {state.matched}, "
+                f"{log.last}"
+            )
         if len(state.deferred) > state.window_end - state.low + len(log.entries) + COMPARED:
-            return "it defers more entries than the window holds"
+            return "the member defers more entries than the window holds"
         rounds = state.round_sent_at
         if rounds and rounds[-1][1] - rounds[0][1] >= state.options.lease_ms:
-            return "it keeps a round that can extend no lease any more"
+            return "the member keeps a round that can no longer extend the lease"
         return self._doubled or self._elected(member, state) or self._counted(state) or self._logged(member, state)
 
     def landmarks(self, engine: Any) -> Any:
-        """Return a value that changes whenever a term, a role, a vote, a mark or the end of a log changes."""
+        """Return a value that changes with the term, role, votes, commit index, checkpoint or last entry."""
         state: State = engine.state
         log = state.log
         return state.term, state.role, state.votes, state.commit, state.low, log.last, log.last_term
 
     def forgotten(self, engine: Any, running: Container[str]) -> str | None:
-        """Return which pending work has no running timer, or None (Raft §3.4)."""
+        """Describe any pending work that has no running timer, or return None (Raft §3.4)."""
         state: State = engine.state
         if state.sealed is not None:
             return None
@@ -123,7 +130,7 @@ class RaftInvariants:
             if known.committed_in >= state.term or position <= log.base:
                 continue
             if log.term_at(position) != known.term or log.entry(position).refs != known.refs:
-                return f"the leader of term {state.term} lacks what is committed at position {position}"
+                return f"the leader of term {state.term} lacks the entry committed at position {position}"
         return None
 
     def _counted(self, state: State) -> str | None:
@@ -137,7 +144,7 @@ class RaftInvariants:
         self._highest = commit
         term = log.term_at(commit)
         if state.leads and term and term != state.term:
-            return f"the leader of term {state.term} commits by counting what is of term {term}"
+            return f"the leader of term {state.term} commits by counting replicas of an entry from term {term}"
         return None
 
     def _logged(self, member: ReplicaIndex, state: State) -> str | None:
@@ -152,9 +159,9 @@ class RaftInvariants:
             if first[1] != entry.refs or (before and first[0] and first[0] != before):
                 return f"two logs differ at position {position} in an entry of term {entry.term}"
             if entry.refs and position > state.low + window_length(state.context):
-                return f"it holds batches at position {position}, beyond the window above {state.low}"
+                return f"the log holds batches at position {position}, beyond the window above {state.low}"
             if before > entry.term:
-                return f"terms fall at position {position}"
+                return f"terms decrease at position {position}"
         return None
 
     def recorded(self, member: ReplicaIndex, engine: Any) -> None:
@@ -165,6 +172,6 @@ class RaftInvariants:
             self._doubled = f"n{member} has voted twice in term {state.term}"
 
     def restarted(self, member: ReplicaIndex) -> None:
-        """Note that a member has lost what it had not persisted, and its commit index."""
+        """Reset the expected state of a restarted member to what it had persisted."""
         self._term[member], self._commit[member] = self._recorded[member], 0
         self._led.pop(member, None)

@@ -27,7 +27,7 @@ def send_timeout_now(state: State) -> list[EngineOutput]:
         return []
     # The target may start its election at any later time, and its voters ignore the lease: no lease in this term.
     state.lease_is_over = True
-    return [Send(transfer.target, TimeoutNow(state.term), early=True)]  # early: it must leave though the disk is full
+    return [Send(transfer.target, TimeoutNow(state.term), early=True)]  # must be sent even if the disk is full
 
 
 def abort_transfer(state: State) -> None:
@@ -38,7 +38,7 @@ def abort_transfer(state: State) -> None:
 
 
 def on_timeout_now(state: State, event: Received) -> list[EngineOutput]:
-    """Start an election at once, because the leader has asked for it."""
+    """Start an election immediately at the leader's request."""
     if state.term != event.message.term or state.role is not Role.FOLLOWER or state.leader != event.sender:
         return []
     return start_election(state, transfer=True)

@@ -1,4 +1,4 @@
-"""The log: entries after a base position, up to which everything is committed and compacted."""
+"""The in-memory Raft log, which holds the entries after the compacted prefix."""
 
 from bisect import bisect_left, bisect_right
 
@@ -10,14 +10,14 @@ def _term(entry: LogEntry) -> int:
 
 
 class RaftLog:
-    """Entries from `base + 1` to `last`; their terms never fall.
+    """The entries from `base + 1` to `last`, in non-decreasing order of term.
 
     After a state transfer, the term at `base` is unknown (0): the transfer proves what was committed, not in which
     term. If the log is empty then, `last_term` is `highest_term`, the highest term of any entry that the log ever held.
     This is safe for the election restriction (Raft §3.6.1) with any true term:
 
     * As a voter: this member helped to commit entries of terms T <= highest_term, up to `base`. A candidate with a
-      higher last term has them all by Leader Completeness. So has a candidate with last term highest_term and a log of
+      higher last term has them all by Leader Completeness. So does a candidate with last term highest_term and a log of
       at least this length: by Log Matching for entries of that term, and by Leader Completeness for earlier ones.
     * As a candidate: it beats a voter that holds a committed entry of term T above `base` only if T < highest_term. But
       then the entry of highest_term came after that one in this log, which would still hold it, since committed entries
@@ -30,7 +30,7 @@ class RaftLog:
 
     def __init__(self, base: int) -> None:
         self.base: int = base
-        """Everything up to here is committed."""
+        """Last compacted position. All entries up to this position are committed."""
         self.base_term: int = 0
         """Term of the entry at `base`; 0 if it is unknown or there is none."""
         self.entries: list[LogEntry] = []
@@ -59,7 +59,7 @@ class RaftLog:
         """Return the entry at a position after the base."""
         return self.entries[position - self.base - 1]
 
-    def behind(self, position: int, count: int) -> tuple[LogEntry, ...]:
+    def entries_after(self, position: int, count: int) -> tuple[LogEntry, ...]:
         """Return up to `count` entries after a position, which must not be below the base."""
         start = position - self.base
         return tuple(self.entries[start : start + count])
@@ -70,13 +70,13 @@ class RaftLog:
         self.highest_term = max(self.highest_term, entry.term)
 
     def cut(self, position: int) -> list[LogEntry]:
-        """Delete the entries from a position on; return them."""
+        """Delete and return the entries at and after `position`."""
         start = position - self.base - 1
         gone = self.entries[start:]
         del self.entries[start:]
         return gone
 
-    def begin_behind(self, position: int, term: int) -> list[LogEntry]:
+    def compact_through(self, position: int, term: int) -> list[LogEntry]:
         """Compact the log up to a position; return the deleted entries."""
         gone = self.entries[: position - self.base]
         del self.entries[: position - self.base]

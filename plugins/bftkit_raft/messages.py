@@ -17,7 +17,7 @@ MAX_ENTRIES = 64
 
 
 class WireStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Base of all structures here: encoded as an array, without unknown fields."""
+    """Base class for messages and records. They are encoded as arrays, and unknown fields are rejected."""
 
 
 class LogEntry(WireStruct, frozen=True):
@@ -26,14 +26,14 @@ class LogEntry(WireStruct, frozen=True):
     term: Positive
     """Term of the leader that appended it."""
     refs: Refs
-    """Batches in order; none in the entry with which a leader begins its term (Raft §6.4)."""
+    """The batches to execute, in order. Empty in the no-op entry that starts a leader's term (Raft §6.4)."""
 
 
 # --- Elections, Raft §3.4 ---------------------------------------------------------------------------------------------
 
 
 class RequestVote(WireStruct, tag="request-vote", frozen=True):
-    """A candidate's request for a vote; with `pre` a pre-vote, which asks whether it would get one (Raft §9.6)."""
+    """A candidate's request for a vote, or for a pre-vote if `pre` is set (Raft §9.6)."""
 
     term: Positive
     """The candidate's term; with `pre`, the term in which it would be a candidate."""
@@ -41,14 +41,14 @@ class RequestVote(WireStruct, tag="request-vote", frozen=True):
     last_term: Number
     pre: bool = False
     transfer: bool = False
-    """The leader has asked for this election, so voters ignore that it is alive (Raft §4.2.3)."""
+    """Whether the leader requested this election. If so, members vote despite a live leader (Raft §4.2.3)."""
 
 
 class RequestVoteReply(WireStruct, tag="vote", frozen=True):
     """The reply to a `RequestVote`."""
 
     term: Number
-    """The voter's own term, also in a refusal: the candidate adopts it."""
+    """The voter's current term. The candidate adopts a higher term even if the vote is refused."""
     asked: Number
     """The term in the request."""
     granted: bool
@@ -70,16 +70,16 @@ class AppendEntries(WireStruct, tag="append-entries", frozen=True):
     term: Positive
     previous_position: Number
     previous_term: Number
-    """Term of the entry there; 0 if the leader does not know it, which only happens at committed positions."""
+    """Term of the entry at `previous_position`, or 0 if unknown, which happens only for committed positions."""
     entries: Annotated[tuple[LogEntry, ...], Meta(max_length=MAX_ENTRIES)]
     commit: Number
     """The leader's commit index."""
     round: Number
-    """Number of the leader's round of heartbeats. A reply confirms that the sender was the leader then (Raft §6.4)."""
+    """Heartbeat round number. A reply confirms that the sender was still the leader in this round (Raft §6.4)."""
 
 
 class AppendAccepted(WireStruct, tag="append-accepted", frozen=True):
-    """The sender's log equals the leader's up to a position, and is persisted up to there."""
+    """Acknowledgement that the sender's log is durable and matches the leader's up to `position`."""
 
     term: Positive
     position: Number
@@ -94,14 +94,14 @@ class AppendRejected(WireStruct, tag="append-rejected", frozen=True):
     position: Number
     """The rejected `previous_position`."""
     conflict_term: Number
-    """Term of the sender's entry there; 0 if it has none (Raft §3.5, end)."""
+    """Term of the sender's entry at the rejected position, or 0 if there is none (Raft §3.5, end)."""
     conflict_position: Number
-    """First position of that term in the sender's log; without an entry there, the position after its last."""
+    """First position of `conflict_term` in the sender's log, or its next free position if the log is too short."""
     round: Number
 
 
 class SnapshotNeeded(WireStruct, tag="snapshot-needed", frozen=True):
-    """The leader has compacted entries that the receiver lacks; the receiver must catch up otherwise (Raft §5)."""
+    """Notice that the receiver must catch up, because the leader compacted entries that it lacks (Raft §5)."""
 
     term: Positive
     position: Number
@@ -113,11 +113,11 @@ class SnapshotNeeded(WireStruct, tag="snapshot-needed", frozen=True):
 
 
 class ReadIndex(WireStruct, tag="read-index", frozen=True):
-    """A follower's request for the position up to which it must execute before it serves its reads."""
+    """A follower's request for the read index: the position it must execute before serving its reads."""
 
     term: Positive
     incarnation: Number
-    """Number of the sender's process lifetime: replies to requests from before a crash are ignored."""
+    """The sender's incarnation number, which lets it ignore replies to requests sent before a restart."""
     number: Number
 
 
@@ -141,7 +141,7 @@ RaftMessage = (
     | ReadIndex
     | ReadIndexReply
 )
-"""Every message between members."""
+"""Union of all Raft message types."""
 
 
 # --- Records ----------------------------------------------------------------------------------------------------------
@@ -155,30 +155,30 @@ class HardState(WireStruct, tag="hard-state", frozen=True):
 
 
 class Appended(WireStruct, tag="appended", frozen=True):
-    """Entries from a position on; they replace all entries from there on."""
+    """Record of appended entries, which replace any existing entries at or after `position`."""
 
     position: int
     """Position of the first entry. If the log ends before it, the entries between were committed and skipped."""
     previous_term: int
-    """Term of the entry before them; 0 if it is unknown."""
+    """Term of the entry before `position`, or 0 if unknown."""
     entries: tuple[LogEntry, ...]
 
 
 class ReadIndexSession(WireStruct, tag="reader", frozen=True):
-    """Number of the process lifetime in which this member requests read indices."""
+    """Record of the incarnation number that this process uses in read index requests."""
 
     incarnation: int
 
 
 class CompactedState(WireStruct, tag="snapshot", frozen=True):
-    """Replaces all earlier records at a stable checkpoint."""
+    """Snapshot of the engine's persistent state, which replaces all earlier records at a stable checkpoint."""
 
     term: int
     vote: ReplicaIndex | None
     position: int
     """The log begins after this position; everything up to it is committed."""
     position_term: int
-    """Term of the entry there; 0 if it is unknown."""
+    """Term of the entry at `position`, or 0 if unknown."""
     highest_term: int
     """Highest term of any entry that the log ever held."""
     incarnation: int
@@ -187,4 +187,4 @@ class CompactedState(WireStruct, tag="snapshot", frozen=True):
 
 
 RaftRecord = HardState | Appended | ReadIndexSession | CompactedState
-"""Every record that a member persists."""
+"""Union of all persisted record types."""

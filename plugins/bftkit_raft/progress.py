@@ -15,15 +15,15 @@ class Mode(Enum):
     """How the leader sends to a follower."""
 
     PROBE = "probe"
-    """It is unknown where the logs diverge: one message at a time."""
+    """The match position is unknown, so the leader sends one message at a time."""
     REPLICATE = "replicate"
-    """The logs match as far as the follower's goes: entries are sent without waiting for replies."""
+    """The match position is known, so the leader pipelines entries without waiting for replies."""
     SNAPSHOT = "snapshot"
     """The follower needs entries that the leader has compacted."""
 
 
 class Progress:
-    """One follower as its leader sees it; also the leader itself, whose disk acknowledges like a follower."""
+    """Replication progress of one member. The leader tracks its own disk writes in the same way."""
 
     __slots__ = (
         "_bytes",
@@ -44,18 +44,18 @@ class Progress:
     def __init__(self, next_position: int, now: int) -> None:
         self.mode: Mode = Mode.PROBE
         self.match: int = 0
-        """The logs match up to here, and the follower has persisted its own."""
+        """Highest position that the follower is known to have persisted from the leader's log."""
         self.next: int = next_position
         """Position of the next entry to send."""
         self.probe_sent: bool = False
-        """Whether a probe waits for its reply."""
+        """Whether a probe is awaiting a reply."""
         self.heard_at: int = now
         self.round: int = 0
-        """Newest round that it has replied to."""
+        """Latest heartbeat round that the follower has replied to."""
         self.round_sent: int = 0
         self.commit_sent: int = 0
         self.commit_due: int = 0
-        """The follower waits for the commit of this position, so it gets the commit index in a message of its own."""
+        """Committed position that the follower must be notified of without waiting for the next heartbeat."""
         self.ticks: int = 0
         """Heartbeats without a new acknowledgement while entries are in flight."""
         self.match_at_tick: int = 0
@@ -88,7 +88,7 @@ class Progress:
         return is_new
 
     def probe(self, next_position: int) -> None:
-        """Search for the position where the logs diverge; entries in flight no longer count."""
+        """Switch to probing for the match position, and forget the entries in flight."""
         self.mode = Mode.PROBE
         self.next = max(next_position, self.match + 1)
         self.probe_sent = False
@@ -97,7 +97,7 @@ class Progress:
         self._bytes = 0
 
     def tick(self) -> None:
-        """Count a heartbeat: allow the next probe, and send entries again that are unacknowledged for too long."""
+        """Count a heartbeat, allow another probe, and fall back to probing if replication has stalled."""
         self.probe_sent = False
         if self.match == self.match_at_tick and self.next > self.match + 1:
             self.ticks += 1

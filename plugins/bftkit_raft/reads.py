@@ -1,7 +1,7 @@
 """Linearizable reads without a log entry: ReadIndex (Raft §6.4) and, as an option, leases (§6.4.1).
 
-The leader notes its commit index, and confirms with one round of heartbeats that it still leads. The round serves all
-reads that wait. A follower requests the index from the leader. With leases, clocks replace the round.
+The leader records its commit index, then confirms its leadership with one heartbeat round that covers all waiting
+reads. Followers request the read index from the leader. A leader that holds a lease skips the round.
 """
 
 from bftkit.core.inputs import ReadIndexRequest, Received, TimerFired
@@ -13,7 +13,7 @@ from bftkit_raft.state import Confirmation, RequestedReadIndex, State
 MAX_WAITING_READS = 4_096
 """Maximum number of local reads waiting for a read index. Additional reads are dropped."""
 REQUESTS_KEPT = 4
-"""Requests of one follower that wait at the leader. A correct follower has one at a time, and repeats it."""
+"""Maximum number of queued read index requests per follower. A correct follower has only one outstanding."""
 
 
 def on_read(state: State, event: ReadIndexRequest) -> list[EngineOutput]:
@@ -38,7 +38,7 @@ def on_read_index(state: State, event: Received) -> list[EngineOutput]:
 
 
 def serve_reads(state: State, out: list[EngineOutput]) -> None:
-    """Serve the reads whose round is confirmed, and begin a round for those that wait; called after each step."""
+    """Serve confirmed reads and start a heartbeat round for queued reads. Called after each step."""
     reads = state.reads
     if state.options.lease_reads:
         renew_lease(state)
@@ -55,7 +55,7 @@ def serve_reads(state: State, out: list[EngineOutput]) -> None:
     next_round(state)
     waiting.round = state.round
     if is_confirmed(state, waiting.round):
-        reply(state, waiting, out)  # a group of one member has its quorum at once
+        reply(state, waiting, out)  # a single member is its own quorum
     else:
         reads.confirming = waiting
 
@@ -102,7 +102,7 @@ def renew_lease(state: State) -> None:
 
 
 def holds_lease(state: State) -> bool:
-    """Return whether no other member can have been elected yet, if clocks drift no more than the options say."""
+    """Return whether the leader's lease is valid, assuming that clock drift is within the configured limit."""
     # The target of a leadership transfer may be elected before the lease ends (§3.10): no lease from then on.
     if not state.options.lease_reads or state.lease_is_over or state.transfer is not None or state.lease_from is None:
         return False
@@ -113,7 +113,7 @@ def holds_lease(state: State) -> bool:
 
 
 def request_read_index(state: State, out: list[EngineOutput]) -> None:
-    """Request the read index for all queued reads, unless a request is open; called after each step of a follower."""
+    """Request a read index for all queued reads, unless a request is already outstanding."""
     reads = state.reads
     if not reads.tokens or reads.sent is not None or state.leader is None or state.sealed is not None:
         return
@@ -129,13 +129,13 @@ def request_read_index(state: State, out: list[EngineOutput]) -> None:
 
 
 def on_read_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
-    """Send the open request again: it or its reply may have been lost."""
+    """Resend the outstanding read index request, in case the request or its reply was lost."""
     sent = state.reads.sent
     return [] if sent is None else [Send(sent.to, ReadIndex(state.term, state.reads.incarnation, sent.number))]
 
 
 def on_read_index_reply(state: State, event: Received) -> list[EngineOutput]:
-    """Release the reads of the open request; ignore a late or repeated reply."""
+    """Release the reads covered by the outstanding request. Stale and duplicate replies are ignored."""
     message: ReadIndexReply = event.message
     reads = state.reads
     if reads.sent is None or (message.incarnation, message.number) != (reads.incarnation, reads.sent.number):

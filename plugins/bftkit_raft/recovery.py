@@ -1,7 +1,7 @@
 """Rebuilding a member's state from its records after a restart.
 
-Term, vote and log are those that were acknowledged. The replica reports what was committed (`CaughtUp`), or the next
-leader does. A restarted member is always a follower.
+The records restore the term, the vote and the log. The commit index comes from the host replica (`CaughtUp`) or from
+the next leader. A member always restarts as a follower.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,14 +16,14 @@ from bftkit_raft.state import State, initial_state
 
 
 def restore(context: EngineContext, checkpoint: CheckpointCertificate, records: Sequence[RaftRecord]) -> State:
-    """Return the state that the records describe, above a stable checkpoint."""
+    """Rebuild the state by replaying the records on top of a stable checkpoint."""
     state = initial_state(context, 0)
     for record in records:
         _REPLAYS[type(record)](state, record)
     log, position = state.log, checkpoint.position
     if position > log.base:
-        # No record tells whether this member's entry there is the committed one, so its term is unknown.
-        log.begin_behind(position, 0)
+        # The records do not show whether the local entry at the checkpoint was committed, so treat its term as unknown.
+        log.compact_through(position, 0)
     state.low = position
     state.commit = state.matched = log.base
     for place, entry in enumerate(log.entries, log.base + 1):
@@ -34,7 +34,7 @@ def restore(context: EngineContext, checkpoint: CheckpointCertificate, records: 
 
 
 def start_again(state: State) -> list[EngineOutput]:
-    """Start after a restart: ask for pre-votes soon, since that does no harm if there is a leader (Raft §9.6)."""
+    """Schedule an early pre-vote at startup. A pre-vote does not disrupt an existing leader (Raft §9.6)."""
     options = state.options
     state.quiet_since = state.now + 2 * options.heartbeat_ms - options.election_timeout_ms
     if state.quorum.members == 1 or _is_first_leader(state):
@@ -46,9 +46,9 @@ def start_again(state: State) -> list[EngineOutput]:
 
 
 def _is_first_leader(state: State) -> bool:
-    """Return whether this member leads first in an epoch that follows another one.
+    """Return whether this member is the designated first leader after an epoch change.
 
-    All members are ready then and expect it to request votes, so no election timeout is needed.
+    All members are already running at that point, so there is no need to wait for an election timeout.
     """
     return state.context.follows and state.term == 0 and state.context.leaders.leader(0) == state.context.own
 
@@ -62,7 +62,7 @@ def _replay_appended(state: State, record: Appended) -> None:
     if before > log.last or (before > log.base and log.term_at(before) != record.previous_term):
         # Between the records, the member learnt from its peers what was committed up to there.
         log.entries.clear()
-        log.begin_behind(before, record.previous_term)
+        log.compact_through(before, record.previous_term)
     elif before >= log.base:
         log.cut(record.position)
     for entry in record.entries:
@@ -76,7 +76,7 @@ def _replay_reader(state: State, record: ReadIndexSession) -> None:
 def _replay_snapshot(state: State, record: CompactedState) -> None:
     state.term, state.vote = record.term, record.vote
     state.log.entries.clear()
-    state.log.begin_behind(record.position, record.position_term)
+    state.log.compact_through(record.position, record.position_term)
     for entry in record.entries:
         state.log.append(entry)
     state.log.highest_term = record.highest_term

@@ -1,7 +1,7 @@
-"""How a leader replicates its log: append, send, count acknowledgements (Raft §3.5). `commit.py` has the commit rule.
+"""The leader's side of log replication (Raft §3.5). See `commit.py` for the commit rule.
 
-Messages to followers are `early`: they leave in parallel with the leader's own disk write (Raft §10.2.1). The leader
-acknowledges its own write by a message to itself behind that write.
+Messages to followers are marked `early`, so they are sent in parallel with the leader's disk write (Raft §10.2.1). The
+leader acknowledges its own write with a message to itself, which is delivered once the write is durable.
 """
 
 from bftkit.core.ids import ReplicaIndex
@@ -34,9 +34,9 @@ def propose(state: State, out: list[EngineOutput]) -> None:
         return
     log, options = state.log, state.options
     first, entries = log.last + 1, []
-    under_way = sum(len(entry.refs) for entry in log.behind(state.commit, log.last - state.commit))
+    in_flight = sum(len(entry.refs) for entry in log.entries_after(state.commit, log.last - state.commit))
     while (
-        state.pending.should_propose(under_way, state.uncommitted_bytes, options.batches_per_entry)
+        state.pending.should_propose(in_flight, state.uncommitted_bytes, options.batches_per_entry)
         and log.last < min(state.commit + options.in_flight, state.window_end)
         and state.uncommitted_bytes < options.uncommitted_bytes
     ):
@@ -46,13 +46,13 @@ def propose(state: State, out: list[EngineOutput]) -> None:
             state.uncommitted_bytes += ref.size
         state.append(entry)
         entries.append(entry)
-        under_way += len(entry.refs)
+        in_flight += len(entry.refs)
     if entries:
         record(state, first, tuple(entries), out)
 
 
 def record(state: State, first: int, entries: tuple[LogEntry, ...], out: list[EngineOutput]) -> None:
-    """Persist appended entries; the message behind the record acknowledges them as a follower would."""
+    """Persist newly appended entries, then acknowledge them to this leader as a follower would."""
     out.append(Persist(Appended(first, state.log.term_at(first - 1), entries)))
     out.append(Send(state.own, AppendAccepted(state.term, first + len(entries) - 1, 0)))
 
@@ -61,7 +61,7 @@ def record(state: State, first: int, entries: tuple[LogEntry, ...], out: list[En
 
 
 def next_round(state: State) -> None:
-    """Begin a round of heartbeats. A reply to it confirms that this member was the leader after now (Raft §6.4)."""
+    """Start a heartbeat round. Replies confirm that this member was still the leader at its start (Raft §6.4)."""
     state.round += 1
     if state.options.lease_reads:
         sent = state.round_sent_at
@@ -71,7 +71,7 @@ def next_round(state: State) -> None:
 
 
 def send_appends(state: State, out: list[EngineOutput]) -> None:
-    """Send each follower at most one message, if there is news for it; called after each step."""
+    """Send at most one message to each follower that needs an update. Called after each step."""
     for peer in state.others:
         progress = state.progress[peer]
         message = message_for(state, progress)
@@ -92,18 +92,18 @@ def message_for(state: State, progress: Progress) -> AppendEntries | SnapshotNee
         if progress.probe_sent and not is_due(state, progress):
             return None
         # If a new round begins before the reply, the probe is repeated without entries.
-        entries = () if progress.probe_sent else log.behind(progress.next - 1, options.entries_at_once)
+        entries = () if progress.probe_sent else log.entries_after(progress.next - 1, options.entries_per_message)
         progress.probe_sent = True
         return entries_for(state, progress, progress.next - 1, entries)
     last = log.last
     if progress.next <= last and not progress.is_full(MAX_INFLIGHT_MESSAGES, MAX_INFLIGHT_BYTES):
         previous = progress.next - 1
-        entries = log.behind(previous, options.entries_at_once)
+        entries = log.entries_after(previous, options.entries_per_message)
         progress.sent(previous + len(entries), size_of(entries))
         return entries_for(state, progress, previous, entries)
     if is_due(state, progress) or (progress.match == last and progress.commit_sent < progress.commit_due):
-        # A heartbeat refers to the acknowledged position. After a later one, it could overtake entries on their way and
-        # be rejected.
+        # A heartbeat refers to the acknowledged position. If it referred to a later position, it could overtake entries
+        # in flight and be rejected.
         return entries_for(state, progress, progress.match, ())
     return None
 
@@ -148,7 +148,7 @@ def on_append_accepted(state: State, event: Received) -> list[EngineOutput]:
     if progress is None:
         return out
     if message.position > state.log.last:
-        out.append(Reject(event.sender, "it acknowledges entries that were not sent"))
+        out.append(Reject(event.sender, "the follower acknowledges entries that were not sent"))
         return out
     if progress.accepted(message.position) and message.position > state.commit:
         commit_by_counting(state, out)

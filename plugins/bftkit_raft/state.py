@@ -1,12 +1,12 @@
-"""All variables of a Raft member, and the invariants that each handler maintains.
+"""The state of a Raft member, and the invariants that every handler maintains.
 
-* `term` never falls, and `vote` names at most one member in each term. Both are persisted before any message reveals
-  them.
+* `term` never decreases, and `vote` names at most one member in each term. Both are persisted before any message
+  reveals them.
 * log.base <= `commit` <= log.last. Entries up to `commit` are committed, and the log holds no others there.
 * A leader only appends to its log (Raft Fig. 3.2, Leader Append-Only).
 * Entries and their batch bodies are durable before the acknowledgement for them is sent.
 * `matched` is the last position up to which a follower's log is known to equal that of this term's leader.
-* `deferred` holds entries of this term's leader, directly after `matched`; a batch of the first one is missing here.
+* `deferred` holds entries of this term's leader, directly after `matched`; the first one lacks a batch body.
 * A held batch that is not committed is in `pending`, or in an entry of the log (`ordered`).
 * `held` and `ordered` ignore entries up to `low`. The log keeps some of those for followers that lag.
 """
@@ -56,7 +56,7 @@ class Confirmation:
     tokens: list[int]
     """The leader's own reads."""
     requests: list[tuple[ReplicaIndex, int, int]]
-    """Followers' requests: sender, its incarnation, and the number of the request."""
+    """Read index requests from followers, as (sender, incarnation, request number)."""
 
 
 @dataclass(slots=True)
@@ -64,20 +64,20 @@ class Reads:
     """Reads that have not been served yet."""
 
     tokens: list[int] = field(default_factory=list)
-    """Own reads for which nothing has been sent yet."""
+    """Tokens of local reads for which no read index has been requested yet."""
     requests: list[tuple[ReplicaIndex, int, int]] = field(default_factory=list)
-    """At a leader: followers' requests that wait for the next round."""
+    """Follower requests waiting for the next heartbeat round (leader only)."""
     confirming: Confirmation | None = None
-    """At a leader: reads whose round has begun."""
+    """Reads whose heartbeat round is in progress (leader only)."""
     sent: RequestedReadIndex | None = None
-    """At a follower: reads whose request has been sent to the leader."""
+    """Reads whose request has been sent to the leader (follower only)."""
     number: int = 0
     incarnation: int = 0
-    """How many process lifetimes of this member have requested a read index."""
+    """Counter that is incremented before the first read index request after each restart."""
     incarnation_is_recorded: bool = False
 
     def requeue(self) -> None:
-        """Queue all own reads for the next leader. Followers send their requests again by themselves."""
+        """Requeue all local reads for the next leader. Follower requests are dropped, since followers retry."""
         if self.confirming is not None:
             self.tokens = self.confirming.tokens + self.tokens
             self.confirming = None
@@ -88,7 +88,7 @@ class Reads:
 
     @property
     def count(self) -> int:
-        """Return the number of own reads that wait."""
+        """Return the number of waiting local reads."""
         confirming = len(self.confirming.tokens) if self.confirming is not None else 0
         return len(self.tokens) + confirming + (len(self.sent.tokens) if self.sent is not None else 0)
 
@@ -103,7 +103,7 @@ class LeadershipTransfer:
 
 @dataclass(slots=True)
 class State(TimerState):
-    """All variables of one member in one epoch."""
+    """The protocol state of one member in one epoch."""
 
     context: EngineContext
     options: RaftOptions
@@ -114,9 +114,9 @@ class State(TimerState):
     commit: int
     """Commit index: the last position that was committed here or learnt from peers."""
     pending: PendingBatches
-    """Batches that wait to be appended; all bodies are here."""
+    """Batches waiting to be appended. Their bodies are stored locally."""
     others: tuple[ReplicaIndex, ...]
-    """The other members, beginning behind the own index."""
+    """The other members in circular order, starting after this member."""
 
     term: int = 0
     vote: ReplicaIndex | None = None
@@ -125,15 +125,15 @@ class State(TimerState):
     heard_at: int = 0
     """When the last message of this term's leader arrived."""
     quiet_since: int = 0
-    """When the election clock was last reset: by the leader, by granting a vote, or by an own election."""
+    """When the election timer was last reset by a leader's message, a granted vote or a new election."""
     no_vote_until: int = 0
-    """With leases: until then, a restarted member neither grants nor requests votes."""
+    """Time until which this member neither grants nor requests votes, because a lease may still be valid."""
     votes: int = 0
     """Bit mask of the members that have granted this member's (pre-)vote."""
     held: dict[bytes, BatchRef] = field(default_factory=dict)
-    """Batches whose bodies are durable here, as long as the engine needs them."""
+    """Batches that the engine still needs and whose bodies are durably stored, by digest."""
     ordered: dict[bytes, int] = field(default_factory=dict)
-    """For each batch in the log, the last position with it."""
+    """The last log position of each batch, by digest."""
     forward_at: dict[bytes, int] = field(default_factory=dict)
     """For each pending batch, when it is to be forwarded to the leader."""
 
@@ -141,24 +141,24 @@ class State(TimerState):
     leader_commit: int = 0
     """Newest commit index that this term's leader has sent."""
     leader_round: int = 0
-    """Newest round of this term's leader."""
+    """Latest heartbeat round received from the current leader."""
     decided_to: int = 0
-    """A leader has compacted its log up to here: all entries up to this position are committed."""
+    """Highest position that a leader reported as compacted, and therefore committed."""
     deferred: list[LogEntry] = field(default_factory=list)
     """Entries of the leader from `matched + 1` on that wait for batch bodies."""
 
     progress: list[Progress] = field(default_factory=list)
-    """At a leader: what it knows of each member, itself included."""
+    """Replication progress of every member, including this one (leader only)."""
     round: int = 0
-    """At a leader: the newest round of heartbeats in this term."""
+    """Latest heartbeat round in this term (leader only)."""
     round_sent_at: deque[tuple[int, int]] = field(default_factory=deque)
     """Rounds that may still extend the lease, with the time at which each was sent."""
     lease_from: int | None = None
     """When the newest confirmed round was sent; None without a lease."""
     lease_is_over: bool = False
-    """Whether another member was told to start an election in this term, which ends all leases."""
+    """Whether TimeoutNow was sent in this term, which disables leases for the rest of the term."""
     term_begin: int = 0
-    """Position of the first entry of the leader's term. Its commit commits everything before it."""
+    """Position of the no-op entry that starts the leader's term."""
     uncommitted_bytes: int = 0
     transfer: LeadershipTransfer | None = None
     reads: Reads = field(default_factory=Reads)
@@ -178,10 +178,10 @@ class State(TimerState):
         """Return the last position at which batches may be ordered."""
         return self.low + window_length(self.context)
 
-    # --- Changes that keep the invariants ---
+    # --- Invariant-preserving updates ---
 
     def append(self, entry: LogEntry) -> None:
-        """Append an entry whose batch bodies are here."""
+        """Append an entry whose batch bodies are stored locally."""
         log = self.log
         log.append(entry)
         position = log.last
@@ -200,7 +200,7 @@ class State(TimerState):
                     self.queue(ref)
 
     def queue(self, ref: BatchRef) -> None:
-        """Add a held batch to the pending ones."""
+        """Add a batch to the pending queue if its body is stored locally."""
         if self.held.get(ref.digest) == ref and self.pending.add(ref):
             self.forward_at[ref.digest] = self.now + self.options.relay_after_ms
 

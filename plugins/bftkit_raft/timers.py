@@ -1,31 +1,33 @@
-"""All timers, and the forwarding of batches to the leader.
+"""Raft's timers, and forwarding of pending batches to the leader.
 
-No timer is set or moved for a single message. A timer whose reason has gone finds that out when it fires.
+Timers are not reset for every message. Instead, each handler checks whether it still has work when its timer fires.
 """
 
 from bftkit.core.inputs import TimerFired
 from bftkit.core.outputs import EngineOutput, ForwardBatches
 from bftkit.core.timers import cancel_timer, set_timer
-from bftkit_raft.election import election_delay_ms
+from bftkit_raft.election import become_follower, election_delay_ms, has_lost_quorum
+from bftkit_raft.leadership_transfer import abort_transfer, send_timeout_now
+from bftkit_raft.replication import next_round
 from bftkit_raft.state import State
 
 ELECTION = "election"
-"""When it fires without a message of the leader, an election starts."""
+"""Timer that starts an election if the leader has been silent."""
 HEARTBEAT = "heartbeat"
-"""When it fires, the leader sends heartbeats."""
+"""Timer that makes the leader send heartbeats."""
 RELAY = "relay"
-"""When it fires, batches that the leader has not appended are forwarded to it."""
+"""Timer that forwards pending batches to the leader."""
 READ = "read"
-"""When it fires without a reply, the read index is requested again."""
+"""Timer that resends an unanswered read index request."""
 
-OFFERED_AT_ONCE = 64
-"""Batches that are forwarded in one message."""
+MAX_FORWARDED = 64
+"""Maximum number of batches forwarded in one message."""
 
-OFFERS_APART = 4
-"""A batch is forwarded again after this many times the first delay."""
+FORWARD_RETRY_FACTOR = 4
+"""Interval before a batch is forwarded again, as a multiple of the relay delay."""
 
 READ_AGAIN_HEARTBEATS = 4
-"""Heartbeats after which an open read index request is sent again."""
+"""Number of heartbeat intervals before an unanswered read index request is resent."""
 
 
 def arm_timers(state: State, out: list[EngineOutput]) -> None:
@@ -42,7 +44,7 @@ def arm_timers(state: State, out: list[EngineOutput]) -> None:
     elif ELECTION in armed:
         cancel_timer(state, out, ELECTION)
     if alive and not leads and state.leader is not None:
-        # The reasons for these two change with almost every message, so they are never stopped: they may fire in vain.
+        # These two conditions change with almost every message, so let the timers expire instead of cancelling them.
         if RELAY not in armed and len(state.pending):
             set_timer(state, out, RELAY, options.relay_after_ms)
         if READ not in armed and state.reads.sent is not None:
@@ -50,7 +52,7 @@ def arm_timers(state: State, out: list[EngineOutput]) -> None:
 
 
 def on_relay_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
-    """Forward batches that the leader has not appended in time; repeat it after a while, since messages get lost."""
+    """Forward batches that the leader has not appended in time, and schedule a retry in case of message loss."""
     # A member that lacks compacted entries forwards nothing: its batches may have been committed long ago. They would
     # be ordered again, and the others would move on while this member fetches their state.
     if state.leads or state.leader is None or state.commit < state.decided_to:
@@ -59,8 +61,24 @@ def on_relay_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
     for ref in state.pending:
         if state.forward_at[ref.digest] <= state.now:
             due.append(ref)
-            if len(due) == OFFERED_AT_ONCE:
+            if len(due) == MAX_FORWARDED:
                 break
     for ref in due:
-        state.forward_at[ref.digest] = state.now + OFFERS_APART * state.options.relay_after_ms
+        state.forward_at[ref.digest] = state.now + FORWARD_RETRY_FACTOR * state.options.relay_after_ms
     return [ForwardBatches(tuple(due), state.leader)] if due else []
+
+
+def on_heartbeat_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
+    """Begin the next round of heartbeats, or step down if the leader has lost its quorum."""
+    if not state.leads:
+        return []
+    # Raft §6.2: a leader steps down after an election timeout without replies from a majority. Otherwise, its clients
+    # would wait for it although the others may have a new leader.
+    if has_lost_quorum(state):
+        become_follower(state, None)
+        return []
+    for progress in state.progress:
+        progress.tick()
+    next_round(state)  # the engine sends the messages at the end of the step
+    abort_transfer(state)
+    return send_timeout_now(state)

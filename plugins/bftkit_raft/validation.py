@@ -1,4 +1,4 @@
-"""Validation of messages before the engine gets them, and the proof of a committed entry: its term.
+"""Stateless validation of Raft messages and commit proofs.
 
 These functions are pure and run outside the engine, possibly in parallel.
 """
@@ -25,17 +25,17 @@ _terms: msgspec.msgpack.Decoder[int] = msgspec.msgpack.Decoder(Positive)
 
 
 def window_length(context: EngineContext) -> int:
-    """Return how many positions above the stable checkpoint may order batches."""
+    """Return the number of positions after the stable checkpoint that may contain batches."""
     factor: int = context.options.window_factor
     return factor * context.limits.checkpoint_interval
 
 
-# --- Form -------------------------------------------------------------------------------------------------------------
+# --- Structure --------------------------------------------------------------------------------------------------------
 
 
 def check(context: EngineContext, sender: ReplicaIndex, message: RaftMessage) -> str | None:
-    """Return what is wrong with the form of a message, or None."""
-    rule = _CHECKS.get(type(message))  # the types of the other messages say all about their form
+    """Return why a message is malformed, or None if it is well-formed."""
+    rule = _CHECKS.get(type(message))  # the decoder fully validates the other message types
     return None if rule is None else rule(context, message)
 
 
@@ -46,9 +46,9 @@ def _refs_problem(context: EngineContext, refs: Sequence[BatchRef]) -> str | Non
 
 def _check_request_vote(context: EngineContext, message: RequestVote) -> str | None:
     if message.pre and message.transfer:
-        return "a pre-vote and a leadership transfer exclude each other"
+        return "a vote request cannot be both a pre-vote and a leadership transfer"
     if message.last_term >= message.term:
-        return "the last entry of a candidate is not of an earlier term"
+        return f"the candidate's last entry has term {message.last_term}, which is not below {message.term}"
     return None
 
 
@@ -56,19 +56,27 @@ def _check_vote(context: EngineContext, message: RequestVoteReply) -> str | None
     if message.granted and message.term > message.asked:
         return "a vote is granted for an earlier term than the voter's"
     # A member is in term 0 until its first election, and only its refusals and pre-votes can show that.
-    return "terms begin at 1" if message.granted and not message.pre and not message.term else None
+    return (
+        "a vote was granted in term 0, but terms begin at 1"
+        if message.granted and not message.pre and not message.term
+        else None
+    )
 
 
 def _check_append_entries(context: EngineContext, message: AppendEntries) -> str | None:
     term = message.previous_term
     for entry in message.entries:
         if not term <= entry.term <= message.term:
-            return "terms fall in a log, or rise above the leader's"
+            return "entry terms decrease or are above the leader's term"
         term = entry.term
         problem = _refs_problem(context, entry.refs)
         if problem is not None:
             return problem
-    return None if message.previous_position + len(message.entries) < LARGEST_NUMBER else "a number is out of range"
+    return (
+        None
+        if message.previous_position + len(message.entries) < LARGEST_NUMBER
+        else "the position of the last entry is out of range"
+    )
 
 
 _CHECKS: dict[type, Callable[[EngineContext, Any], str | None]] = {
@@ -94,7 +102,7 @@ def references(message: RaftMessage) -> Iterable[BatchRef]:
 
 
 def routing_key(message: RaftMessage) -> bytes:
-    """Return the shard of a message: one for all, so that they are processed in the order in which they were sent."""
+    """Return the same routing key for every message, so that messages are processed in the order they were sent."""
     return b"log"
 
 
@@ -116,9 +124,9 @@ def term_of_proof(proof: CommitProof) -> int:
 
 
 def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
-    """Return why an entry's proof is malformed, or None. Its sender may only crash, so no votes are needed."""
+    """Return why a commit proof is malformed, or None. The crash fault model requires no votes in a proof."""
     if entry.proof.certificate is not None:
-        return "a decision of Raft has no votes"
+        return "a Raft commit proof must contain no votes"
     if term_of_proof(entry.proof) == 0:
-        return "a decision of Raft names the term of its entry"
+        return "a Raft commit proof must contain the entry's term"
     return _refs_problem(context, entry.refs)

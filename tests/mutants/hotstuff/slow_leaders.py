@@ -128,7 +128,7 @@ MUTANTS = (
     Mutant(
         "hotstuff: every skipped leader gets little time",
         "A leader that was late once gets no more time than a prompt one needs.",
-        "bftkit_hotstuff.slow_leaders:PATIENT_PART",
+        "bftkit_hotstuff.slow_leaders:GRACE_DIVISOR",
         lambda original: 1 << 60,
         (UnderLoad(with_late_messages),),
     ),

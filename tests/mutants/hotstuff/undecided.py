@@ -11,7 +11,7 @@ from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff import block_sync as fetching
-from bftkit_hotstuff.block_tree import MAX_ASIDE, BlockTree
+from bftkit_hotstuff.block_tree import MAX_SIDE_BLOCKS, BlockTree
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.messages import GENESIS_QC, VOTE_KIND, Block, Proposal
 from bftkit_hotstuff.state import BLOCKS_PER_DOUBLING, MAX_LINKS, State, initial_state
@@ -55,7 +55,7 @@ def _what_stands_on_blocks_that_are_here_is_near() -> str | None:
 def _the_oldest_first(original: Any) -> Any:
     def shrink(self: Any, certified: bytes, proposed: bytes = b"") -> None:
         oldest = sorted(self._open.values(), key=lambda node: node.round)
-        for node in oldest[: max(0, len(oldest) - MAX_ASIDE)]:
+        for node in oldest[: max(0, len(oldest) - MAX_SIDE_BLOCKS)]:
             del self.nodes[node.id]
             del self._open[node.id]
 
@@ -69,7 +69,7 @@ def _the_newest_branch_is_not_cut() -> str | None:
         block = Block(2 * height, height, 0, (), justify)
         tree.add(block)
         justify = _certify(block)
-    for number in range(30, 40 + MAX_ASIDE):
+    for number in range(30, 40 + MAX_SIDE_BLOCKS):
         tree.add(Block(number, 1, 0, (), GENESIS_QC))
     tree.shrink(justify.statement.content)
     return None if tree.undecided(justify.statement.content) == 10 else "it does not"

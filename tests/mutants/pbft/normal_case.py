@@ -260,7 +260,7 @@ MUTANTS = (
     Mutant(
         "pbft: votes in a view change",
         "A replica that has left a view votes for its proposals as if they were the next view's (PBFT §4.4).",
-        "bftkit_pbft.window:may_vote",
+        "bftkit_pbft.normal_case:may_vote",
         _any_mode,
         (Schedules(profile=VIEWS), Schedules()),
     ),

@@ -271,7 +271,7 @@ MUTANTS = (
     Mutant(
         "raft: a leader without a quorum stays",
         "A leader goes on without a quorum, and keeps others from electing one (Raft §6.2).",
-        "bftkit_raft.leader:has_lost_quorum",
+        "bftkit_raft.election:has_lost_quorum",
         lambda original: lambda state: False,
         (ConformanceHunt("raft", "ordered", 3, story=_one_sided),),
     ),

@@ -4,7 +4,7 @@ import pytest
 
 from bftkit.core.outputs import StartCatchUp
 from bftkit.testing.engines.scenario import all_decided
-from bftkit_hotstuff.block_sync import MAX_ASKED, MAX_WANTED, RELAYED_TIMEOUTS
+from bftkit_hotstuff.block_sync import MAX_FETCH_ATTEMPTS, MAX_WANTED, RELAYED_TIMEOUTS
 from bftkit_hotstuff.messages import MAX_BLOCKS, Blocks, FetchBlocks, Proposal, RelayedProposal
 from tests.plugins.hotstuff.lone import Lone, commits, receivers, sent
 from tests.plugins.hotstuff.parts import batch, block_on, chain_of, group_of, qc_for
@@ -57,7 +57,7 @@ def test_the_next_ones_are_asked_after_a_while_and_not_for_ever():
     replica.certify(chain[2])
     asked = [receivers(replica.fire("retransmit", after=250), FetchBlocks) for _ in range(3)]
     assert asked == [[3, 1], [2, 3], [1, 2]]
-    for _ in range(2 * MAX_ASKED):
+    for _ in range(2 * MAX_FETCH_ATTEMPTS):
         replica.fire("retransmit", after=250)
     assert not replica.state.wanted
     assert not replica.state.armed
@@ -82,7 +82,7 @@ def test_a_block_far_above_is_asked_for_again_where_catching_up_brings_nothing()
     replica, first = Lone(interval=2), block_on(None, 1)
     above = block_on(first, 2, height=100)
     replica.see(above)
-    for _ in range(2 * MAX_ASKED):
+    for _ in range(2 * MAX_FETCH_ATTEMPTS):
         replica.fire("retransmit", after=250)
     assert not replica.state.wanted
     assert sent(replica.see(above), FetchBlocks)

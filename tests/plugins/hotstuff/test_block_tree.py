@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from bftkit_hotstuff.block_tree import MAX_ASIDE, BlockTree
+from bftkit_hotstuff.block_tree import MAX_SIDE_BLOCKS, BlockTree
 from bftkit_hotstuff.messages import GENESIS, Block
 from tests.plugins.hotstuff.parts import block_on, chain_of
 
@@ -90,22 +90,22 @@ def test_behind_a_state_without_a_block_anything_at_the_next_height_may_follow()
 
 @pytest.mark.full
 def test_what_is_aside_is_never_too_much_and_the_newest_branch_stays_whole():
-    chain = chain_of(MAX_ASIDE // 2)
+    chain = chain_of(MAX_SIDE_BLOCKS // 2)
     tree = planted(chain)
-    for number in range(2_000, 2_000 + MAX_ASIDE + 50):
+    for number in range(2_000, 2_000 + MAX_SIDE_BLOCKS + 50):
         proposal = tree.add(block_on(None, number))
         tree.shrink(chain[-1].header().id, proposal.id)
         assert proposal.id in tree.nodes
-    assert tree.uncommitted == len(chain) + MAX_ASIDE + 1
+    assert tree.uncommitted == len(chain) + MAX_SIDE_BLOCKS + 1
     assert {block.header().id for block in chain} <= set(tree.nodes)
 
 
 def test_the_newest_branch_stays_also_while_the_block_at_its_top_is_missing():
     chain = chain_of(50)
-    tree = planted([*chain[:-1], *(block_on(None, number) for number in range(60, 60 + 2 * MAX_ASIDE))])
+    tree = planted([*chain[:-1], *(block_on(None, number) for number in range(60, 60 + 2 * MAX_SIDE_BLOCKS))])
     tree.shrink(chain[-1].header().id)
     assert {block.header().id for block in chain[:-2]} <= set(tree.nodes)
-    assert tree.uncommitted <= len(chain) + MAX_ASIDE
+    assert tree.uncommitted <= len(chain) + MAX_SIDE_BLOCKS
 
 
 def test_no_order_of_additions_matters():

@@ -43,7 +43,7 @@ def test_no_vote_and_no_proposal_in_a_round_that_was_given_up():
     assert watch.signs(1, statement("timeout", 3)) is None
     assert "after it has timed out" in (watch.signs(1, statement("vote", 3)) or "")
     assert "after it has timed out" in (watch.signs(1, statement("vote", 2)) or "")
-    assert "it proposes" in (watch.signs(1, statement("proposal", 3)) or "")
+    assert "member proposes" in (watch.signs(1, statement("proposal", 3)) or "")
     assert watch.signs(1, statement("vote", 4)) is None
     assert watch.signs(1, statement("proposal", 4)) is None
 
@@ -64,7 +64,7 @@ def test_marks_only_rise():
     replica.state.voted_round, before = 2, replica.state.voted_round
     assert watch.stepped(1, replica.engine) is None
     replica.state.voted_round = before
-    assert "marks fall" in (watch.stepped(1, replica.engine) or "")
+    assert "decreased" in (watch.stepped(1, replica.engine) or "")
     watch.restarted(1)
     assert watch.stepped(1, replica.engine) is None
 
@@ -72,7 +72,7 @@ def test_marks_only_rise():
 def test_a_round_rests_on_a_certificate_of_the_one_before():
     watch, replica = HotStuffInvariants(4), Lone()
     replica.state.round = 5
-    assert "newest certificate is of round 0" in (watch.stepped(1, replica.engine) or "")
+    assert "newest certificate is from round 0" in (watch.stepped(1, replica.engine) or "")
 
 
 def test_there_is_one_committed_branch():
@@ -80,7 +80,7 @@ def test_there_is_one_committed_branch():
     one.state.tree.commit(one.state.tree.add(block_on(None, 1)))
     two.state.tree.commit(two.state.tree.add(block_on(None, 2)))
     assert watch.stepped(0, one.engine) is None
-    assert "another block at height 1" in (watch.stepped(2, two.engine) or "")
+    assert "different blocks at height 1" in (watch.stepped(2, two.engine) or "")
 
 
 def test_tables_are_bounded():
@@ -94,7 +94,7 @@ def test_tables_are_bounded():
     state.votes = {}
     orphan = state.tree.add(block_on(None, 7))
     state.tree.commit(state.tree.add(block_on(None, 1)))
-    assert "where another one is committed" in (watch.stepped(0, replica.engine) or "")
+    assert "conflicts with the committed" in (watch.stepped(0, replica.engine) or "")
     del state.tree.nodes[orphan.id]
     state.tree.low = 1
     assert "1 is stable" in (watch.stepped(0, replica.engine) or "")
@@ -115,7 +115,7 @@ def test_no_restart_takes_back_what_was_recorded():
     for name, value in (("voted_round", 3), ("lock", None), ("high_qc", qc_for(chain[0]))):
         before = getattr(state, name)
         setattr(state, name, value)
-        assert "marks fall" in (watch.stepped(1, replica.engine) or ""), name
+        assert "decreased" in (watch.stepped(1, replica.engine) or ""), name
         setattr(state, name, before)
 
 
@@ -126,9 +126,9 @@ def test_a_timeout_certificate_hides_nothing_and_is_of_a_quorum():
     replica.state.round = 6
     assert watch.stepped(1, replica.engine) is None
     replica.state.tc = msgspec.structs.replace(fine, high_qc=GENESIS_QC)
-    assert "hides one of round 2" in (watch.stepped(1, replica.engine) or "")
+    assert "hides a QC from round 2" in (watch.stepped(1, replica.engine) or "")
     replica.state.tc = msgspec.structs.replace(fine, votes=(*fine.votes[:2], fine.votes[1]))
-    assert "of the members [0, 1]" in (watch.stepped(1, replica.engine) or "")
+    assert "by members [0, 1]" in (watch.stepped(1, replica.engine) or "")
 
 
 def test_what_is_certified_later_stands_on_what_is_committed():
@@ -149,7 +149,7 @@ def test_what_is_certified_later_stands_on_what_is_committed():
     ):
         assert (_branch_problem(state, lock, "lock") is not None) is found
     state.lock = qc_for(astray.block)
-    assert "its lock, of round 4, is on another branch" in (watch.stepped(1, replica.engine) or "")
+    assert "the lock from round 4 conflicts" in (watch.stepped(1, replica.engine) or "")
 
 
 @pytest.mark.parametrize(
@@ -184,7 +184,7 @@ def test_a_decision_has_a_proof_that_leads_to_it():
     assert "without a chain" in judged(qc_for(chain[2]), [])
     assert "votes for another block" in judged(qc_for(chain[1]), headers)
     broken = [*headers[:2], msgspec.structs.replace(headers[2], author=3)]
-    assert "do not stand on each other" in judged(qc_for(chain[2]), broken)
+    assert "do not extend each other" in judged(qc_for(chain[2]), broken)
 
 
 def test_work_without_a_timer_of_its_kind_is_found():

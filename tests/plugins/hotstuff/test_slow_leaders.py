@@ -9,7 +9,7 @@ from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff.messages import Proposal
 from bftkit_hotstuff.request_timers import RETRANSMIT, ROUND as ROUND_TIMER
-from bftkit_hotstuff.slow_leaders import TIMES_AS_LONG, SlowLeaderTracker
+from bftkit_hotstuff.slow_leaders import PENALTY_FACTOR, SlowLeaderTracker
 from bftkit_hotstuff.voting import send_vote
 from tests.mutants.hotstuff.slow_leaders import (
     beside_a_late_collector,
@@ -40,10 +40,10 @@ def test_a_slow_leader_is_passed_over_for_many_times_as_long():
     made = patience()
     made.on_proposal(1, 40 + 300)
     assert made.is_skipped(1, 340)
-    assert made.is_skipped(1, 340 + TIMES_AS_LONG * 300 - 1)
-    assert not made.is_skipped(1, 340 + TIMES_AS_LONG * 300)
+    assert made.is_skipped(1, 340 + PENALTY_FACTOR * 300 - 1)
+    assert not made.is_skipped(1, 340 + PENALTY_FACTOR * 300)
     assert not any(made.is_skipped(other, 340) for other in (0, 2, 3))
-    assert made.until == 340 + TIMES_AS_LONG * 300
+    assert made.until == 340 + PENALTY_FACTOR * 300
 
 
 def test_a_leader_that_says_nothing_is_passed_over():
@@ -126,9 +126,9 @@ def test_a_replica_does_not_judge_itself():
 def test_an_outage_skips_a_leader_no_longer_than_a_timeout_does():
     made = patience()
     made.on_proposal(1, 3_600_000)
-    assert made.until == 3_600_000 + TIMES_AS_LONG * TIMEOUT
+    assert made.until == 3_600_000 + PENALTY_FACTOR * TIMEOUT
     made.on_proposal(1, 3_600_000 + 200)
-    assert made.until == 3_600_000 + TIMES_AS_LONG * TIMEOUT, "and a later judgement makes it no shorter"
+    assert made.until == 3_600_000 + PENALTY_FACTOR * TIMEOUT, "and a later judgement makes it no shorter"
 
 
 def test_the_leader_before_may_be_at_fault():
@@ -144,7 +144,7 @@ def test_a_leader_gets_little_time_only_while_its_delays_exceed_the_budget():
     assert [made.grace_for(who, 460, ROUND) for who in (1, 2, 3)] == [125, 125, 125]
     made.on_proposal(2, 460 + 420, 1)
     assert [made.grace_for(who, 880, ROUND) for who in (1, 2, 3)] == [20, 20, 125]
-    assert made.grace_for(2, 880 + TIMES_AS_LONG * 300, ROUND) == 125
+    assert made.grace_for(2, 880 + PENALTY_FACTOR * 300, ROUND) == 125
 
 
 def test_delays_of_less_than_a_sixteenth_of_the_time_never_add_up():
@@ -163,7 +163,7 @@ def test_rounds_that_fail_for_little_time_do_not_keep_a_leader_over_the_budget()
     for later in range(now, now + 1_000, 100):
         made.on_timeout(1, later + 90, None, was_skipped=True)
         made.on_proposal(1, later + 100)
-    assert made.grace_for(1, now + TIMES_AS_LONG * 100, ROUND) == 125
+    assert made.grace_for(1, now + PENALTY_FACTOR * 100, ROUND) == 125
 
 
 def test_a_leader_that_keeps_failing_gets_no_time_until_it_proposes():

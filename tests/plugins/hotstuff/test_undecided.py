@@ -59,7 +59,7 @@ def test_more_than_ever_wait_in_the_window_of_a_usual_interval(monkeypatch):
 
 @pytest.mark.full
 def test_the_newest_branch_is_kept_however_little_is_kept_aside(monkeypatch):
-    monkeypatch.setattr(block_tree, "MAX_ASIDE", 4)
+    monkeypatch.setattr(block_tree, "MAX_SIDE_BLOCKS", 4)
     group = group_of(4, 1)
     gaps_in(group, 2, 60)
     assert group.run_until(lambda: all_decided(group.instances), 16_000) <= 16_000

@@ -93,12 +93,12 @@ BAD = [
     ("later round than its parent", *proposed(changed(FIRST, justify=QC))),
     ("too many batches", *proposed(changed(FIRST, refs=(A, B, C)))),
     ("a batch twice", *proposed(changed(FIRST, refs=(A, A)))),
-    ("why the round before was skipped", *proposed(AFTER)),
-    ("why the round before was skipped", *proposed(AFTER, tc_for(1))),
+    ("why the previous round was skipped", *proposed(AFTER)),
+    ("why the previous round was skipped", *proposed(AFTER, tc_for(1))),
     ("that is not needed", *proposed(SECOND, tc_for(1))),
-    ("not that of the first block", *proposed(changed(FIRST, justify=changed(GENESIS_QC, bitmap=b"\x01")))),
-    ("something else than votes", *proposed(changed(SECOND, justify=stated(kind="timeout")))),
-    ("something else than votes", *proposed(changed(SECOND, justify=stated(position=1)))),
+    ("epoch's first block", *proposed(changed(FIRST, justify=changed(GENESIS_QC, bitmap=b"\x01")))),
+    ("something other than votes", *proposed(changed(SECOND, justify=stated(kind="timeout")))),
+    ("something other than votes", *proposed(changed(SECOND, justify=stated(position=1)))),
     (OUT_OF_BOUNDS, *proposed(changed(SECOND, justify=stated(content=b"x")))),
     ("2 signatures where 3", *proposed(changed(SECOND, justify=qc_for(FIRST, (0, 1))))),
     ("signers and signatures differ", *proposed(changed(SECOND, justify=changed(QC, signatures=QC.signatures[1:])))),
@@ -107,15 +107,19 @@ BAD = [
     (OUT_OF_BOUNDS, 0, Vote(0, bytes(32))),
     (OUT_OF_BOUNDS, 0, Vote(1, bytes(31))),
     (OUT_OF_BOUNDS, 0, Timeout(0, GENESIS_QC, None)),
-    ("not of an earlier round", 0, Timeout(1, QC, None)),
-    ("why the round before was skipped", 0, Timeout(3, QC, None)),
+    ("not from an earlier round", 0, Timeout(1, QC, None)),
+    ("why the previous round was skipped", 0, Timeout(3, QC, None)),
     ("that is not needed", 0, Timeout(2, QC, tc_for(1))),
     ("too few signers", 0, Timeout(3, QC, tc_for(2, [QC, QC]))),
     ("distinct members", 0, Timeout(3, QC, changed(TC, votes=(*TC.votes[:2], TC.votes[1])))),
     ("distinct members", 0, Timeout(3, QC, changed(TC, votes=TC.votes[::-1]))),
     ("distinct members", 0, Timeout(3, QC, changed(TC, votes=(*TC.votes[:2], changed(TC.votes[2], signer=7))))),
     (OUT_OF_BOUNDS, 0, Timeout(3, QC, changed(TC, votes=(changed(TC.votes[0], signature=bytes(65)), *TC.votes[1:])))),
-    ("newer than itself", 0, Timeout(3, QC, changed(TC, votes=(changed(TC.votes[0], high_qc_round=2), *TC.votes[1:])))),
+    (
+        "own round or a newer",
+        0,
+        Timeout(3, QC, changed(TC, votes=(changed(TC.votes[0], high_qc_round=2), *TC.votes[1:]))),
+    ),
     ("does not hold the newest", 0, Timeout(3, QC, changed(TC, high_qc=GENESIS_QC))),
     ("does not hold the newest", 0, Certificates(QC, changed(TC, high_qc=GENESIS_QC))),
     (OUT_OF_BOUNDS, 0, Certificates(QC, changed(TC, round=0))),
@@ -180,7 +184,7 @@ def test_a_decision_is_proved_by_a_certified_chain_above_it():
     assert commit_problem(CONTEXT, entry(chain, 2, 3)) is None
     assert commit_problem(CONTEXT, entry(chain, 1, 5)) is None
     three = context_of(0, 4, rules="three_chain")
-    assert "does not decide" in str(commit_problem(three, entry(chain, 2, 3)))
+    assert "commit rule" in str(commit_problem(three, entry(chain, 2, 3)))
     assert commit_problem(three, entry(chain, 2, 4)) is None
 
 
@@ -189,7 +193,7 @@ def test_a_gap_at_the_top_proves_nothing_and_one_below_does_no_harm():
     second = block_on(first, 3)
     third = block_on(second, 4)
     chain = [first, second, third]
-    assert "does not decide" in str(commit_problem(CONTEXT, entry(chain, 1, 2)))
+    assert "commit rule" in str(commit_problem(CONTEXT, entry(chain, 1, 2)))
     assert commit_problem(CONTEXT, entry(chain, 1, 3)) is None
 
 
@@ -197,7 +201,7 @@ LINKS = proof(CHAIN, 1, 2).links
 GOOD_ENTRY = entry(CHAIN, 1, 2)
 HEADERS = headers_of(LINKS) or ()
 NO_PROOF = [
-    ("without votes", changed(GOOD_ENTRY, proof=CommitProof(None, LINKS))),
+    ("no votes", changed(GOOD_ENTRY, proof=CommitProof(None, LINKS))),
     ("cannot be read", changed(GOOD_ENTRY, proof=changed(GOOD_ENTRY.proof, links=b""))),
     ("cannot be read", changed(GOOD_ENTRY, proof=changed(GOOD_ENTRY.proof, links=links_of(())))),
     ("cannot be read", changed(GOOD_ENTRY, proof=changed(GOOD_ENTRY.proof, links=LINKS + b"\0"))),
@@ -205,8 +209,8 @@ NO_PROOF = [
         "cannot be read",
         changed(GOOD_ENTRY, proof=changed(GOOD_ENTRY.proof, links=links_of([GENESIS] * (MAX_LINKS + 1)))),
     ),
-    ("about another block", changed(GOOD_ENTRY, proof=changed(GOOD_ENTRY.proof, certificate=qc_for(CHAIN[2])))),
-    ("does not decide", changed(GOOD_ENTRY, proof=changed(GOOD_ENTRY.proof, links=links_of(HEADERS[:1])))),
+    ("for another block", changed(GOOD_ENTRY, proof=changed(GOOD_ENTRY.proof, certificate=qc_for(CHAIN[2])))),
+    ("commit rule", changed(GOOD_ENTRY, proof=changed(GOOD_ENTRY.proof, links=links_of(HEADERS[:1])))),
     ("another position", changed(GOOD_ENTRY, position=2)),
     ("other batches", changed(GOOD_ENTRY, refs=(A,))),
     ("2 signatures", changed(GOOD_ENTRY, proof=changed(GOOD_ENTRY.proof, certificate=qc_for(SECOND, (0, 1))))),
@@ -221,7 +225,7 @@ def test_nothing_else_proves_it(problem, claimed):
 def test_a_chain_that_is_not_linked_proves_nothing():
     other = Header(1, 1, GENESIS.id, 0, b"", 3, FIRST.header().content)
     claimed = CommitEntry(1, FIRST.refs, CommitProof(qc_for(SECOND), links_of([SECOND.header(), other])))
-    assert "does not decide" in str(commit_problem(CONTEXT, claimed))
+    assert "commit rule" in str(commit_problem(CONTEXT, claimed))
     lower = CommitEntry(
         1, FIRST.refs, CommitProof(qc_for(CHAIN[2]), links_of([*map(Block.header, CHAIN[:0:-1]), other]))
     )
@@ -232,4 +236,4 @@ def test_timeouts_prove_no_decision():
     statement = Statement("timeout", 2, 0, SECOND.header().id)
     votes = {who: signature_of(who, statement) for who in range(3)}
     claimed = changed(GOOD_ENTRY, proof=CommitProof(QuorumCertificate.of(statement, votes, 4), LINKS))
-    assert "something else than votes" in str(commit_problem(CONTEXT, claimed))
+    assert "something other than votes" in str(commit_problem(CONTEXT, claimed))

@@ -33,7 +33,7 @@ def test_no_vote_below_a_view_that_was_asked_for(kind):
     watch = PbftInvariants(4)
     assert watch.signs(1, Statement(kind, 0, 3, A)) is None
     assert watch.signs(1, Statement("view-change", 2, 0, A)) is None
-    assert "after it has asked for view 2" in (watch.signs(1, Statement(kind, 1, 3, A)) or "")
+    assert "after requesting view 2" in (watch.signs(1, Statement(kind, 1, 3, A)) or "")
     assert watch.signs(1, Statement(kind, 2, 3, A)) is None
     assert watch.signs(0, Statement("prepare", 1, 3, A)) is None, "another member"
     watch.restarted(1)
@@ -60,7 +60,7 @@ def test_what_was_decided_is_voted_for_in_every_later_view():
     assert watch.signs(0, Statement("prepare", 2, 3, A)) is None
     assert "votes against what view 1 decided" in (watch.signs(1, Statement("prepare", 2, 3, B)) or "")
     assert watch.decided(3, certificate(2, 3, A)) is None
-    assert "twice, differently" in (watch.decided(3, certificate(2, 3, B)) or "")
+    assert "decided twice" in (watch.decided(3, certificate(2, 3, B)) or "")
 
 
 def test_marks_only_rise_and_tables_are_bounded():
@@ -70,7 +70,7 @@ def test_marks_only_rise_and_tables_are_bounded():
     state.view = 3
     assert watch.stepped(1, replica.engine) is None
     state.view = 2
-    assert "falls" in (watch.stepped(1, replica.engine) or "")
+    assert "decreased" in (watch.stepped(1, replica.engine) or "")
     watch.restarted(1)
     assert watch.stepped(1, replica.engine) is None
     watch.recorded(1, replica.engine)
@@ -78,7 +78,7 @@ def test_marks_only_rise_and_tables_are_bounded():
     assert watch.stepped(1, replica.engine) is None
     watch.restarted(1)
     state.view = 1
-    assert "falls" in (watch.stepped(1, replica.engine) or ""), "what was recorded is not taken back"
+    assert "decreased" in (watch.stepped(1, replica.engine) or ""), "what was recorded is not taken back"
     state.view = 2
     assert watch.stepped(1, replica.engine) is None
     state.slot(state.window_end + 1)
@@ -93,7 +93,7 @@ def test_marks_only_rise_and_tables_are_bounded():
     proof = QuorumCertificate.of(Statement("prepare", 0, 1, A), dict.fromkeys(range(2), bytes(64)), 4)
     thin = PreparedProof(proof, ())
     state.view_changes[2] = {3: msgspec.structs.replace(view_change(2, 3), prepared=(thin,))}
-    assert "not of a quorum" in (watch.stepped(1, replica.engine) or "")
+    assert "lack a quorum" in (watch.stepped(1, replica.engine) or "")
     state.view_changes[2] = {}
     state.early[0] = deque([(0, None)] * 500)  # type: ignore[list-item]  # only their number counts
     assert "later views" in (watch.stepped(1, replica.engine) or "")
@@ -106,7 +106,7 @@ def test_what_a_primary_proposes_is_what_was_decided():
     watch = PbftInvariants(4)
     assert watch.decided(3, certificate(1, 3, A)) is None
     assert watch.signs(2, Statement("prepare", 2, 3, A)) is None
-    assert "it votes against" in (watch.signs(2, Statement("prepare", 2, 3, B)) or "")
+    assert "member votes against" in (watch.signs(2, Statement("prepare", 2, 3, B)) or "")
 
 
 @pytest.mark.parametrize("kind", ["prepare", "commit"])

@@ -69,7 +69,7 @@ GOOD = [
 
 BAD = [
     (1, PrePrepare(0, 1, (A,)), "not the primary"),
-    (0, PrePrepare(0, 1, ()), "names no batch"),
+    (0, PrePrepare(0, 1, ()), "contains no batch"),
     (0, PrePrepare(0, 0, (A,)), OUT_OF_BOUNDS),
     (0, PrePrepare(-4, 1, (A,)), OUT_OF_BOUNDS),
     (0, PrePrepare(0, 2**60, (A,)), OUT_OF_BOUNDS),
@@ -81,14 +81,14 @@ BAD = [
     (2, CommitVote(-1, 1, DA), OUT_OF_BOUNDS),
     (2, Suspect(-1), OUT_OF_BOUNDS),
     (2, ViewChange(0, START, ()), OUT_OF_BOUNDS),
-    (2, view_change(2, 1, checkpoint=UNPROVED), "only the start"),
+    (2, view_change(2, 1, checkpoint=UNPROVED), "other than the start"),
     (2, view_change(2, 1, checkpoint=checkpoint_at(4, [0, 1], 4)), "2 signatures where 3"),
     (2, view_change(2, 1, prepared_at(1, 1, [A])), "earlier view"),
     (2, view_change(2, 1, prepared_at(0, 9, [A])), "out of the window"),
     (2, view_change(2, 1, prepared_at(0, 2, [A]), prepared_at(0, 1, [A])), "out of order"),
     (2, view_change(2, 1, PROOF, PROOF), "out of order"),
     (2, view_change(2, 1, prepared_at(0, 1, [A], quorum=2)), "2 signatures where 3"),
-    (2, view_change(2, 1, stated(kind="commit")), "other votes"),
+    (2, view_change(2, 1, stated(kind="commit")), "votes other than"),
     (2, view_change(2, 1, stated(content=bytes(32))), "another proposal"),
     (2, view_change(2, 1, msgspec.structs.replace(PROOF, refs=(B,))), "another proposal"),
     (2, view_change(2, 1, with_certificate(bitmap=b"\x17")), "no|number|member"),
@@ -131,7 +131,7 @@ def test_an_epoch_begins_with_what_was_handed_over_and_needs_no_other_proof_of_i
     later = msgspec.structs.replace(CONTEXT, start=start)
     assert check(later, 2, view_change(2, 1, checkpoint=CheckpointCertificate(start, None))) is None
     assert check(later, 2, view_change(2, 1, checkpoint=checkpoint_at(12, [0, 1, 2], 4))) is None
-    assert "only the start" in str(check(later, 2, view_change(2, 1, checkpoint=START)))
+    assert "other than the start" in str(check(later, 2, view_change(2, 1, checkpoint=START)))
     assert "has no certificate" in str(check(later, 2, view_change(2, 1, checkpoint=checkpoint_at(8, [0, 1, 2], 4))))
 
 

@@ -19,7 +19,7 @@ def test_delays_follow_the_election_timeout_unless_set():
 def test_an_election_timeout_is_ten_heartbeats_at_least():
     """ "broadcastTime << electionTimeout" (§3.9)."""
     RaftOptions(election_timeout_ms=500, heartbeat_ms=50)
-    with pytest.raises(ValueError, match="heartbeat_ms is 51"):
+    with pytest.raises(ValueError, match="heartbeat_ms must be between 1 and 50"):
         RaftOptions(election_timeout_ms=500, heartbeat_ms=51)
 
 
@@ -66,8 +66,8 @@ def test_unknown_options_are_refused():
 def test_a_full_message_fits_its_frame_with_any_options(batches):
     options = RaftOptions(batches_per_entry=batches)
     ref = BatchRef(bytes(32), 1 << 15, 1 << 30, 1 << 30, True, 1 << 30, 1 << 62, bytes(32), time_ms=1 << 47)
-    entries = (LogEntry(1 << 40, (ref,) * batches),) * options.entries_at_once
+    entries = (LogEntry(1 << 40, (ref,) * batches),) * options.entries_per_message
     assert (
         len(canonical(AppendEntries(1 << 40, 1 << 40, 1 << 40, entries, 1 << 40, 1 << 40))) < CAPS[FrameType.PROPOSAL]
     )
-    assert RaftOptions().entries_at_once == MAX_ENTRIES
+    assert RaftOptions().entries_per_message == MAX_ENTRIES

@@ -61,14 +61,14 @@ def test_marks_only_rise_and_are_in_order():
     lone.append(0, 0, entry(1), term=4, commit=1)
     assert watch.stepped(0, lone.engine) is None
     lone.state.term = 3
-    assert "falls" in (watch.stepped(0, lone.engine) or "")
+    assert "decreased" in (watch.stepped(0, lone.engine) or "")
     watch.restarted(0)
     assert watch.stepped(0, lone.engine) is None
     lone.state.term = 5
     watch.recorded(0, lone.engine)
     lone.state.term = 4
     watch.restarted(0)
-    assert "falls" in (watch.stepped(0, lone.engine) or ""), "a recorded term is not taken back"
+    assert "decreased" in (watch.stepped(0, lone.engine) or ""), "a recorded term is not taken back"
     lone.state.term = 5
     assert watch.stepped(0, lone.engine) is None
     lone.state.commit = 7
@@ -80,7 +80,7 @@ def test_terms_rise_and_the_window_holds():
     lone.append(0, 0, entry(2), term=2)
     lone.state.log.append(LogEntry(1, ()))
     lone.state.matched = 2
-    assert "terms fall" in (watch.stepped(0, lone.engine) or "")
+    assert "terms decrease" in (watch.stepped(0, lone.engine) or "")
     watch, lone = RaftInvariants(3), Lone(interval=2, window_factor=2)
     for number in range(6):
         lone.state.append(entry(1, batch(f"m{number}")))
@@ -110,7 +110,7 @@ def test_a_new_leader_holds_what_is_committed():
     assert watch.landmarks(old.engine) != watch.landmarks(new.engine)
     new.state.term = 1
     new.win(voters=(2,))
-    assert "the leader of term 2 lacks what is committed at position 1" in (watch.stepped(1, new.engine) or "")
+    assert "the leader of term 2 lacks the entry committed at position 1" in (watch.stepped(1, new.engine) or "")
     new.state.log.base = new.state.commit = 2
     assert watch._incomplete(new.state) is None, "a state holds it"
 
@@ -121,7 +121,9 @@ def test_a_leader_commits_what_is_of_its_term():
     lone.state.term = 1
     lone.win()
     lone.state.commit = 1
-    assert "the leader of term 2 commits by counting what is of term 1" in (watch.stepped(0, lone.engine) or "")
+    assert "the leader of term 2 commits by counting replicas of an entry from term 1" in (
+        watch.stepped(0, lone.engine) or ""
+    )
     watch = RaftInvariants(3)
     lone.state.commit = 2
     assert watch.stepped(0, lone.engine) is None

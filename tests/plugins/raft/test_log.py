@@ -42,17 +42,17 @@ def test_cutting_and_beginning_anew(listed, at):
     assert [one.term for one in gone] == listed[keep:]
     assert log.last == keep
     log = made(0, listed)
-    gone = log.begin_behind(at, 9)
+    gone = log.compact_through(at, 9)
     assert [one.term for one in gone] == listed[:at]
     assert (log.base, log.base_term, log.last) == (at, 9, max(at, len(listed)))
-    assert log.behind(at, 99) == tuple(map(entry, listed[at:]))
+    assert log.entries_after(at, 99) == tuple(map(entry, listed[at:]))
 
 
 def test_the_highest_term_is_remembered():
     log = made(0, [1, 5])
     log.cut(2)
     assert (log.last_term, log.highest_term) == (1, 5)
-    log.begin_behind(7, 0)
+    log.compact_through(7, 0)
     assert log.last_term == 5, "the term at the base is not known"
-    log.begin_behind(8, 3)
+    log.compact_through(8, 3)
     assert log.last_term == 3

@@ -22,7 +22,7 @@ def test_without_a_leader():
     lone.have(A)
     assert said(lone) == ("follower", "a leader", (1, 2))
     lone.fire("election", 1_200)
-    assert said(lone) == ("pre-candidate", "votes for the term 1", (1, 2))
+    assert said(lone) == ("pre-candidate", "votes for term 1", (1, 2))
 
 
 def test_a_leader_names_who_has_not_acknowledged():
@@ -39,7 +39,7 @@ def test_a_leader_names_who_has_not_acknowledged():
 def test_a_follower_names_what_it_lacks():
     lone = Lone()
     lone.hear(1, AppendEntries(1, 0, 0, (entry(1), entry(1, A)), 0, 1))
-    assert said(lone) == ("follower", "bodies of 1 batches behind position 1", (1,))
+    assert said(lone) == ("follower", "bodies of 1 batches after position 1", (1,))
     lone.have(A)
     assert said(lone) == ("follower", "the commit of position 1", (1,))
     lone.append(2, 1, commit=2)

@@ -62,7 +62,7 @@ BAD = [
     (RequestVoteReply(-1, 1, granted=False), OUT_OF_BOUNDS),
     (RequestVoteReply(5, 4, granted=True), "earlier term than the voter"),
     (AppendEntries(1, 0, 0, (entry(1),) * (MAX_ENTRIES + 1), 0, 1), OUT_OF_BOUNDS),
-    (AppendEntries(2, 1, 2, (entry(1),), 0, 1), "terms fall"),
+    (AppendEntries(2, 1, 2, (entry(1),), 0, 1), "terms decrease"),
     (AppendEntries(2, 1, 1, (entry(3),), 0, 1), "above the leader's"),
     (AppendEntries(2, 0, 0, (entry(0),), 0, 1), OUT_OF_BOUNDS),
     (AppendEntries(1, 0, 0, (entry(1, A, B, C),), 0, 1), "too many batches"),

@@ -2,7 +2,7 @@
 
 from hypothesis import given, strategies as st
 
-from bftkit_pbft.view_timer import ViewTimer
+from bftkit_pbft.state import ViewTimer
 
 
 @given(st.integers(1, 10_000), st.integers(1, 8), st.integers(0, 10_000))
