@@ -176,7 +176,7 @@ def test_corruption_is_visible_and_survives_a_crash():
     assert disk.contents()["file"] == damaged
     disk.overwrite("file", 5, b"xy")
     assert disk.contents()["file"][5:] == b"xy"
-    with pytest.raises(StorageError, match="shorter"):
+    with pytest.raises(StorageError, match="too short"):
         disk.overwrite("file", 6, b"xy")
 
 
