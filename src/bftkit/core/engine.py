@@ -60,21 +60,21 @@ class EngineStatus(msgspec.Struct, frozen=True):
 
 
 class ConsensusEngine(Protocol[Message_co]):
-    """A state machine that puts batches into one order within one epoch.
+    """A state machine that orders batches within one epoch.
 
     The replica calls the methods one at a time. It creates one engine for each epoch with `EngineSpec.build`, calls
     `start` once, and then `step` for each input.
 
     An engine must keep these promises, which `bftkit.testing.conformance` checks:
 
-    - Deterministic: equal inputs give equal outputs, also for another hash seed. No clock, no randomness, no I/O.
+    - Deterministic: equal inputs give equal outputs, regardless of the hash seed. No clock, no randomness, no I/O.
     - Total: no message that passed `EngineSpec.check` makes `step` raise. Report a faulty member with `Reject`.
     - Ordered: committed positions have no gap.
     - Bounded: the state grows only with the window above the last stable checkpoint.
     - Quiet: with nothing to order, it sends nothing except heartbeats that the protocol needs.
     - Live: a timer runs whenever work is pending.
 
-    An exception from any method is a defect of the engine. It stops the replica, because outputs may be lost.
+    An exception from any method is a bug in the engine. It stops the replica, because outputs may be lost.
     """
 
     def start(self, now: int) -> list[EngineOutput]:
@@ -317,16 +317,15 @@ class EngineSpec(msgspec.Struct, frozen=True):
     other messages have a higher priority.
     """
     is_redundant: Callable[[Any, ReplicaIndex, Any], bool] = never_redundant
-    """Return whether the engine has no use for a message any more, such as a vote for a proposal that has its
-    quorum.
+    """Return whether the engine no longer needs a message, such as a vote for a proposal that has a quorum.
 
     The arguments are the engine that `build` returned, the sender and the message. The node calls this after
     `check`, and drops a redundant message without the cost of verifying its signatures. It is called for each
     message, so it must be fast, and it must not change the engine.
 
     Return True only if `step` would return no outputs for this message, even with valid signatures, and would decide
-    and persist the same ever after. Requests for help are never redundant, nor is a message that contradicts an
-    earlier one of its sender. False is always safe."""
+    and persist exactly the same afterwards. Requests for help are never redundant, nor is a message that contradicts an
+    earlier message from its sender. False is always safe."""
     window: Callable[[EngineContext], int] = widest_window
     """Return how many positions past the latest stable checkpoint the engine may vote on.
 

@@ -38,7 +38,7 @@ class MerkleRoot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
         return -(-self.size // self.chunk_bytes)
 
     def verify_chunk(self, number: int, chunk: bytes | memoryview, path: Sequence[bytes]) -> bool:
-        """Verify the chunk with the zero-based index `number` against this root, using a path from `MerkleTree.path`."""
+        """Verify chunk `number` (zero-based) against this root, using a path from `MerkleTree.path`."""
         width = self.chunks
         if not 0 <= number < width or len(chunk) != min(self.chunk_bytes, self.size - number * self.chunk_bytes):
             return False

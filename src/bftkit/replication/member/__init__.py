@@ -1,5 +1,5 @@
-"""One member of a group without input or output: every decision about messages, requests, reads, load and health.
+"""The I/O-free logic around a replica: peer messages, client requests, reads, backpressure and health.
 
-`bftkit.replication.member.member.MemberMachine` is driven by a node with sockets, threads and files, and by the
-simulator with faults and checks. So a seed reproduces every delay and every loss of a message.
+Start with `member.py`. A node drives its `MemberMachine` with real sockets, threads and files, and the simulator drives
+the same class with injected faults. A seed therefore reproduces every delayed or dropped message.
 """

@@ -1,11 +1,13 @@
-"""One account for each member, for all work that it causes here besides its batches, which have their own rules.
+"""Limit the CPU time that each peer can consume at this member, using one token bucket per peer.
 
-Work is charged afterwards, at the prices of `bftkit.replication.replica.message_cost`. A member in debt waits: its
-connection is not read, and it is sent no old bodies. That only delays messages, which every protocol survives.
+Work is charged after it is done, at the costs in `bftkit.replication.replica.message_cost`; batches are limited
+separately. While a peer's balance is negative, the member neither reads from its connection nor sends it old batch
+bodies. This only delays messages, which every protocol tolerates.
 
-In each period an account earns a share of a core, and twice what the busiest member but f was charged. So correct
-members, which send about the same, never wait for each other however much they need. A debt is limited, and time always
-pays it back. Invalid messages never lead to a disconnect: around a reconfiguration a correct member may send some.
+In each period, a bucket is refilled with a fixed share of a core, plus twice the usage of the (f + 1)-th busiest
+member. Correct members send similar amounts, so they never throttle each other, however high the load. Debt is capped
+and is always repaid over time. Invalid messages never cause a disconnect, because a correct member may send some during
+a reconfiguration.
 """
 
 from collections import defaultdict
@@ -14,33 +16,33 @@ from bftkit.replication.member.context import MemberContext, Verifier
 from bftkit.replication.replica.message_cost import SIGNATURE_US
 
 PERIOD_MS = 50
-"""Time from one earning to the next."""
+"""Interval between refills of the token buckets."""
 
 SHARE_US_PER_MS = 100
-"""What f accounts together earn in any case: a tenth of a core, for which 30 MB a second can be fetched."""
+"""Base refill rate for f peers combined: a tenth of a core, which is enough to fetch 30 MB per second."""
 
 SAVED_US = 100_000
-"""Most that a member can save up, and most that it can owe."""
+"""Capacity of a token bucket in microseconds, which is also the maximum debt."""
 
 
 class Accounts:
-    """The accounts of all other members."""
+    """Tracks a token bucket of CPU time for each peer."""
 
     def __init__(self, context: MemberContext, verifier: Verifier) -> None:
         self._context = context
         self._verifier = verifier
         self._left_us = defaultdict[str, float](lambda: SAVED_US)
         self._charged_us = defaultdict[str, int](int)
-        """What each member was charged in this period."""
+        """Each peer's usage in the current period."""
         self._period_since = context.now
 
     def charge(self, peer: str, us: int) -> None:
-        """Charge a member for work that it has caused, in microseconds."""
+        """Deduct `us` microseconds of work from a peer's balance."""
         self._left_us[peer] = max(-SAVED_US, self._left_us[peer] - us)
         self._charged_us[peer] += us
 
     def is_in_debt(self, peer: str) -> bool:
-        """Return whether a member has to wait."""
+        """Return whether a peer has exceeded its rate limit, after refilling the buckets if that is due."""
         if self._context.now >= self._period_since + PERIOD_MS:
             self._earn()
         return self._left_us[peer] < 0
@@ -49,7 +51,7 @@ class Accounts:
         now, settings = self._context.now, self._context.settings
         membership = settings.membership
         charged = sorted((self._charged_us[membership.name(peer)] for peer in settings.other_members), reverse=True)
-        # Where a signature takes longer than its price, all other work does too.
+        # Scale by this machine's speed: if verification is slower than its nominal cost, so is all other work.
         share_us = (now - self._period_since) * SHARE_US_PER_MS * SIGNATURE_US / self._verifier.average_us
         faults = membership.quorum.faults
         earned_us = share_us / max(1, faults) + 2 * charged[faults]

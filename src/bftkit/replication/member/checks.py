@@ -1,7 +1,7 @@
-"""Requests that wait for the checks of the application, which read the state and so run in the application's thread.
+"""Hold requests while the application's stateful checks run in the application thread.
 
-What passes the checks is submitted. A refusal may only mean that this member lags behind a command that the client has
-seen. So the member then waits for a read index, as for a linearizable read, and runs the checks again.
+Requests that pass are submitted. A failed check may only mean that this member has not yet executed a command that the
+client has seen. The member therefore waits for a read index, as for a linearizable read, and checks again.
 """
 
 from collections.abc import Callable, Hashable, Sequence
@@ -16,30 +16,30 @@ from bftkit.replication.member.effects import Checked, RunChecks
 from bftkit.replication.member.reads import Read, Readers
 
 AT_ONCE = 16
-"""Connections whose requests are checked by one call into the application's thread."""
+"""Maximum number of connections whose requests are checked in one call to the application thread."""
 
 
 class _Held(msgspec.Struct):
-    """Successive requests of one connection."""
+    """Consecutive requests from one connection that are being checked."""
 
     holder: bytes
     requests: Sequence[bytes]
     then: Callable[[Sequence[Reason | None]], None]
     refusals: Sequence[Reason | None] = ()
-    """The result of the first run; empty before it."""
+    """The results of the first attempt; empty until that attempt has finished."""
 
 
 class Checks:
-    """The requests of one member that are being checked: a few for each connection, which sends no others meanwhile."""
+    """Schedules the application's checks, with at most one group of requests in flight per connection."""
 
     def __init__(self, context: TurnContext, reads: Readers | None) -> None:
-        """Without `reads`, as at an observer, the first result counts."""
+        """Create an empty queue. Without `reads`, as on an observer, failed checks are not retried."""
         self._context = context
         self._reads = reads
         self._held: dict[Hashable, _Held] = {}
         self._due: dict[Hashable, None] = {}
         self._running: list[tuple[Hashable, int]] = []
-        """The connections of the `RunChecks` in progress, each with the number of its requests."""
+        """The connections in the current `RunChecks`, each with its number of requests."""
 
     def add(
         self,
@@ -48,13 +48,13 @@ class Checks:
         requests: Sequence[bytes],
         then: Callable[[Sequence[Reason | None]], None],
     ) -> None:
-        """Check requests; `then` gets for each why it is refused, or None, unless the connection is dropped before."""
+        """Queue requests for checking. Unless the connection closes, `then` receives a refusal or None for each."""
         self._held[connection] = _Held(holder, requests, then)
         self._due[connection] = None
         self._run_next()
 
     def drop(self, connection: Hashable) -> None:
-        """Discard the requests of a connection that has ended."""
+        """Discard the requests from a closed connection."""
         self._held.pop(connection, None)
         self._due.pop(connection, None)
 
@@ -69,7 +69,7 @@ class Checks:
         self._context.effects.append(RunChecks(requests))
 
     def on_checked(self, result: Checked) -> None:
-        """Take the result of `RunChecks`."""
+        """Deliver the results of `RunChecks`, or schedule a retry on an up-to-date state."""
         running, self._running, results = self._running, [], iter(result.refusals)
         for connection, count in running:
             held, refusals = self._held.get(connection), list(islice(results, count))
@@ -83,7 +83,7 @@ class Checks:
         self._run_next()
 
     def _on_recent(self, connection: Hashable, problem: Reason | None) -> None:
-        """Check again in a state that is recent enough; `problem` says why there is none."""
+        """Retry the checks now that the state is up to date, unless the read index failed with `problem`."""
         held = self._held.get(connection)
         if held is None:
             return
@@ -91,6 +91,6 @@ class Checks:
             self._due[connection] = None
             self._run_next()
         else:
-            # If only the log can show the recent state, the commands are ordered and decide for themselves.
+            # If the engine has no read index, order the commands anyway and let their execution decide.
             instead = problem if problem.is_temporary else None
             self._held.pop(connection).then([None if refusal is None else instead for refusal in held.refusals])

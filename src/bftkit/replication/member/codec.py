@@ -1,4 +1,4 @@
-"""Encode messages between replicas as frames; decode frames, and verify what they hold."""
+"""Encode replica messages as frames, and decode and verify received frames."""
 
 from functools import lru_cache
 from typing import Any, Protocol
@@ -29,14 +29,14 @@ REPLICA_KIND = 1
 """Envelope kind of replica messages, which are the same for all engines."""
 
 _LARGE_BYTES = 60_000
-"""Longest encoding of an engine message that has the priority of a vote."""
+"""Engine messages larger than this are sent with proposal priority instead of vote priority."""
 
 
 _FRAMES = {
     REPLICA_KIND: (FrameType.CONTROL, FrameType.BULK),
     ENGINE_KIND: (FrameType.VOTE, FrameType.PROPOSAL),
 }
-"""Allowed frame types by envelope kind: the frame type decides about cost and priority, so a sender must not choose."""
+"""Allowed frame types by envelope kind. The type determines cost and priority, so senders must not choose it freely."""
 
 PRIORITIES = {
     FrameType.CONTROL: CONTROL,
@@ -45,7 +45,7 @@ PRIORITIES = {
     FrameType.BODY: PROPOSALS,
     FrameType.BULK: BULK,
 }
-"""The priority of each frame between members."""
+"""The channel priority of each frame type that members exchange."""
 
 _REPLICA_TYPES = frozenset(AnyReplicaMessage.__args__)
 
@@ -61,22 +61,22 @@ class Opened(msgspec.Struct, frozen=True, gc=False):
     """A decoded frame."""
 
     message: Any
-    """The verified message; None if it is of another epoch, `REDUNDANT` if it is redundant and was not verified."""
+    """The verified message; None if it belongs to another epoch, or `REDUNDANT` if it was dropped unverified."""
     epoch: int | None
     """The sender's epoch; None for a batch body, which does not carry it."""
 
 
 class MessageCodec(Protocol):
-    """What a member needs of a `PeerCodec`."""
+    """The codec interface that a member uses. `PeerCodec` is the production implementation."""
 
     def encode(self, message: Any) -> Encoded:
-        """Return a message as one frame; raises FrameTooLarge."""
+        """Encode a message as one frame; raise FrameTooLarge if it does not fit."""
         ...
 
     def open(
         self, sender: ReplicaIndex, frame: Frame, verify: VerifySignature, is_redundant: IsRedundant
     ) -> Opened | None:
-        """Decode and verify a frame; return None for one of another group. Raises WireError with the problem."""
+        """Decode and verify a frame. Return None if it is for another group; raise WireError if it is invalid."""
         ...
 
 
@@ -96,7 +96,7 @@ class PeerCodec:
         self.replica: Codec[Any] = _codec_of(AnyReplicaMessage)
 
     def frame_type(self, message: Any) -> FrameType:
-        """Return the type of a message's frame, unless its length makes a vote a `PROPOSAL`."""
+        """Return the frame type for a message. `encode` may still send a very large vote as a `PROPOSAL`."""
         kind, spec = type(message), self.settings.spec
         if kind in _REPLICA_TYPES:
             return FrameType.BULK if isinstance(message, BULK_MESSAGES) else FrameType.CONTROL
@@ -106,7 +106,7 @@ class PeerCodec:
         return FrameType.BODY if kind is BatchBody else FrameType.VOTE
 
     def encode(self, message: Any) -> Encoded:
-        """Return a message as one frame; raises FrameTooLarge."""
+        """Encode a message as one frame; raise FrameTooLarge if it does not fit."""
         kind, settings = self.frame_type(message), self.settings
         if kind is FrameType.BODY:
             return body_frame(message.header, message.blob)
@@ -125,9 +125,9 @@ class PeerCodec:
         verify: VerifySignature,
         is_redundant: IsRedundant = nothing_is_redundant,
     ) -> Opened | None:
-        """Decode and verify a frame; return None for one of another group. Raises WireError with the problem.
+        """Decode and verify a frame. Return None if it is for another group; raise WireError if it is invalid.
 
-        Of another epoch, only `CROSS_EPOCH_MESSAGES` can be decoded: they have the same form in all epochs.
+        Messages from another epoch are returned only if they are `CROSS_EPOCH_MESSAGES`, whose format never changes.
         """
         settings = self.settings
         if frame.type is FrameType.BODY:
@@ -154,13 +154,13 @@ class PeerCodec:
 
 
 def body_frame(header: bytes, blob: bytes | memoryview) -> Encoded:
-    """Return a batch body as one frame, without copying its blob; raises FrameTooLarge."""
+    """Encode a batch body as one frame without copying its blob; raise FrameTooLarge if it does not fit."""
     start = bytes(encode_body(header, blob)[0])
     return Encoded(PROPOSALS, (frame_header(FrameType.BODY, len(start) + len(blob)) + start, blob))
 
 
 def received_body(header: bytes, blob: bytes | memoryview) -> BatchBody:
-    """Return a batch body with its reference. Raises MalformedMessage."""
+    """Parse a batch body from a peer; raise MalformedMessage if its header is invalid."""
     try:
         return parse_body(header, blob)
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""What every part of a member needs in a turn: the time, the epoch, timers, counters, and where effects go."""
+"""The state shared by a member's components: the time, the epoch, timers, counters and pending effects."""
 
 from collections import deque
 from collections.abc import Callable
@@ -15,9 +15,9 @@ class Verifier(Protocol):
     """Verifies signatures and caches the valid ones; see `bftkit.protocol.wire.auth.SignatureVerifier`."""
 
     misses: int
-    """Signatures that were not in the cache."""
+    """Number of cache misses, each of which required a real verification."""
     average_us: float
-    """How long each of those has lately taken."""
+    """Recent average duration of an uncached verification, in microseconds."""
 
     def verify(self, public_key: bytes, statement: bytes, signature: bytes) -> bool:
         """Return whether a signature is valid."""
@@ -29,28 +29,30 @@ class Verifier(Protocol):
 
 
 class Environment(msgspec.Struct, frozen=True, kw_only=True):
-    """What a member computes with and cannot have itself: keys, randomness and the wall clock. None of them waits."""
+    """Keys, randomness and the wall clock, injected so that the member stays pure. None of the functions may block."""
 
     verifier: Verifier
     signer_in: Callable[[ReplicaSettings], Callable[[bytes], bytes]]
-    """Returns the function that signs with the key that an epoch lists for this member."""
+    """Returns the signing function for this member's key in the given epoch."""
     draw_delay: Callable[[int, int], int]
-    """Returns the milliseconds of a timer, from its delay and its jitter. Members must draw different ones, or they
-    would time out together again and again."""
+    """Returns a random timer duration in milliseconds, given the base delay and the maximum jitter.
+
+    Members must draw different values, or they would keep timing out simultaneously.
+    """
     first_read_token: int
-    """`bftkit.replication.replica.sync.read_index.TOKEN_BITS` random bits."""
+    """The initial token for read index requests: a random number with `read_index.TOKEN_BITS` bits."""
     secret: bytes
     """Random bytes for the nonces of the epoch lease."""
     read_clock: Callable[[], int]
-    """Returns what the wall clock shows, in Unix milliseconds."""
+    """Returns the wall-clock time in Unix milliseconds."""
     codec_in: Callable[[ReplicaSettings], MessageCodec] = PeerCodec
-    """Returns the codec of an epoch; the simulator's passes most messages by reference."""
+    """Returns the codec for an epoch. The simulator's codec passes most messages by reference."""
     has_signer: bool = False
-    """Whether votes are signed outside the node: by the effect `SignRequest`, not by `signer_in`."""
+    """Whether a remote signer signs votes, through `SignRequest` effects instead of `signer_in`."""
 
 
 class Counters(msgspec.Struct):
-    """Events in a member since its start; `bftkit.node.monitoring.metrics` explains each."""
+    """Event counts since the member started. `bftkit.node.monitoring.metrics` describes each counter."""
 
     turns: int = 0
     steps: int = 0
@@ -68,7 +70,7 @@ class Counters(msgspec.Struct):
 
 
 class TurnContext(Protocol):
-    """The part of a `MemberContext` that serving clients needs, which an observer has too."""
+    """The subset of `MemberContext` that is needed to serve clients. Observers provide it too."""
 
     now: int
     counters: Counters
@@ -77,7 +79,7 @@ class TurnContext(Protocol):
 
 
 class MemberContext:
-    """The time and the effects of the present turn."""
+    """The mutable state that a member's components share during a turn."""
 
     __slots__ = ("codec", "counters", "effects", "inputs", "now", "settings", "timers")
 
@@ -85,16 +87,16 @@ class MemberContext:
         self.now: int = now
         """The monotonic clock in milliseconds."""
         self.settings: ReplicaSettings = settings
-        """The epoch whose messages are sent and accepted. The replica enters the next one earlier, by a sync."""
+        """Settings of the epoch used on the wire. They lag behind the replica's until a new epoch is durable."""
         self.codec: MessageCodec = codec
         self.effects: list[Any] = []
         self.inputs: deque[Any] = deque()
-        """Inputs for the replica that this turn has led to, such as the member's own votes."""
+        """Replica inputs generated during this turn, such as the member's own votes."""
         self.timers: TimerHeap[str | Callable[[], None]] = TimerHeap()
-        """The replica's timers by name, and those of the member's parts by the method that they call."""
+        """Pending timers. The replica's timers are keyed by name, and the member's by their callback."""
         self.counters: Counters = Counters()
 
     def call_later(self, delay_ms: int, method: Callable[[], None]) -> None:
-        """Call a method after a delay, unless that is planned already."""
+        """Schedule a call to `method` after `delay_ms`, unless a call is already scheduled."""
         if method not in self.timers:
             self.timers.set(method, self.now + delay_ms)

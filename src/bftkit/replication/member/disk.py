@@ -1,10 +1,10 @@
-"""The member's disk, as the member sees it: when the log is synced, and which inputs are dropped while the disk lags.
+"""Schedule log syncs, and apply backpressure when the disk cannot keep up.
 
-One sync covers all records that were appended since the last one (group commit).
+Each sync covers all records appended since the previous sync (group commit).
 
-While the disk lags, first only inputs that their senders repeat are dropped: batch bodies and client requests. Votes
-are accepted longer. But the group may decide without this member, and each decision adds a record to the log. So in
-the end all messages of members are dropped, which every protocol survives.
+Backpressure first drops inputs that their senders retransmit: batch bodies and client requests. Votes are still
+accepted. However, the group may keep deciding without this member, and each decision adds a log record. As a last
+resort the member therefore drops all peer messages, which every protocol tolerates.
 """
 
 from typing import Any
@@ -18,45 +18,45 @@ from bftkit.replication.replica.outputs import Append, ReplicaOutput, Trim
 from bftkit.replication.replica.reports import DiskFullReport, DiskHasSpaceReport
 
 IDLE_SYNC_MS = 50
-"""Delay of the sync for records that no output waits for: they can share one with later records (decision 0007)."""
+"""Delay before syncing records that block no output, so that later records can share the sync (decision 0007)."""
 
 FULL_DISK_RETRY_MS = 500
-"""Pause before another attempt to write to a full disk."""
+"""Delay before retrying a write to a full disk."""
 
 DISK_IS_FULL = "space on its disk: until there is some, it votes for nothing new and confirms nothing"
 """What a member with a full disk waits for, in `status` and `explain`."""
 
 HIGH_BYTES = 32 * 1024 * 1024
-"""Unsynced bytes of the log above which batch bodies and requests are dropped: votes need the rest of its buffer."""
+"""Unsynced log size above which batch bodies and requests are dropped, to reserve the remaining buffer for votes."""
 
 FULL_BYTES = 48 * 1024 * 1024
-"""Unsynced bytes of the log above which all messages of members are dropped."""
+"""Unsynced log size above which all peer messages are dropped."""
 
 HELD_BACK = 16_384
-"""Outputs behind the durability gate above which the same happens. Timers stop, too: their messages could not leave."""
+"""Number of outputs held by the durability gate above which peer messages are dropped and timers are postponed."""
 
 MOST_CHUNKS = 32
-"""Most chunks of snapshots that wait for the disk. Further ones are dropped, and requested again."""
+"""Maximum number of snapshot chunks queued for the disk. Additional chunks are dropped and requested again."""
 
 
 class Disk:
-    """The records and outputs that wait for the disk of one member."""
+    """Tracks a member's unsynced records and the outputs that they block."""
 
     def __init__(self, context: MemberContext, durable_index: int) -> None:
         self._context = context
         self.gate: DurabilityGate = DurabilityGate(self._append, durable_index)
         self.is_full: bool = False
-        """Whether the last sync has found no space."""
+        """Whether the last sync failed because the disk was full."""
         self.is_syncing: bool = False
-        """Whether a sync runs, or waits for its next attempt."""
+        """Whether a sync is in flight or waiting to be retried."""
         self.unsynced_bytes: int = 0
         self.chunks: int = 0
-        """Chunks that the driver has yet to read or to store."""
+        """Number of snapshot chunks that the driver has yet to read or write."""
         self._appended = self._durable = durable_index
         self._syncing_bytes = 0
         self._trim_below = self._trimming_below = 0
         self._is_due = False
-        """Whether a timer wants a sync in this turn."""
+        """Whether a timer has requested a sync in this turn."""
         self._idle_since: int | None = None
         """When the first record since the last sync was appended."""
 
@@ -71,7 +71,10 @@ class Disk:
         self._trim_below = max(self._trim_below, output.below_index)
 
     def end_turn(self) -> None:
-        """Begin a sync if something waits for one. Only here, so that it covers all records of the turn."""
+        """Start a sync if one is needed.
+
+        Syncs start only at the end of a turn, so that they cover all of its records.
+        """
         if self.is_syncing and not self._is_due:
             return
         if self._is_due or self.gate.needs_sync or self._trim_below or self.unsynced_bytes > HIGH_BYTES:
@@ -81,7 +84,7 @@ class Disk:
             self._context.call_later(IDLE_SYNC_MS, self._sync_if_idle)
 
     def _sync_if_idle(self) -> None:
-        # Under load this timer is left running, and the syncs for votes are the only ones.
+        # The timer is never cancelled. Under load, the syncs for votes keep resetting `_idle_since`.
         if self._idle_since is not None:
             left_ms = self._idle_since + IDLE_SYNC_MS - self._context.now
             if left_ms > 0:
@@ -99,14 +102,14 @@ class Disk:
         self._context.effects.append(Sync(self._trimming_below))
 
     def synced(self, index: int | None) -> list[ReplicaOutput]:
-        """Take the result of a sync, and return the outputs that have waited for it."""
+        """Handle the result of a sync, and return the outputs that it releases."""
         context = self._context
         if self.is_full != (index is None):
             self.is_full = index is None
             full, free = DiskFullReport(f"it waits for {DISK_IS_FULL}"), DiskHasSpaceReport("nothing was lost")
             context.effects.append(full if self.is_full else free)
         if index is None:
-            # Nothing is lost, and the outputs that wait for these records stay back.
+            # Nothing is lost: the outputs that depend on these records remain held.
             context.counters.disk_full += 1
             context.call_later(FULL_DISK_RETRY_MS, self._want_sync)
             return []
@@ -116,11 +119,11 @@ class Disk:
 
     @property
     def stops_timers(self) -> bool:
-        """Return whether the replica's timers have to wait."""
+        """Whether the replica's timers must be postponed because too many outputs are waiting for the disk."""
         return self.gate.depth > HELD_BACK
 
     def drops(self, message: Any) -> bool:
-        """Return whether to drop a message of another member."""
+        """Return whether backpressure requires dropping this peer message."""
         if self.unsynced_bytes > FULL_BYTES or self.gate.depth > HELD_BACK:
             return True
         if self.unsynced_bytes > HIGH_BYTES:

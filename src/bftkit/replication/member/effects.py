@@ -1,9 +1,9 @@
-"""What a member asks its driver to do, and the results that the driver passes to `MemberMachine.done`.
+"""The effects that a member asks its driver to perform, and the results that go back to `MemberMachine.done`.
 
-The driver performs the effects of a turn in order, and then writes to each peer once. Some effects are outputs of the
-replica, which have waited for the log as long as they must: `Append`, `DeleteBodies`, `Execute`, `SaveSnapshot`,
-`StoreChunk`, `InstallSnapshot`, `LoadEngine`, `EnterEpoch` and the reports. A member with a signer also has the effect
-`SignRequest`, whose result is a `SignAnswer`.
+The driver performs a turn's effects in order, then flushes each peer connection once. Some replica outputs become
+effects unchanged after passing the durability gate: `Append`, `DeleteBodies`, `Execute`, `SaveSnapshot`, `StoreChunk`,
+`InstallSnapshot`, `LoadEngine`, `EnterEpoch` and the reports. A member with a remote signer also emits `SignRequest`,
+whose result is a `SignAnswer`.
 """
 
 from collections.abc import Hashable
@@ -24,16 +24,16 @@ from bftkit.replication.signer.messages import SignAnswer
 
 
 class Connection(Hashable, Protocol):
-    """The driver's handle for one connection of a client."""
+    """The driver's handle for a client connection."""
 
     @property
     def public_key(self) -> bytes:
-        """Return the key that the client has proved to hold."""
+        """The public key with which the client authenticated."""
         ...
 
     @property
     def holder(self) -> bytes:
-        """Return the name in the client's certificate. Shares count for it, because keys cost nothing."""
+        """The name in the client's certificate. Quotas apply per name, because anyone can generate more keys."""
         ...
 
 
@@ -49,21 +49,21 @@ class TransmitFrame(msgspec.Struct, frozen=True, gc=False):
 
 
 class TransmitBody(msgspec.Struct, frozen=True, gc=False):
-    """Read a batch body from the log, and queue it for a peer; do nothing if it is deleted."""
+    """Read a batch body from the log and queue it for a peer. Do nothing if the body has been deleted."""
 
     peer: str
     body: outputs.SendBody
 
 
 class PausePeer(msgspec.Struct, frozen=True, gc=False):
-    """Stop reading from a peer, or go on. A new connection is read in any case."""
+    """Pause or resume reading from a peer. A new connection always starts unpaused."""
 
     peer: str
     is_paused: bool
 
 
 class TraceReceived(msgspec.Struct, frozen=True, gc=False):
-    """A peer has sent a TRACE frame, which means nothing to the member. The batch that it names is appended later."""
+    """Hand a peer's TRACE frame to the driver, before the batch that it refers to is appended."""
 
     peer: str
     payload: bytes | memoryview
@@ -80,47 +80,47 @@ class Respond(msgspec.Struct, frozen=True):
 
 
 class PauseClient(msgspec.Struct, frozen=True):
-    """Stop reading from a client, or go on."""
+    """Pause or resume reading from a client."""
 
     connection: Connection
     is_paused: bool
 
 
 class Disconnect(msgspec.Struct, frozen=True):
-    """Close the connection of a client that does not speak the protocol."""
+    """Close the connection of a client that violated the protocol."""
 
     connection: Connection
     reason: str
 
 
 class RunQueries(msgspec.Struct, frozen=True):
-    """Query the present state for these readers: it is recent enough. Results: `Queried`."""
+    """Run these readers' queries, now that the state is recent enough. The driver responds with `Queried`."""
 
     readers: list[Any]
 
 
 class RefuseRead(msgspec.Struct, frozen=True):
-    """Tell a reader that it gets no answer here."""
+    """Notify a reader that this member cannot answer its query."""
 
     reader: Any
     reason: Reason
 
 
 class StillReading(msgspec.Struct, frozen=True):
-    """Tell these readers that the state machine is busy with queries, and that their answers will follow."""
+    """Notify these readers that their queries are still queued or running."""
 
     readers: list[Any]
 
 
 class Announce(msgspec.Struct, frozen=True, gc=False):
-    """Tell all clients, also later ones, whether they should send commands here."""
+    """Announce to all current and future clients whether this member is available for commands."""
 
     problem: str
-    """Why they should not; empty if they should."""
+    """Why the member is unavailable; empty if it is available."""
 
 
 class AnnounceLead(msgspec.Struct, frozen=True, gc=False):
-    """Tell all clients, also later ones, whether this member leads a crash-tolerant group: it saves them a hop."""
+    """Announce to all clients whether this member leads a crash-tolerant group. Using the leader saves a hop."""
 
     leads: bool
 
@@ -129,19 +129,22 @@ class AnnounceLead(msgspec.Struct, frozen=True, gc=False):
 
 
 class Sync(msgspec.Struct, frozen=True, gc=False):
-    """Make the log durable, then delete the records below an index. `Synced` follows, and no other `Sync` before it."""
+    """Make the log durable, then delete the records below `trim_below`.
+
+    The driver responds with `Synced`. At most one `Sync` is in flight.
+    """
 
     trim_below: int
 
 
 class Synced(msgspec.Struct, frozen=True, gc=False):
-    """The log is durable up to an index; None if the disk was full, so that nothing has changed."""
+    """The result of `Sync`: the log is durable up to `index`, which is None if the disk was full."""
 
     index: int | None
 
 
 class ReadChunk(msgspec.Struct, frozen=True, gc=False):
-    """Read a chunk of a snapshot for a peer. `ChunkRead` follows."""
+    """Read a snapshot chunk for a peer. The driver responds with `ChunkRead`."""
 
     epoch: int
     request: outputs.SendSnapshotChunk
@@ -149,7 +152,7 @@ class ReadChunk(msgspec.Struct, frozen=True, gc=False):
 
 
 class ChunkRead(msgspec.Struct, frozen=True, gc=False):
-    """A chunk for a peer; None if the snapshot is deleted or damaged."""
+    """The result of `ReadChunk`. `chunk` is None if the snapshot was deleted or is corrupt."""
 
     job: ReadChunk
     chunk: SnapshotChunk | None
@@ -162,7 +165,7 @@ class ChunkStored(msgspec.Struct, frozen=True, gc=False):
 
 
 class PeerFrame(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A frame whose signatures a shard verifies."""
+    """A peer's frame, as passed to a worker for signature verification."""
 
     sender: int
     type: int
@@ -170,36 +173,39 @@ class PeerFrame(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Verify(msgspec.Struct, frozen=True, array_like=True):
-    """Have the worker of a shard verify signatures. `Verified` follows, and no other job for that shard before it."""
+    """Run a job on a shard's worker. The driver responds with `Verified`; each shard has one job at a time."""
 
     shard: int
     frames: list[PeerFrame]
-    """Messages of the epoch that the driver has entered last."""
+    """Frames to decode with the codec of the driver's current epoch."""
     claims: list[SignedBytes]
-    """Signatures of clients: only the state knows whose they must be."""
+    """Client signatures. The member looks up their keys, because workers have no access to the sessions."""
 
 
 class Verified(msgspec.Struct, frozen=True):
-    """The signatures that the worker of a shard has found valid; none if it has failed."""
+    """The result of `Verify`: the valid signatures, or an empty list if the worker failed."""
 
     shard: int
     valid: list[SignedBytes]
 
 
 class Queried(msgspec.Struct, frozen=True, gc=False):
-    """So many readers of `RunQueries` have their answers."""
+    """The result of `RunQueries`: the oldest `count` readers have been answered."""
 
     count: int
 
 
 class RunChecks(msgspec.Struct, frozen=True):
-    """Call `check_requests` where queries run. `Checked` follows, and no other `RunChecks` before it."""
+    """Call `check_requests` in the thread that runs queries.
+
+    The driver responds with `Checked`. At most one `RunChecks` is in flight.
+    """
 
     requests: list[bytes]
 
 
 class Checked(msgspec.Struct, frozen=True):
-    """For each request of `RunChecks`: why it is refused, or None."""
+    """The result of `RunChecks`: for each request, the reason for refusing it, or None."""
 
     refusals: list[Reason | None]
 
@@ -209,13 +215,13 @@ class BatchAnswers(msgspec.Struct, frozen=True):
 
     answers: list[Answer]
     trusted_origin: int | None = None
-    """The member that has made the batch, if it was made and ordered in one crash-tolerant epoch."""
+    """The member that created the batch, if it was created and ordered in the same crash-tolerant epoch."""
     epoch: int = 0
-    """That epoch; in another one, the index may be another member's."""
+    """The epoch whose membership `trusted_origin` indexes."""
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """The result of the replica's `Execute`, `SaveSnapshot` and `InstallSnapshot`, or of a part of them."""
+    """A full or partial result of the replica's `Execute`, `SaveSnapshot` and `InstallSnapshot` outputs."""
 
     batches: list[BatchAnswers]
     events: list[Any]
@@ -223,10 +229,10 @@ class Applied(msgspec.Struct, frozen=True):
 
 
 class Sampled(msgspec.Struct, frozen=True, gc=False):
-    """The driver has looked for work that does not end; it does so every `member.health.CHECK_MS`."""
+    """The result of the driver's check for stalled work, which runs every `member.health.CHECK_MS`."""
 
     stall: str = ""
-    """What is stalled, in words; empty if nothing is."""
+    """A description of the stalled work; empty if nothing is stalled."""
     disk_hangs: bool = False
 
 
@@ -234,14 +240,14 @@ class SignerConnection(msgspec.Struct, frozen=True, gc=False):
     """The driver has connected to the signer, or cannot reach it."""
 
     problem: str = ""
-    """Why there is no connection; empty for a new one."""
+    """Why the signer is unreachable; empty if a connection was just established."""
 
 
 class HandedOver(msgspec.Struct, frozen=True, gc=False):
-    """The member may stop: it has handed over, or has tried for long enough."""
+    """The member may shut down, because the handover has completed or timed out."""
 
 
 Result = (
     Synced | ChunkRead | ChunkStored | Verified | Queried | Checked | Applied | Sampled | SignAnswer | SignerConnection
 )
-"""Everything that `Member.done` takes, besides inputs of the replica."""
+"""The effect results that `MemberMachine.done` accepts."""

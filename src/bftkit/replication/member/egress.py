@@ -1,6 +1,6 @@
-"""Messages to other members: sign them, encode them, and delay those that would slow the group down.
+"""Sign and encode outgoing peer messages, and delay those that would slow the group down.
 
-Every protocol survives late and lost messages, so no delay here concerns safety.
+Every protocol tolerates late and lost messages, so these delays do not affect safety.
 """
 
 from collections import deque
@@ -28,27 +28,26 @@ from bftkit.replication.replica.rollback.incarnation import with_signed_mark
 from bftkit.replication.replica.settings import ReplicaSettings
 
 VOTE_DELAY_MS = 150
-"""Delay of the votes of a member that catches up: longer than the others need for a quorum, shorter than the delay of
-a retransmission."""
+"""Delay for a lagging member's votes: long enough for the others to form a quorum, but below the retransmit timeout."""
 
 PORTION_BYTES = 524_288
-"""Bytes of old batch bodies that are read and sent before the driver does other work."""
+"""Maximum size of a burst of old batch bodies, after which the driver gets time for other work."""
 
 PORTION_PAUSE_MS = 5
-"""Pause after such a portion."""
+"""Pause between bursts of old batch bodies."""
 
 MOST_BODIES = 8_192
-"""Bodies that wait for one member. Further requests are dropped: it repeats them."""
+"""Maximum number of batch bodies queued for one peer. Additional requests are dropped, and the peer retries."""
 
 
 def is_vote(spec: EngineSpec, message: Any) -> bool:
-    """Return whether a message is a signed one of the engine, and no proposal."""
+    """Return whether a message is a signed engine message other than a proposal."""
     kind = type(message)
     return isinstance(message, SignedMessage) and kind not in spec.proposals and kind in get_args(spec.messages)
 
 
 def with_signature(message: Any, settings: ReplicaSettings, sign: Callable[[bytes], bytes]) -> Any:
-    """Return a message as it leaves: signed, if its type is. One that is only passed on keeps its signature."""
+    """Return the message, signed if its type requires it. A relayed message keeps its original signature."""
     if type(message) is PeerStatus:
         return with_signed_mark(message, settings.genesis.config, sign)
     if not isinstance(message, SignedMessage) or getattr(message, "signature", None):
@@ -66,15 +65,15 @@ class Egress:
         self._accounts = accounts
         self._delays_votes = False
         self._votes: deque[tuple[int, TransmitFrame]] = deque()
-        """Delayed votes, each with the time at which it leaves."""
+        """Delayed votes, each with its send time."""
         self._old_bodies: dict[str, dict[bytes, SendBody]] = {}
-        """For each member the waiting bodies by digest; the member whose turn it is comes first."""
+        """The queued bodies by peer and digest, with the peers in round-robin order."""
         self._sent_bytes = 0
-        """Bytes of old bodies since the last pause."""
+        """Total size of the old batch bodies sent in the current burst."""
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
-        """Sign and address messages as the epoch of the context says."""
+        """Switch to the signing key and the membership of the context's epoch."""
         settings = self._context.settings
         self._signer = self._world.signer_in(settings)
         self._public_key = settings.membership.public_key(settings.own)
@@ -84,31 +83,31 @@ class Egress:
         """Send a message to one replica."""
         context, settings = self._context, self._context.settings
         message = with_signature(output.message, settings, self._sign)
-        # Engines send themselves messages behind a barrier, to learn that a record is durable.
+        # An engine sends itself a message after a `Persist` to learn when the record is durable.
         if output.to == settings.own:
             context.inputs.append(Received(context.now, settings.own, message, settings.epoch, settings.epoch))
             return
         self.answer(self._names[output.to], message, int(message is not output.message))
 
     def broadcast(self, output: Broadcast) -> None:
-        """Send a message to all replicas that need it, also to this one."""
+        """Send a message to all replicas that need it, including this replica."""
         context, settings = self._context, self._context.settings
         message = with_signature(output.message, settings, self._sign)
         self._transmit(tuple(map(self._names.__getitem__, settings.audience(message))), message)
         if type(message) is not BatchBody:
-            # With its epoch: another one may begin before it is handled.
+            # Tag the message with its epoch, because a new epoch may begin before it is handled.
             context.inputs.append(Received(context.now, settings.own, message, settings.epoch, settings.epoch))
 
     def answer(self, peer: str, message: Any, signatures: int = 0) -> None:
-        """Send a message to one member, and charge it for the work, also for the signatures that were made for it."""
+        """Send a message to one peer, and charge the encoding and signing work to that peer's rate limit."""
         encoded = self._transmit((peer,), message)
-        # Also if the driver drops it because the peer does not read: most of the work was to encode it.
+        # Charge even if the driver later drops the message: encoding was most of the work.
         if encoded is not None and self._context.settings.distrusts:
             size, data = sum(map(len, encoded.buffers)), data_length(message)
             self._accounts.charge(peer, LONE_MESSAGE_US + processing_us(size - data, signatures, data=data))
 
     def sign_batch(self, settings: ReplicaSettings, statement: bytes) -> bytes:
-        """Sign a batch or a clock reading in the replica's epoch, which may be ahead of this one."""
+        """Sign a batch or a clock reading in the replica's epoch, which may be ahead of the context's epoch."""
         self._context.counters.signatures += 1
         return (self._signer if settings is self._context.settings else self._world.signer_in(settings))(statement)
 
@@ -119,7 +118,7 @@ class Egress:
         return signature
 
     def _transmit(self, peers: tuple[str, ...], message: Any) -> Encoded | None:
-        """Queue a message; one that is too large for a frame is dropped and counted."""
+        """Encode and queue a message. If it does not fit in a frame, report it and return None."""
         context = self._context
         try:
             encoded = context.codec.encode(message)
@@ -137,10 +136,9 @@ class Egress:
     # -- votes of a member that catches up --------------------------------------------------------
 
     def delay_votes(self, *, is_wanted: bool) -> None:
-        """Let votes leave late, or at once again.
+        """Start or stop delaying this member's votes.
 
-        An engine that chooses leaders among the prompt voters then passes this member over, and still gets its votes if
-        it needs them.
+        An engine that picks its leaders among prompt voters then skips this member, but can still use its votes.
         """
         self._delays_votes = is_wanted
         if self._votes:
@@ -156,7 +154,7 @@ class Egress:
     # -- bodies that others fetch -----------------------------------------------------------------
 
     def send_body(self, output: SendBody) -> None:
-        """Send a stored body: at once if a vote may wait for it, else in portions that members take turns in."""
+        """Send a stored batch body: immediately if a vote may depend on it, otherwise paced and round robin by peer."""
         peer, digest = self._names[output.to], output.ref.digest
         if not self._bodies.is_committed(digest):
             self._transmit_body(peer, output)

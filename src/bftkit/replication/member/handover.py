@@ -1,10 +1,10 @@
-"""Handover: before a member stops in order, and while it is too slow to lead.
+"""Hand over leadership before a graceful shutdown, or when this member is too slow to lead.
 
-Without the first, the group would miss its leader for a timeout. Without the second, the group would keep a leader that
-cannot write or executes slowly: its messages still arrive, but in the end the group waits for its checkpoints.
+Without a handover, a shutdown would leave the group leaderless until a timeout. The group would also keep a leader that
+cannot write or that executes slowly: its messages still arrive, but the group ends up waiting for its checkpoints.
 
-In both cases the member tells the others that it is away. An engine then transfers the lead (`transfers_lead`), or
-skips the member (`skips_away_members`). A handover is only an optimisation: it takes at most `TRANSFER_TIMEOUT_MS`.
+In both cases the member announces that it is away. The engine then transfers leadership (`transfers_lead`) or skips the
+member (`skips_away_members`). A handover is only an optimisation, and is abandoned after `TRANSFER_TIMEOUT_MS`.
 """
 
 import msgspec
@@ -18,20 +18,20 @@ from bftkit.replication.replica.inputs import SetAway
 from bftkit.replication.replica.replica import Replica
 
 TRANSFER_TIMEOUT_MS = 1_000
-"""Longest time that a handover takes."""
+"""Maximum duration of a handover."""
 
 RETRY_MS = 10
-"""Pause before the engine and the members are asked again: the target may not have been up to date."""
+"""Interval between handover attempts. An attempt can fail because the target is not up to date."""
 
 CHECK_INTERVAL_MS = 500
-"""Pause between two checks whether this member is too slow to lead."""
+"""Interval between checks for whether this member is too slow to lead."""
 
 STOPPING = "the node is stopping"
-"""Why a member takes no more requests."""
+"""The reason given to clients when a member refuses requests during shutdown."""
 
 
 class Handover:
-    """Lets the group go on without this member, as far as its engine supports that."""
+    """Prepares the group to continue without this member, as far as the engine supports it."""
 
     def __init__(self, context: MemberContext, replica: Replica, disk: Disk) -> None:
         self._context = context
@@ -40,13 +40,13 @@ class Handover:
         self._disk_hangs = self._is_stopping = False
         self._checks_at = context.now + CHECK_INTERVAL_MS
         self._until: int | None = None
-        """When the present handover is given up; None without one."""
+        """Deadline of the current handover; None if no handover is in progress."""
         self._target: ReplicaIndex | None = None
         self._has_led = False
         self._checks_as_deputy = 0
 
     def check(self, *, disk_hangs: bool) -> None:
-        """Begin a handover if this member leads, and its disk is full or hangs, or it lags."""
+        """Start a handover if this member is the leader and is lagging or has a full or stalled disk."""
         now, self._disk_hangs = self._context.now, disk_hangs
         if self._until is None and now >= self._checks_at and not self._is_stopping:
             self._checks_at = now + CHECK_INTERVAL_MS
@@ -56,7 +56,7 @@ class Handover:
                 self._return_lead()
 
     def _return_lead(self) -> None:
-        """Give the lead to the epoch's first leader once that has caught up, so that leaders stay spread."""
+        """Return leadership to the epoch's first leader once it has caught up, to balance leaders across machines."""
         replica, first = self._replica, self._replica.settings.context.leaders.leader(0)
         if not replica.settings.spec.transfers_lead or not replica.peers.connected[first]:
             self._checks_as_deputy = 0
@@ -69,7 +69,7 @@ class Handover:
                 self._context.inputs.append(TransferLeadership(self._context.now, first))
 
     def stop(self) -> None:
-        """Begin the handover before a stop, or continue the present one; `HandedOver` follows."""
+        """Start or extend the handover for a shutdown. Emits `HandedOver` when it ends."""
         self._is_stopping = True
         self._context.effects.append(Announce(STOPPING))
         self._begin()
@@ -105,26 +105,26 @@ class Handover:
         return self._disk.is_full or self._disk_hangs
 
     def _can_decide(self) -> bool:
-        """Return whether another member stays, and a quorum can vote; if not, waiting would be in vain."""
+        """Return whether a handover can succeed: another member remains, and a quorum is able to vote."""
         replica, staying = self._replica, len(_staying(self._replica))
-        # This member counts as a voter only if its disk takes the record of its vote.
+        # This member counts as a voter only if it can persist its vote.
         voters = staying + (not self._is_disk_stuck)
         is_voting = replica.settings.has_vote and not replica.halted
         return is_voting and staying > 0 and voters >= replica.settings.membership.quorum.quorum
 
     def _is_needed(self) -> bool:
-        """Return whether a stop now would leave requests of clients undecided, or members waiting for this one."""
+        """Return whether stopping now would leave client requests undecided or peers waiting for this member."""
         if not self._is_stopping:
             return False
         replica, settings = self._replica, self._replica.settings
         informed = sum(settings.membership.name(peer) in replica.peers.informed for peer in _staying(replica))
-        # Not all of them: a silent member must not delay the stop, and the others have been sent the same.
+        # A quorum is enough: a silent member must not delay the shutdown, and every peer was sent the notice.
         is_unknown = settings.spec.skips_away_members and informed < settings.membership.quorum.quorum - 1
         return is_unknown or (replica.mempool.known_requests > 0 and not self._is_disk_stuck)
 
 
 def _leads(replica: Replica) -> bool:
-    """Return whether this member leads, and its engine could give the lead to another one for good."""
+    """Return whether this member is the leader and its engine can hand over leadership permanently."""
     spec = replica.settings.spec
     can_give = spec.transfers_lead or (spec.skips_away_members and not spec.view_for_each_position)
     return can_give and replica.engine.status().leader == replica.settings.own
@@ -149,9 +149,9 @@ def _lags(replica: Replica) -> bool:
 
 
 def _progress(replica: Replica, peer: ReplicaIndex) -> tuple[int, int]:
-    """Return the positions that a member has last reported: its stable checkpoint, then its last decision.
+    """Return a peer's last reported stable checkpoint and decided position, as a sort key.
 
-    The checkpoint counts first: a member that still executes its log again may know as many decisions as the others.
+    The checkpoint comes first, because a member that is still replaying its log may already know all decisions.
     """
     claim = replica.peers.status[peer]
     return (-1, -1) if claim is None else (claim.stable, claim.position)

@@ -1,7 +1,7 @@
-"""The health of one member: it reports silent peers and a lost quorum, and tells clients whether to send commands here.
+"""Monitor a member's health: report silent peers and quorum loss, and announce availability to clients.
 
-A member that is not available still accepts commands, and broadcasts them as always. Clients only prefer other members.
-So a wrong judgement may cost time, but never an answer.
+An unavailable member still accepts and broadcasts commands; clients merely prefer other members. A wrong assessment can
+therefore delay a reply, but never lose it.
 """
 
 from collections import defaultdict
@@ -24,40 +24,40 @@ from bftkit.replication.replica.reports import Report
 from bftkit.replication.replica.sync.commit_log import NO_STATE
 
 CHECK_MS = 100
-"""Pause between two checks."""
+"""Interval between health checks."""
 
 STALL_MS = 2_000
-"""How long one piece of work may take, a peer be silent or a quorum be missing, before that is reported."""
+"""How long stalled work, a silent peer or a missing quorum must persist before it is reported."""
 
 LONGEST_STEP_MS = 500
-"""Most time that counts between two samples: if the whole process was suspended, no work and no peer is to blame."""
+"""Cap on the time counted between two samples, so that a suspended process does not report false stalls."""
 
 CATCHING_UP = "it is catching up"
 HEARS_TOO_FEW = "it hears too few members"
-"""Reasons for which a member is not available, besides a stall."""
+"""Reasons, other than a stall, that a member gives clients for being unavailable."""
 
 _AWAITS_MARKS = "it waits for members to confirm that its log lacks none of its votes"
 
 
 class PeerSilentReport(Report, frozen=True, tag="peer silent"):
-    """A connected member has owed its status, or the answer to a ping, for seconds."""
+    """A connected peer has not sent its status or answered a ping for several seconds."""
 
     peer: str
 
 
 class QuorumLostReport(Report, frozen=True, tag="quorum lost"):
-    """The member hears too few others to decide or to lead."""
+    """The member can reach too few peers to decide or to lead."""
 
 
 class Duration:
-    """For how long successive samples have been equal."""
+    """Measures how long a sampled value has stayed the same."""
 
     def __init__(self) -> None:
         self._value: object = None
         self._sampled_ms = self._milliseconds = 0
 
     def sample(self, value: object, now_ms: int) -> int:
-        """Return for how many milliseconds the samples have had this value; 0 for None."""
+        """Record a sample and return how long the value has been unchanged, in milliseconds; always 0 for None."""
         is_same = value is not None and value == self._value
         self._milliseconds = self._milliseconds + min(now_ms - self._sampled_ms, LONGEST_STEP_MS) if is_same else 0
         self._value, self._sampled_ms = value, now_ms
@@ -65,7 +65,7 @@ class Duration:
 
 
 class Health:
-    """Judges one member at each of its driver's samples."""
+    """Evaluates a member's health each time the driver delivers a `Sampled` result."""
 
     def __init__(  # noqa: PLR0913, PLR0917  # one for each part that can keep a member from working
         self,
@@ -90,12 +90,12 @@ class Health:
         self._skip_gate = skip_gate
         self._replays_from = replica.commits.executed
         self.replays_to: int = replica.commits.position
-        """The last position that the member executes again after its start."""
+        """The last log position that the member replays at startup."""
         self._stall = ""
         self.problem: str = CATCHING_UP
-        """Why the member is not available; empty if it is not stalled, hears a quorum, has caught up, and answers."""
+        """Why the member is unavailable; empty if it is responsive, caught up and connected to a quorum."""
         self.silent_peers: tuple[str, ...] = ()
-        """Connected members that owe this one their status, or the answer to a ping."""
+        """Connected peers whose status or ping response is overdue."""
         self._catching_up = CatchingUp()
         self._silences = defaultdict[str, Duration](Duration)
         self._missed_pings = defaultdict[str, Duration](Duration)
@@ -129,34 +129,34 @@ class Health:
         self._held_ms = self._held.sample(self._replica.gate.problem or None, self._context.now)
         in_group = HEARS_TOO_FEW if not has_quorum else CATCHING_UP if is_behind else self._unusable_state()
         problem = stall or unsigned or in_group
-        if problem != self.problem and not (stall and self._stall):  # the text of a stall counts its seconds
+        if problem != self.problem and not (stall and self._stall):  # a stall's description changes every second
             effects.append(Announce(problem))
         self.problem, self._stall = problem, stall
-        # Where leaders take turns, the group would wait for this member in each of its turns.
+        # With rotating leaders, the group would wait for a lagging member every time that it leads.
         settings = self._replica.settings
         is_needed = self._catching_up.is_known and len(heard) < settings.membership.quorum.quorum
         self._egress.delay_votes(is_wanted=is_behind and settings.spec.view_for_each_position and not is_needed)
         self._handover.check(disk_hangs=sample.disk_hangs)
 
     def _unusable_state(self) -> str:
-        """Return why the state is missing or cannot advance. The usual wait for a lease, a round trip, is normal."""
+        """Return why the state is missing or cannot advance, ignoring the normal short wait for an epoch lease."""
         if self._replica.commits.lacks_state:
             return NO_STATE
         return self._replica.gate.problem if self._held_ms >= LONGEST_STEP_MS else ""
 
     def _check_peers(self, *, expects_answers: bool) -> None:
-        """Find the members that answer no ping, or send no status although theirs differs and `Peers` asks for it."""
+        """Find the connected peers that do not answer pings or status requests."""
         peers, settings = self._replica.peers, self._replica.settings
         own, silent = peers.own_status(), list[str]()
         unanswered = {} if self._replica.halted else self._leadership.unanswered
         limit_ms = max(STALL_MS, 4 * settings.tuning.progress_ms)
         for peer in settings.other_members:
             name, claim = settings.membership.name(peer), peers.status[peer]
-            # Each status that arrives is a new object, also if it equals the last one.
+            # Every received status is a new object, even if it equals the previous status.
             owes = expects_answers and peers.connected[peer] and claim != own and claim is self._claims.get(name)
             self._claims[name] = claim
             owed_ms = self._silences[name].sample(owes or None, self._context.now)
-            if name in unanswered:  # each debt has another time, so its duration begins at 0
+            if name in unanswered:  # the send time identifies the ping, so a new ping restarts the duration
                 owed_ms = max(owed_ms, self._missed_pings[name].sample(unanswered[name], self._context.now))
             if owed_ms >= limit_ms:
                 silent.append(name)
@@ -165,13 +165,13 @@ class Health:
         self.silent_peers = tuple(silent)
 
     def _check_quorum(self, heard: list[str]) -> bool:
-        """Return whether this member hears enough members to decide; report it if that has ended."""
+        """Return whether this member can reach a quorum, and report if it has lost the quorum."""
         settings = self._replica.settings
         quorum = settings.membership.quorum
         has_quorum = len(heard) + settings.has_vote >= quorum.quorum
         is_news = self._had_quorum and not self._replica.halted  # a frozen member has disconnected by itself
         has_lasted = self._without_quorum.sample(None if has_quorum else True, self._context.now) >= STALL_MS
-        # If silent members are what is missing, their silence has lasted long enough.
+        # If silent peers are the cause, their timeout has already elapsed.
         is_silence = not has_quorum and len(heard) + len(self.silent_peers) + settings.has_vote >= quorum.quorum
         if (has_lasted or is_silence) and is_news:
             self._had_quorum = False
@@ -183,9 +183,9 @@ class Health:
         return has_quorum
 
     def _check_leadership(self, status: EngineStatus) -> None:
-        """Report a leader that has stepped down within its view, as check-quorum makes it do (Raft §6.2).
+        """Report if this member stepped down within its view because of check-quorum (Raft §6.2).
 
-        If this member hears a quorum, but cannot back the leader, suspect it: an idle engine would not miss it.
+        Also suspect a leader that is unavailable although a quorum is reachable. An idle engine would not notice.
         """
         settings = self._replica.settings
         place = settings.epoch, status.view
@@ -203,13 +203,13 @@ class Health:
             self._context.inputs.append(SuspectLeader(self._context.now, absent))
 
     def _group_position(self) -> int | None:
-        """Return the position that the group has reached; None until a quorum has reported theirs."""
+        """Return the group's log position, or None until a quorum of members have reported their positions."""
         settings = self._replica.settings
         quorum, statuses = settings.membership.quorum, self._replica.peers.status
         claims = [claim.position for peer in settings.other_members if (claim := statuses[peer]) is not None]
         if len(claims) + settings.has_vote < quorum.quorum:
             return None
-        # The f highest claims may be lies.
+        # The f highest positions may come from Byzantine members.
         return max([self._replica.commits.position, *sorted(claims, reverse=True)[quorum.weak - 1 :]])
 
     # -- readiness --------------------------------------------------------------------------------
@@ -248,11 +248,11 @@ class Health:
         replica, settings = self._replica, self._replica.settings
         executed, target, quorum = replica.commits.executed, self._group_position(), settings.membership.quorum
         present = len(self._leadership.heard()) + settings.has_vote
-        # A crash-tolerant leader also serves members that hear no other one.
+        # A crash-tolerant leader also serves members that cannot reach any other peer.
         if self._leadership.leader is None and (present < quorum.quorum or target is None):
             counted = f": {present} of the {quorum.quorum} that a decision needs" if present < quorum.quorum else ""
             return Activity(ActivityCode.NO_QUORUM, f"{HEARS_TOO_FEW}{counted}")
-        # Under load a member is never level with its group, so only one that has lagged must get there.
+        # Under load a member always trails the group slightly, so require an exact match only after it has lagged.
         has_lagged = self._catching_up.is_behind or not self._catching_up.is_known
         if target is not None and executed < target - (0 if has_lagged else settings.window):
             return Activity(

@@ -1,10 +1,10 @@
-"""The way from the frames of other members to inputs of the replica.
+"""Turn frames from peers into replica inputs.
 
-1. The frames of one read wait in their peer's inbox, and the peer is not read while some are left after a turn.
-2. Peers take turns with portions of their frames, unless their account is in debt.
-3. If many frames wait and the member has worker processes, pipeline verify their signatures first.
-4. A frame is decoded, checked and verified; a redundant vote or batch is dropped before that costs a signature.
-5. The replica handles the message, and the sender is charged for the work, unless the replica needed what it sent.
+1. Frames queue in a per-peer inbox. Reading from a peer pauses if its inbox is not empty after a turn.
+2. The inboxes are served round robin, one *portion* of frames at a time. Rate-limited peers are skipped.
+3. If there is a backlog and the member has workers, the worker pipeline verifies the signatures first.
+4. Each frame is decoded, validated and verified. Redundant votes and batches are dropped before verification.
+5. The replica handles the message. The work counts against the sender's rate limit, except for useful batches.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -33,40 +33,40 @@ from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.settings import ReplicaSettings
 
 TRUSTED_PORTION = 256
-"""Frames of a peer that pass together where members trust each other."""
+"""Maximum number of frames taken from a peer's inbox at a time in a crash-tolerant epoch."""
 
 PORTION_FRAMES, PORTION_BYTES = 32, 32_768
-"""Frames and bytes after which a portion ends elsewhere, and the account is looked at again."""
+"""Frame and byte limits between two rate limit checks for a peer, in a Byzantine fault-tolerant epoch."""
 
 PORTIONS_PER_TURN = 4
-"""Most portions of one peer in a turn. One read may bring hundreds of requests that take a millisecond each."""
+"""Maximum number of rounds over the inboxes per turn. One socket read may yield hundreds of expensive requests."""
 
 SUSPECTED_PAUSES = 8
-"""Pauses for the same frames after which their sender is suspected as a leader."""
+"""Number of times that a peer's backlog is throttled before the peer is suspected of being a faulty leader."""
 
 LONG_BODY_BYTES = 1_024
-"""A shorter batch holds too few signatures to be worth an exchange with a worker."""
+"""Size above which a single batch may contain enough signatures to justify a round trip to a worker."""
 
 
 class _Inbox:
-    """The frames of one peer that wait."""
+    """The queued frames from one peer."""
 
     __slots__ = ("frames", "is_in_debt", "is_paused", "pauses", "ticket", "verifying")
 
     def __init__(self) -> None:
         self.frames: list[Frame] = []
         self.is_paused = False
-        """Whether the driver does not read from the peer."""
+        """Whether the driver has paused reading from the peer."""
         self.is_in_debt = False
         self.pauses = 0
-        """How often these frames have waited for a debt."""
+        """How many times the rate limiter has delayed this backlog."""
         self.verifying: list[Frame] = []
-        """The portion that pipeline verify, until `ticket` has nothing left."""
+        """The frames that are in the worker pipeline, until `ticket` has no pending items."""
         self.ticket: Ticket | None = None
 
 
 class Ingress:
-    """Opens the frames of all other members."""
+    """Queues, rate-limits, decodes and verifies the frames from all peers."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class Ingress:
         pipeline: SignaturePipeline | None,
         deliver: Callable[[Received], None],
     ) -> None:
-        """`deliver` has the replica handle a message at once, so that the next vote may turn out to be redundant."""
+        """Create empty inboxes. `deliver` must step the replica immediately, so that surplus votes can be skipped."""
         self._context = context
         self._replica = replica
         self._executor = executor
@@ -87,23 +87,23 @@ class Ingress:
         self._pipeline = pipeline
         self._deliver = deliver
         self.waiting: dict[str, _Inbox] = {}
-        """The peers that have frames here."""
+        """The non-empty inboxes, by peer name."""
         self.last_rejection: str = ""
-        """Sender and reason of the newest invalid message."""
+        """The sender of the most recent invalid message, and why it was rejected."""
         self._newest_batch: dict[ReplicaIndex, int] = {}
-        """The highest number of its own batches that each member has sent."""
+        """The highest batch number received directly from each origin."""
         self._is_free = False
-        """Whether the sender is not charged for the present frame."""
+        """Whether the current frame is exempt from its sender's rate limit."""
         self._early: NextEpochBuffer[Frame] = NextEpochBuffer()
 
     @property
     def depth(self) -> int:
-        """Return the number of frames that wait."""
+        """Number of queued frames from all peers."""
         return sum(len(inbox.frames) + len(inbox.verifying) for inbox in self.waiting.values())
 
     @property
     def is_ready(self) -> bool:
-        """Return whether some frames wait only for the next turn."""
+        """Whether the next turn can process any queued frames."""
         return any(not (one.is_in_debt or (one.ticket and one.ticket.pending)) for one in self.waiting.values())
 
     def receive(self, peer: str, frames: Sequence[Frame]) -> None:
@@ -114,23 +114,24 @@ class Ingress:
         inbox.frames += frames
 
     def drop(self, peer: str, *, only_in_debt: bool = False) -> None:
-        """Drop the frames of a connection that has ended: they must not keep the next one from being read.
+        """Drop the frames from a closed connection, so that they do not block the peer's next connection.
 
-        Until that one begins, pass `only_in_debt`: the last frames of a correct peer may hold the end of an epoch.
+        Until the peer reconnects, pass `only_in_debt` to drop them only if the peer is rate-limited. A correct peer's
+        final frames may be needed to end an epoch.
         """
         if peer in self.waiting and (self.waiting[peer].is_in_debt or not only_in_debt):
             del self.waiting[peer]
 
     def enter_epoch(self, before: Membership) -> None:
-        """Queue the frames that came too early for the new epoch."""
+        """Requeue the frames that arrived before the new epoch began."""
         self._newest_batch.clear()
         for sender, frame in self._early.release():
             self.receive(before.name(sender), (frame,))  # by name: the sender may have another index now
 
-    # -- turns of the peers -----------------------------------------------------------------------
+    # -- scheduling -------------------------------------------------------------------------------
 
     def take(self) -> None:
-        """Pass a bounded part of the waiting frames to the replica; pause the peers that have more."""
+        """Pass a bounded number of queued frames to the replica, and pause the peers that still have a backlog."""
         waiting, pipeline = self.waiting, self._pipeline
         if pipeline is not None and self.depth < pipeline.min_items and not self._has_long_body():
             pipeline = None
@@ -154,7 +155,7 @@ class Ingress:
                 return
             count = _portion(inbox.frames) if distrusts else TRUSTED_PORTION
             inbox.verifying, inbox.frames = inbox.frames[:count], inbox.frames[count:]
-            # Only the members of a Byzantine epoch sign much.
+            # Crash-tolerant epochs have too few signatures to benefit from workers.
             if pipeline is not None and distrusts:
                 inbox.ticket = pipeline.submit(self._items(peer, inbox.verifying))
         if inbox.ticket is not None and inbox.ticket.pending:
@@ -168,7 +169,10 @@ class Ingress:
                 self._context.effects.append(PausePeer(peer, False))
 
     def _pause(self, peer: str, inbox: _Inbox) -> None:
-        """Let a member wait for its account. As a leader it would keep the group waiting, so suspect it in the end."""
+        """Throttle a peer that exceeded its rate limit.
+
+        Eventually suspect it, as it would stall the group as leader.
+        """
         context, settings = self._context, self._replica.settings
         inbox.is_in_debt, inbox.pauses = True, inbox.pauses + 1
         context.counters.throttled += 1
@@ -216,15 +220,15 @@ class Ingress:
             message = None if event is None else event.message
             data = len(frame.payload) if is_body else data_length(message)
             us = processing_us(len(frame.payload) - data, new, counters.verified - verified - new, data=data)
-            if frame.type is FrameType.CONTROL:  # each request passes alone
+            if frame.type is FrameType.CONTROL:  # requests are processed one at a time
                 us += LONE_MESSAGE_US + listed_us(message) + signing_us(message)
             elif type(message) is Commits and message.entries:
-                # A member that helps this one to catch up sends hundreds of new signatures.
+                # Do not charge for commits that help this member catch up; they carry hundreds of new signatures.
                 us -= us * min(len(message.entries), self._replica.commits.position - position) // len(message.entries)
             self._accounts.charge(peer, us + extra_us)
 
     def _is_redundant_body(self, settings: ReplicaSettings, sender: ReplicaIndex, body: BatchBody) -> bool:
-        """Return whether a batch is of no use. Its sender pays only then, and only if it could know that."""
+        """Return whether a batch is not needed. The sender is charged only if it could have known that."""
         if not settings.distrusts:
             return False  # nothing is verified or charged, and the replica drops what it does not need
         ref, replica = body.ref, self._replica
@@ -235,7 +239,7 @@ class Ingress:
         return not is_needed
 
     def _without_message(self, sender: ReplicaIndex, frame: Frame, opened: Opened | None) -> Received | None:
-        """Count a frame that is redundant or of another epoch; one of a later epoch is kept until that begins."""
+        """Count a frame that is redundant or belongs to another epoch. Buffer it if that epoch has not begun."""
         context, epoch = self._context, self._context.settings.epoch
         if opened is not None and opened.message is REDUNDANT:
             context.counters.surplus += 1
@@ -245,22 +249,23 @@ class Ingress:
             return None
         if opened.epoch is None or opened.epoch > epoch:
             self._early.hold(sender, frame, len(frame.payload))
-        # The epoch alone is of use: the replica sends its transitions to a peer that lags, and asks one that is ahead.
+        # The epoch number alone is useful: the replica sends transitions to a lagging peer, and requests them from a
+        # peer that is ahead.
         return None if opened.epoch is None else Received(context.now, sender, None, opened.epoch, epoch)
 
     def _verify(self, public_key: bytes, statement: bytes, signature: bytes) -> bool:
         self._context.counters.verified += 1
         return self._verifier.verify(public_key, statement, signature)
 
-    # -- pipeline ------------------------------------------------------------------------------------
+    # -- pipeline ---------------------------------------------------------------------------------
 
     def _has_long_body(self) -> bool:
-        """Return whether a batch waits that may hold the signatures of many clients."""
+        """Return whether any queued batch is large enough to contain many client signatures."""
         frames = (frame for inbox in self.waiting.values() for frame in inbox.frames)
         return any(frame.type is FrameType.BODY and len(frame.payload) > LONG_BODY_BYTES for frame in frames)
 
     def _items(self, peer: str, frames: Sequence[Frame]) -> Iterator[Item]:
-        """Yield what pipeline can verify in some frames; invalid ones are rejected when they are opened."""
+        """Yield the pipeline items for these frames. Malformed frames are skipped here and rejected later."""
         settings = self._context.settings
         sender = settings.membership.index(peer)
         for frame in frames if sender is not None else ():
@@ -268,7 +273,7 @@ class Ingress:
                 if frame.type is FrameType.BODY:
                     header, blob = decode_body(frame.payload)
                     made = decode_header(header)
-                    # Others are dropped, and would have been verified for free.
+                    # Any other batch will be dropped, so verifying it would bypass the rate limit.
                     is_new = made.origin == sender and self._replica.tracks.takes(made.epoch, sender, made.number)
                     if is_new and blob and price_us(request_count(blob), 0, 0) <= FULL_US:
                         yield from ((claim[2][:4], PROPOSALS, claim) for claim in self._executor.claims_in(blob))
@@ -278,7 +283,7 @@ class Ingress:
 
 
 def _portion(frames: Sequence[Frame]) -> int:
-    """Return how many frames from the first on may pass. A request ends them: its answer may cost far more."""
+    """Return how many leading frames to process together. Stop after a request, whose response may be expensive."""
     size = 0
     for count, frame in enumerate(frames, 1):
         size += len(frame.payload)

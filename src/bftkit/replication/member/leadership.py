@@ -1,8 +1,8 @@
-"""Who leads, as programs, operators and clients are told: the member that a quorum backs (decision 0072).
+"""Determine the leader to report to programs, operators and clients: the member backed by a quorum (decision 0072).
 
-An engine's own opinion is not enough. Without work it runs no timer, so a primary that was cut off or replaced would
-name itself for ever; and where leaders take turns, its leader changes with every position. So members tell each other
-in pings whom they back. Nothing that a group decides depends on this.
+The local engine's view is not enough. An idle engine runs no timer, so a partitioned or replaced primary would report
+itself as leader forever; and a rotating leader changes with every position. Members therefore exchange pings that state
+which leader they back. Consensus decisions never depend on this module.
 """
 
 from collections.abc import Callable
@@ -20,29 +20,29 @@ from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.reports import Report
 
 PING_MS = 1_000
-"""Pause between two pings to one member."""
+"""Minimum interval between pings to the same peer."""
 
 PING_SPACING_MS = 100
-"""In a large group the pause is this long for each other member, so that a member sends ten pings a second at most."""
+"""Ping interval per peer in a large group, which limits a member to ten pings per second."""
 
 
 class LeaderReport(Report, frozen=True, tag="leader"):
-    """The member names another leader, or none."""
+    """The leader has changed. `leader` is None if no member is backed by a quorum."""
 
     leader: str | None
     view: int
 
 
 class PingResult(NamedTuple):
-    """What the answer to one ping has shown."""
+    """The measurements from one ping round trip."""
 
     round_trip_ms: int
     clock_offset_ms: int
-    """How far the peer's wall clock is ahead of this member's; exact to half of the round trip."""
+    """How far the peer's wall clock is ahead of the local clock, accurate to half the round-trip time."""
 
 
 class _Stance(NamedTuple):
-    """What a member says in its pings."""
+    """The leadership status that a member reports in its pings."""
 
     epoch: int | None = None
     is_fit: bool = False
@@ -54,7 +54,7 @@ _UNKNOWN = _Stance()
 
 
 class Leadership:
-    """The only source of the leader in events, status, metrics and announcements."""
+    """Tracks the leader. It is the single source of truth for events, status, metrics and client announcements."""
 
     def __init__(
         self,
@@ -72,36 +72,36 @@ class Leadership:
         self.leader: str | None = None
         """The member that a quorum backs; a `LeaderReport` follows each change."""
         self.is_led: bool = False
-        """Whether a leader serves this member; a Byzantine engine reaches it through others if need be."""
+        """Whether a leader serves this member. In a Byzantine fault-tolerant group, peers may relay its messages."""
         self.tolerated_failures: int = -1
-        """How many more voters may fail, of those that this member hears and that take part; -1 without a quorum."""
+        """How many more of the reachable, active voters may fail before the quorum is lost; -1 without a quorum."""
         self.leaders_named: int = 0
-        """How often this member has named a leader after another one, or after none."""
+        """Number of times that this member has recognised a new leader."""
         self.is_due: bool = False
         """Whether this turn must end with `update`."""
         self.unanswered: dict[str, int] = {}
-        """The members that owe an answer, each with the time of its oldest open ping."""
+        """The send time of the oldest unanswered ping, by peer."""
         self.results: dict[str, PingResult] = {}
-        """The last measurement of each connected voter."""
+        """The latest ping measurement for each connected voter."""
         self._own = _UNKNOWN
         self._stances: dict[str, _Stance] = {}
         self._silent: tuple[str, ...] = ()
         self._can_vote = True
         self._findings: object = None
-        """What the last `update` has relied on, besides links and pings."""
+        """The inputs of the last `update`, other than connections and pings; used to detect changes."""
         self._pinged_at, self._pings_at = context.now, context.now + PING_MS
         self._says_it_leads = False
 
     # -- pings ------------------------------------------------------------------------------------
 
     def heard(self) -> list[str]:
-        """Return the other voters that are connected and answer."""
+        """Return the names of the other voters that are connected and responsive."""
         settings = self._replica.settings
         connected = (peer for peer in settings.other_members if self._replica.peers.connected[peer])
         return [name for name in map(settings.membership.name, connected) if name not in self._silent]
 
     def check(self, silent: tuple[str, ...], of_engine: ReplicaIndex | None, *, can_vote: bool) -> None:
-        """Take the findings of a check of health and the engine's leader; ping the voters if that is due."""
+        """Record the results of a health check and the engine's leader, and send pings if they are due."""
         context, settings = self._context, self._replica.settings
         self._silent, self._can_vote = silent, can_vote
         of_engine = None if settings.spec.view_for_each_position else of_engine
@@ -114,7 +114,7 @@ class Leadership:
                 self._send(peer, asks=True)
 
     def on_link(self, peer: str, *, is_up: bool) -> None:
-        """Forget what a peer has said on its last connection, and tell a new one whom this member backs."""
+        """Reset a peer's state when its connection changes, and send this member's status on a new connection."""
         self._stances.pop(peer, None)
         self.unanswered.pop(peer, None)
         self.results.pop(peer, None)
@@ -123,12 +123,12 @@ class Leadership:
             self._send(peer)
 
     def on_ping(self, event: Received) -> None:
-        """Note whom a peer backs, and answer if it asks."""
+        """Record which leader a peer backs, and respond to the ping if requested."""
         ping, peer = event.message, self._context.settings.membership.name(event.sender)
         stance = _Stance(event.epoch, ping.is_fit, ping.backs, ping.leads)
         self.is_due |= stance != self._stances.get(peer)
         self._stances[peer] = stance
-        # With several open pings it is unknown which one the peer answers.
+        # With several pings in flight, the round-trip time would be ambiguous.
         if ping.answers and self.unanswered.pop(peer, None) == self._pinged_at:
             round_trip_ms = self._context.now - self._pinged_at
             self.results[peer] = PingResult(round_trip_ms, ping.time_ms + round_trip_ms // 2 - self._read_clock())
@@ -136,21 +136,21 @@ class Leadership:
             self._send(peer, answers=True)
 
     def _connected(self, peers: tuple[ReplicaIndex, ...]) -> list[str]:
-        """Return the names of those peers that are connected; none while the replica is an epoch ahead of the links."""
+        """Return the names of the connected peers; an empty list while the replica's new epoch is not yet durable."""
         replica, settings = self._replica, self._replica.settings
         if self._context.settings.epoch != settings.epoch:
             return []
         return [settings.membership.name(peer) for peer in peers if replica.peers.connected[peer]]
 
     def _send(self, peer: str, *, asks: bool = False, answers: bool = False) -> None:
-        # Not through the replica: a ping must not wait for the disk.
+        # Bypass the replica, because a ping must not wait for the disk.
         own, time_ms = self._own, self._read_clock() if answers else 0
         self._egress.answer(peer, Ping(own.is_fit, own.backs, own.leads, asks, answers, time_ms))
 
     # -- the leader -------------------------------------------------------------------------------
 
     def update(self) -> None:
-        """Find whom this member backs, and whom a quorum backs; tell peers and the driver what has changed."""
+        """Recompute which leader this member and the quorum back, and notify peers and the driver of any change."""
         self.is_due = False
         settings, heard, takes_part = self._replica.settings, self.heard(), self._takes_part()
         members, quorum = settings.membership, settings.membership.quorum
@@ -162,7 +162,7 @@ class Leadership:
             peer: one for peer, one in stances.items() if one.epoch == settings.epoch and members.name(peer) in heard
         }
         is_fit = takes_part and len(heard) + settings.has_vote >= quorum.quorum
-        # With crash faults it is enough that the leader hears a quorum, and its word is believed.
+        # With crash faults, members trust a leader's own report that it can reach a quorum.
         is_trusting = settings.spec.fault_model is FaultModel.CRASH
         is_present = is_fit or (takes_part and is_trusting)
         fit = [peer for peer, one in stances.items() if one.is_fit] + [settings.own] * is_fit
@@ -188,14 +188,14 @@ class Leadership:
                 self._send(peer)
 
     def _preferred(self, fit: list[ReplicaIndex]) -> ReplicaIndex | None:
-        """Return the first member by name; groups of a sharded cluster begin to count at different members."""
+        """Pick the first healthy member in name order. Each group of a sharded cluster starts at a different offset."""
         settings = self._replica.settings
         first = settings.context.leaders.leader(0) if isinstance(settings.genesis.config.first_turn, int) else 0
         return min(fit, key=lambda member: (member < first, member), default=None)
 
     @property
     def lacks_choice(self) -> bool:
-        """Return whether this member is fit, and can back no leader: that one is silent, or says that it is unfit."""
+        """Whether this member is healthy but backs no leader, because the leader is silent or unhealthy."""
         return self._own.is_fit and self._own.backs is None
 
     def _takes_part(self) -> bool:
@@ -206,7 +206,7 @@ class Leadership:
         return self._can_vote and not (is_between or is_out)
 
     def end(self) -> LeaderReport | None:
-        """Name no leader any more, because the member gets no further turn; return the report if that is a change."""
+        """Clear the leader at shutdown, and return a report if there was a leader."""
         named, self.leader = self.leader, None
         return None if named is None else self._report()
 
@@ -226,6 +226,6 @@ class Leadership:
 
 
 def _backed_by(needed: int, backed: list[ReplicaIndex]) -> ReplicaIndex | None:
-    """Return the member that is named so often. A quorum is more than half, so only the median can be."""
+    """Return the member with at least `needed` backers, if any. Only the median can have a majority."""
     median = sorted(backed)[len(backed) // 2] if backed else None
     return median if median is not None and backed.count(median) >= needed else None

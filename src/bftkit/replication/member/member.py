@@ -1,6 +1,6 @@
-"""The member: a replica with every decision around it, as one state machine.
+"""The member: a state machine that combines a replica with its networking, client and disk policies.
 
-A driver passes in what has happened, which only queues it, and then calls `turn` once for all of that:
+A driver first queues all available input, then calls `turn` once to process it:
 
     member.ingress.receive(peer, frames)
     member.requests.receive(connection, requests)
@@ -9,7 +9,7 @@ A driver passes in what has happened, which only queues it, and then calls `turn
     for effect in member.turn(now): ...
     member.deadline()  # when to call `turn` again, if nothing else happens
 
-So everything that was readable together becomes one batch, one sync and one write to each peer, without any timer.
+Input that arrives together thus shares one batch, one sync and one write per peer, without a batching timer.
 """
 
 from collections import deque
@@ -50,23 +50,26 @@ from bftkit.replication.replica.replica import Replica
 from bftkit.replication.signer.messages import SignAnswer
 
 _ABOUT_THE_LEAD = (reports.ViewReport, reports.ChangeReport, reports.DivergedReport, reports.RollbackReport)
-"""Reports after which the leader is determined at once, and not at the next check of health."""
+"""Reports that trigger an immediate leader update, without waiting for the next health check."""
 
 
 class StepObserver(Protocol):
-    """Sees what passes between a member and its replica; for the checks and the faults of the simulator."""
+    """Hooks between a member and its replica, which the simulator uses to check invariants and inject faults."""
 
     def stepped(self, event: ReplicaInput | None, produced: list[Any]) -> list[Any]:
-        """Return the outputs of a step, or others in their place; `event` is None for the start."""
+        """Inspect the outputs of a step and return them, possibly altered. `event` is None when the replica starts."""
         ...
 
     def performing(self, released: list[Any]) -> None:
-        """See outputs that the durability gate has released."""
+        """Inspect the outputs that the durability gate has released, before they are performed."""
         ...
 
 
 class MemberMachine:
-    """One run of one member. After an exception from any method it must not be used: effects were lost."""
+    """The state machine for one incarnation of a member.
+
+    If any method raises, effects may have been lost, and the instance must not be used again.
+    """
 
     def __init__(
         self,
@@ -80,9 +83,9 @@ class MemberMachine:
         pipeline_min_items: int = MIN_ITEMS,
         observer: StepObserver | None = None,
     ) -> None:
-        """Take a recovered replica, whose log is durable up to its end, `durable_index`.
+        """Wrap a recovered replica whose log is fully durable and ends at `durable_index`.
 
-        `workers` is the number of worker processes. The member only reads the executor's sessions; the driver executes.
+        `workers` is the number of signature workers. The member only reads from `executor`; the driver runs it.
         """
         self.replica = replica
         self._world = world
@@ -136,7 +139,7 @@ class MemberMachine:
             self._results |= {SignAnswer: signing.on_answer, effects.SignerConnection: signing.on_connection}
 
     def _output_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
-        """Return what becomes of each output of the replica; any other one is an effect as it is."""
+        """Map replica output types to handlers. Outputs without a handler become effects unchanged."""
         return {
             Send: self.egress.send,
             Broadcast: self.egress.broadcast,
@@ -154,7 +157,7 @@ class MemberMachine:
         }
 
     def _result_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
-        """Return what becomes of each result; anything else that `done` has taken is an input of the replica."""
+        """Map result types to handlers. Values without a handler are passed to the replica as inputs."""
         return {
             effects.Synced: self._on_synced,
             effects.Applied: self._on_applied,
@@ -168,10 +171,10 @@ class MemberMachine:
             partial: lambda call: call(),
         }
 
-    # -- what has happened ------------------------------------------------------------------------
+    # -- input ------------------------------------------------------------------------------------
 
     def start(self, run: bytes) -> None:
-        """Let the next turn start the replica; see `Replica.start`."""
+        """Schedule `Replica.start` for the next turn."""
 
         def start() -> None:
             produced = self.replica.start(
@@ -185,36 +188,36 @@ class MemberMachine:
         self._done.append(partial(start))
 
     def link(self, peer: str, *, is_up: bool) -> None:
-        """Take note that a connection to a peer has begun or ended."""
+        """Record that a peer has connected or disconnected."""
         self.ingress.drop(peer, only_in_debt=not is_up)
         self._done.append(partial(self._on_link, peer, is_up))
 
     def read(self, read: Read) -> None:
-        """Take a read that is not ordered in the log."""
+        """Queue a read that bypasses the log."""
         self._done.append(partial(self.reads.add, read))
 
     def done(self, *results: effects.Result | GossipChunkRead | ReplicaInput) -> None:
-        """Take results of effects, and other inputs of the replica."""
+        """Queue effect results and other replica inputs for the next turn."""
         self._done.extend(results)
 
     def hand_over(self) -> None:
-        """Prepare a planned stop; the effect `HandedOver` follows in any case. The driver refuses new requests."""
+        """Begin a graceful shutdown, which always ends with `HandedOver`. The driver must refuse new requests."""
         self.leadership.is_due = True
         self._done.append(partial(self.handover.stop))
 
     # -- turns ------------------------------------------------------------------------------------
 
     def deadline(self) -> int | None:
-        """Return when the next turn is due even if nothing happens, in milliseconds; None for never."""
+        """Return the monotonic time in milliseconds at which the next turn is due, or None if nothing is scheduled."""
         if self._done or (self.ingress.waiting and self.ingress.is_ready) or self.requests.is_ready:
             return self.context.now
         return self.context.timers.next_deadline()
 
     def turn(self, now: int, *, only_results: bool = False) -> list[Any]:
-        """Handle what has happened, in a bounded time; return the effects (`member.effects`), in order.
+        """Process a bounded amount of queued input, and return the effects to perform in order.
 
-        `now` is the monotonic clock in milliseconds. A driver that has finished work within its own turn passes
-        `only_results`, so that it gets back to its sockets although frames and requests still wait.
+        `now` is the monotonic clock in milliseconds. With `only_results`, frames, requests and timers are left for a
+        later turn. A driver sets it after finishing work inline, so that it can return to its sockets promptly.
         """
         context, done = self.context, self._done
         context.now = now
@@ -237,7 +240,7 @@ class MemberMachine:
             if self.requests.waiting:
                 self.requests.take()
                 self._step()
-            # Last: after a pause of the process, the leader's messages must arrive before its timeout.
+            # Timers come last: after a process pause, the leader's queued messages must be handled before it times out.
             if context.timers.is_due(now):
                 self._fire()
         self._end_turn()
@@ -264,7 +267,7 @@ class MemberMachine:
             self.observers.end_turn(is_busy=self.ingress.is_ready or self.requests.is_ready)
 
     def _take(self, event: Received) -> None:
-        """Pass a message of another member to the replica, unless the disk lags."""
+        """Pass a peer's message to the replica, unless disk backpressure requires dropping it."""
         if type(event.message) is Ping:
             self.leadership.on_ping(event)
         elif self.disk.drops(event.message):
@@ -274,7 +277,7 @@ class MemberMachine:
             self._step()
 
     def _step(self) -> None:
-        """Step the replica with the queued inputs, and with those that they lead to."""
+        """Step the replica until the input queue is empty, including inputs that these steps generate."""
         context = self.context
         inputs, step, gate = context.inputs, self.replica.step, self.disk.gate
         while inputs:
@@ -337,7 +340,7 @@ class MemberMachine:
             self.pipeline.verified(result)
 
     def _on_link(self, peer: str, is_up: bool) -> None:
-        # The replica's own epoch, which it may have entered before the context.
+        # Use the replica's epoch, which may be ahead of the context's.
         index = self.replica.settings.membership.index(peer)
         if index is not None:
             self.context.inputs.append((LinkUp if is_up else LinkDown)(self.context.now, index))
@@ -346,7 +349,7 @@ class MemberMachine:
     # -- snapshots and epochs ---------------------------------------------------------------------
 
     def _read_chunk(self, output: outputs.SendSnapshotChunk) -> None:
-        if self.disk.chunks < MOST_CHUNKS:  # else the peer requests it again, here or from another member
+        if self.disk.chunks < MOST_CHUNKS:  # otherwise the peer retries, possibly with another member
             self.disk.chunks += 1
             snapshot = self.replica.serving.snapshot_at(output.position)
             self.context.effects.append(effects.ReadChunk(self.context.settings.epoch, output, snapshot))
@@ -367,7 +370,7 @@ class MemberMachine:
             self.context.inputs.append(result.lost)
 
     def _on_nonce(self, observer: bytes, message: FetchConfirmations) -> None:
-        # An observer's own nonces have a share of their own, which the nonces that it relays cannot use up.
+        # An observer's own nonces have a separate quota, which relayed nonces cannot exhaust.
         self._done.append(ConfirmationsWanted(0, message.nonce, observer, (observer, message.hops > 0), True))
 
     def _send_confirmation(self, output: outputs.SendConfirmation) -> None:

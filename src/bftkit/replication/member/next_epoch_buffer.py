@@ -9,16 +9,20 @@ from typing import Generic, TypeVar
 from bftkit.core.ids import ReplicaIndex
 
 MOST_BYTES = 8 * 1024 * 1024
-"""Most bytes kept for one member; further messages are dropped, which every protocol survives."""
+"""Maximum size of the next epoch's messages buffered per peer. Additional messages are dropped."""
 
 MOST_MESSAGES = 4_096
-"""Most messages kept for one member."""
+"""Maximum number of the next epoch's messages buffered per peer."""
 
 T = TypeVar("T")
 
 
 class NextEpochBuffer(Generic[T]):
-    """Early messages in order of arrival, with a quota for each member."""
+    """Buffers messages for the next epoch in arrival order, with a quota per peer.
+
+    Members enter an epoch within milliseconds of each other. Without this buffer, the last member to enter would miss
+    the first proposals and have to wait for a retransmission.
+    """
 
     def __init__(self) -> None:
         self._waiting: list[tuple[ReplicaIndex, T]] = []
@@ -28,7 +32,7 @@ class NextEpochBuffer(Generic[T]):
         return len(self._waiting)
 
     def hold(self, sender: ReplicaIndex, message: T, size: int) -> bool:
-        """Keep a message unless its sender has used up its quota; return whether it is kept."""
+        """Buffer a message; return False and drop it if the sender has exhausted its quota."""
         count, total = self._used.get(sender, (0, 0))
         if count >= MOST_MESSAGES or total + size > MOST_BYTES:
             return False

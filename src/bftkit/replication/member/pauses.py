@@ -1,8 +1,8 @@
-"""Measure for how long a reconfiguration keeps callers waiting at this member.
+"""Measure how long a reconfiguration keeps this member's clients waiting.
 
-The pause begins with the last replies before the end of the epoch, so it includes the checkpoint there. It ends with
-the first replies of the next epoch. Without callers it ends as soon as that epoch has a leader; the first execution
-then counts, if that takes longer: the application may migrate its state first.
+The pause starts at the last replies before the epoch ends, so it includes the final checkpoint. It ends at the next
+epoch's first replies or, without clients, as soon as that epoch has a leader. In the latter case the first execution
+counts instead if it takes longer, because the application may have to migrate its state.
 """
 
 from bftkit.replication.member.context import MemberContext
@@ -13,30 +13,30 @@ from bftkit.replication.replica.replica import Replica
 
 
 class Pauses:
-    """The pauses of the reconfigurations that this run of the member has taken part in."""
+    """Records the pause caused by each reconfiguration since this member started."""
 
     def __init__(self, context: MemberContext, replica: Replica, leadership: Leadership) -> None:
         self._context = context
         self._replica = replica
         self._leadership = leadership
         self.pauses_ms: dict[int, int] = {}
-        """The pause before each epoch."""
+        """Duration of the pause before each epoch, by epoch number."""
         self.handovers_ms: dict[int, int] = {}
-        """The part of it that had passed when the epoch began here."""
+        """How much of each pause had elapsed when this member entered the new epoch."""
         self.is_measuring: bool = False
-        """Whether an epoch has ended, and no later one has answered a request yet."""
+        """Whether an epoch has ended and no later epoch has answered a request yet."""
         self._ended = -1
-        """That epoch."""
+        """Number of the epoch that ended most recently."""
         self._since: int | None = None
-        """Since when callers wait, or would have to."""
+        """Start time of the current pause; None outside a pause."""
         self._recovered = replica.commits.position
 
     def end_turn(self) -> None:
-        """Start or stop the clock; needed only while `is_measuring`, or when the epoch has ended."""
+        """Start or stop timing a pause. Needed only while `is_measuring` or after the epoch has ended."""
         context, replica = self._context, self._replica
         end, epoch = replica.epoch_end.position, context.settings.epoch
         if end is not None:
-            # An end that was in the log at the start would measure the restart.
+            # Ignore an epoch end that was recovered from the log: timing it would measure the restart.
             if end > self._recovered and self._ended < replica.settings.epoch:
                 self._ended, self._since, self.is_measuring = replica.settings.epoch, context.now, True
         elif epoch > self._ended:
@@ -51,7 +51,7 @@ class Pauses:
                 self._stop()
 
     def on_applied(self, result: Applied) -> None:
-        """Take note of replies; needed only while `is_measuring`."""
+        """Update the pause when replies are sent. Needed only while `is_measuring`."""
         end = self._replica.epoch_end.position
         if any(batch.epoch > self._ended for batch in result.batches):
             self._stop()
@@ -60,7 +60,7 @@ class Pauses:
             self._since = self._context.now  # the commands before the end are still being answered
 
     def enter_epoch(self) -> None:
-        """Note how much of the pause has passed."""
+        """Record how much of the pause has elapsed at the start of the new epoch."""
         if self._since is not None:
             self.handovers_ms[self._context.settings.epoch] = self._context.now - self._since
 

@@ -1,11 +1,11 @@
-"""Reads that one member answers without a log entry, once its state has reached their read index.
+"""Serve reads without a log entry, once the local state has reached their read index.
 
 | reader | its read index |
 |---|---|
 | any, in a crash-tolerant epoch | from the engine |
 | a client, in a Byzantine fault-tolerant epoch | this member's voted position; the client needs a quorum of answers |
-| the node's own program, in such an epoch | from the voted positions of a quorum |
-| one that accepts a stale answer | none |
+| the embedding program, in a Byzantine fault-tolerant epoch | from the voted positions of a quorum |
+| any, if a stale answer is acceptable | none |
 """
 
 from collections import deque
@@ -23,56 +23,58 @@ from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.sync.read_index import MAX_READERS, READ_TIMEOUT_MS, ReadQueue
 
 TICK_MS = 50
-"""Pause between two checks for timed-out readers."""
+"""Interval between checks for timed-out reads."""
 
 NOTICE_MS = 200
-"""Pause between two notices to clients that their queries are running: they need not ask another member."""
+"""Interval between keepalive notices for running queries, which stop clients from retrying at another member."""
 
 ORDER_AFTER_MS = 1_000
-"""How long the own program waits for the voted positions of a quorum. One of them may not be decided before the log
-moves on, so the read is then ordered."""
+"""How long a local read waits for a quorum's voted positions before it is ordered in the log instead.
+
+A voted position may remain undecided until the log advances.
+"""
 
 NO_READ_INDEX = Reason.unavailable(
     "the engine has confirmed no read index in time: the replica may be cut off from its group"
 )
-"""Why a read times out."""
+"""The refusal sent when a read times out."""
 
 OTHER_EPOCH = Reason.unavailable("the replica is in another epoch than the client")
 VOTES_UNKNOWN = Reason.unavailable("the replica does not know yet what its votes may have decided")
 
 
 class Read(msgspec.Struct, frozen=True):
-    """A read, as the member sees it."""
+    """A pending read and its consistency requirements."""
 
     reader: Any
-    """The driver's handle, which the effects repeat."""
+    """The driver's opaque handle for the read, which is passed back in effects."""
     client: bytes = b""
-    """Identifies the client, for fairness; empty for the node's own program."""
+    """Identifies the client for fair queueing; empty for a local read by the embedding program."""
     epoch: int | None = None
-    """The epoch by whose rules and members the client judges the answer; None for the node's own program."""
+    """The epoch against which the client validates the answer; None for a local read."""
     is_stale: bool = False
-    """Whether any state will do."""
+    """Whether the reader accepts an arbitrarily stale state."""
     then: Callable[[Reason | None], None] | None = None
-    """For a reader within the member, in place of the effects: is called with the refusal, or with None when due."""
+    """Callback that replaces the effects for an internal read. It receives the refusal, or None on success."""
 
 
 class Readers:
-    """The readers of one member. Each of the driver's appears in exactly one `RunQueries` or `RefuseRead`."""
+    """A member's pending reads. Each read from the driver ends in exactly one `RunQueries` or `RefuseRead`."""
 
     def __init__(self, context: MemberContext, replica: Replica, first_token: int) -> None:
         self._context = context
         self._replica = replica
         self._queue: ReadQueue[Read] = ReadQueue(first_token)
         self._running: deque[Read] = deque()
-        """Readers that wait for the state machine."""
+        """Reads that have been passed to the state machine and are not answered yet."""
         self.has_readers: bool = False
-        """False if no reader waits."""
+        """Whether any reads may be queued. If False, `end_turn` can be skipped."""
 
     def __len__(self) -> int:
         return len(self._queue)
 
     def add(self, read: Read) -> None:
-        """Let a reader wait until the state is recent enough, or refuse it."""
+        """Queue a read until the state is recent enough, or refuse it."""
         context = self._context
         problem = self._queue_up(read) if self._queue.has_room_for(read.client) else OVERLOADED
         if problem is not None:
@@ -111,11 +113,11 @@ class Readers:
             self._context.inputs.append(question)
 
     def on_ready(self, answer: ReadIndexReady) -> None:
-        """Take a read index from the replica."""
+        """Record a read index from the replica, and request the next index if more reads are waiting."""
         self._ask(self._queue.ready(answer, self._context.now))
 
     def end_turn(self) -> None:
-        """Release the readers whose read index is executed; behind slow queries they stay in the bounded queue."""
+        """Run the reads whose read index has been executed, unless too many queries are already running."""
         context = self._context
         position = self._replica.readable_position(context.settings.epoch)
         due = self._queue.due(position) if len(self._running) < MAX_READERS else []
@@ -128,7 +130,7 @@ class Readers:
             context.call_later(NOTICE_MS, self._notify)
 
     def on_queried(self, result: Queried) -> None:
-        """Take note that the oldest readers have left the state machine."""
+        """Record that the state machine has answered the oldest running reads."""
         for _ in range(result.count):
             self._running.popleft()
         if not self._running:
@@ -153,6 +155,6 @@ class Readers:
             context.call_later(TICK_MS, self._tick)
 
     def enter_epoch(self) -> None:
-        """Take all waiting readers again, by the rules of the new epoch."""
+        """Requeue all pending reads under the new epoch's rules."""
         for read in self._queue.clear():
             self.add(read)

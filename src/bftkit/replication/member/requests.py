@@ -1,7 +1,7 @@
-"""Client requests at one member: check them, submit them to the replica, and route the replies back.
+"""Validate client requests, submit them to the replica, and route the replies back.
 
-Form, size and signature of a request are checked before it costs the other members anything. The client gets the reason
-of a refusal. Clients take turns, so one that sends many requests delays only other clients, and no vote.
+A request's format, size and signature are checked before it causes any work for other members. A refusal includes the
+reason. Clients are served round robin with a limit per turn, so a flood of requests cannot starve votes.
 """
 
 from abc import ABC, abstractmethod
@@ -60,37 +60,36 @@ from bftkit.replication.replica.outputs import Refuse
 from bftkit.replication.replica.replica import Replica
 
 MAX_TOKENS = 65_536
-"""Newest submissions whose client is kept, to send it a refusal by the replica."""
+"""Number of recent submissions whose client is tracked, so that the replica's refusals can be routed back."""
 
 TURN_REPLY_BYTES = 32 << 20
-"""Bytes of replies to one connection in one turn from which on further replies are dropped; clients retransmit."""
+"""Maximum reply bytes per connection and turn. Additional replies are dropped, and the client retransmits."""
 
 LAGGING_RETRY_MS = 100
-"""Delay before a client repeats a request with an unknown session: this member may lag behind the one that opened
-it."""
+"""Retry delay after a temporary refusal, such as for a session that this lagging member does not know yet."""
 
 CLOSED_RETRY_MS = 1000
-"""Delay before a client repeats a request that a stopping member has refused."""
+"""Retry delay for a request that was refused because the member is shutting down."""
 
 SLOW_DISK_RETRY_MS = 50
-"""Delay before a client repeats a request that was refused because the disk lags."""
+"""Retry delay for a request that was refused because of disk backpressure."""
 
 PER_CLIENT = 8
-"""Requests of one client that are checked before the next client has its turn."""
+"""Number of requests to validate for one client before moving on to the next client."""
 
 PER_TURN = 128
-"""Requests of all clients after which a turn ends: each costs a signature, and the messages of members wait."""
+"""Maximum number of requests validated per turn. Each costs a signature verification and delays peer messages."""
 
 MAX_PASSED = 512
 MAX_PASSED_BYTES = 2 << 20
-"""Waiting requests of one observer, and their bytes, from which on further ones are dropped."""
+"""Limits on the number and total size of the queued requests from one observer. Additional requests are dropped."""
 
 LITTLE_BYTES = 16_384
-"""Longest request whose signature is left to a worker: hashing a longer one costs more than verifying it."""
+"""Maximum size of a request that workers verify. For larger requests, hashing costs more than verification."""
 
 
 def check_problem(check: Callable[[bytes], None] | None, commands: Sequence[bytes]) -> Reason | None:
-    """Return why a state machine's `check` rejects one of these commands; None if it accepts all or does not exist."""
+    """Return why the state machine's `check` rejects a command; None if all commands pass or there is no `check`."""
     if check is None:
         return None
     for command in commands:
@@ -107,7 +106,7 @@ _encode_reply = Codec[Any](AnyReply).encode
 
 
 class ConnectedClient:
-    """One connection of a client."""
+    """The member's state for one client connection."""
 
     __slots__ = (
         "connection",
@@ -125,25 +124,25 @@ class ConnectedClient:
 
     def __init__(self, connection: Connection, *, is_observer: bool) -> None:
         self.is_observer: bool = is_observer
-        """Whether it passes on what other keys have signed. It gets no reply: an observer executes the commands."""
+        """Whether this is an observer forwarding its clients' requests. Observers compute the replies themselves."""
         self.connection: Connection | None = None if is_observer else connection
-        """None once it has ended: it must not stay in memory, with all its buffers, until its tokens expire."""
+        """The connection, or None after it closes, so that outstanding tokens do not keep its buffers alive."""
         self.public_key: bytes = b"" if is_observer else connection.public_key
         self.holder: bytes = connection.holder
         self.tag: bytes | None = None
         self.one_suffices: bool = False
         self.requests: deque[bytes | memoryview] = deque()
         self.reply_bytes: int = 0
-        """Length of its replies in this turn."""
+        """Total size of the replies queued for this client in the current turn."""
         self.is_paused: bool = False
         self.is_held: bool = False
-        """Whether some of its requests are in `Checks`. The later ones wait, so that none overtakes them."""
+        """Whether the client has requests in `Checks`. Its later requests wait, to preserve their order."""
         self.ticket: Ticket | None = None
-        """For the waiting requests, once pipeline were given them."""
+        """Tracks the queued requests after they have been submitted to the worker pipeline."""
 
     @property
     def is_ready(self) -> bool:
-        """Return whether its requests wait only for a turn."""
+        """Whether the next turn can process this client's requests."""
         return not self.is_held and (self.ticket is None or not self.ticket.pending)
 
 
@@ -154,10 +153,10 @@ class _Token(msgspec.Struct, frozen=True):
 
 
 class ClientRequests(ABC):
-    """The clients of a member or an observer. Their valid requests become `Submitted` in the inputs of the context."""
+    """Request handling shared by members and observers. Valid requests become `Submitted` inputs."""
 
     _session_holder = b""
-    """The holder of the sessions of all clients; empty for the name in the certificate of each."""
+    """The holder name required in all new sessions; if empty, each client uses the name in its certificate."""
 
     def __init__(self, context: TurnContext, executor: Executor, verifier: Verifier, checks: Checks) -> None:
         self._context = context
@@ -167,20 +166,20 @@ class ClientRequests(ABC):
         self._check: Callable[[bytes], None] | None = getattr(executor.application, "check", None)
         self._checks = checks if state_check_of(executor.application) is not None else None
         self.domain: bytes = executor.domain
-        """What the signatures of clients are bound to."""
+        """Domain separator for client signatures."""
         self._clients: dict[Connection, ConnectedClient] = {}
         self._listeners: dict[bytes, dict[bytes | None, list[ConnectedClient]]] = {}
-        """The clients by key, and then by their tag."""
+        """The connections to send replies to, by public key and then by tag."""
         self._tokens: OrderedDict[int, _Token] = OrderedDict()
         self._next_token = 0
         self.waiting: dict[ConnectedClient, None] = {}
-        """The clients that have requests here; the one whose turn it is comes first."""
+        """The clients with queued requests, in round-robin order."""
         self.replies: dict[ConnectedClient, list[bytes]] = {}
-        """The frames of this turn."""
+        """The reply frames to send at the end of this turn, by client."""
         self.closed: str = ""
         """Why all requests are refused; empty while they are accepted."""
         self.is_stopping: bool = False
-        """Whether it is `closed` for an orderly stop, before which sessions can still be closed."""
+        """Whether the member is shutting down gracefully. It then accepts `CloseSession` even if `closed` is set."""
         self.last_refusal: str = ""
         self.refusals: Counter[RefusalCode] = Counter()
         """Refused requests since the start, by reason."""
@@ -188,19 +187,19 @@ class ClientRequests(ABC):
     # -- connections ------------------------------------------------------------------------------
 
     def connect(self, connection: Connection) -> None:
-        """Add a connection. It gets all replies to its key, until it says which ones it waits for."""
+        """Register a connection. It receives all replies for its key until `listen` narrows them down."""
         self._clients[connection] = client = ConnectedClient(connection, is_observer=False)
         self._add_listener(client)
 
     def listen(self, connection: Connection, tag: bytes | None, *, one_suffices: bool) -> None:
-        """Send a connection only the replies with its client's tag, see `bftkit.client.admin_messages.Listen`."""
+        """Send a connection only the replies with the given tag; see `bftkit.client.admin_messages.Listen`."""
         client = self._clients[connection]
         self._remove_listener(client)
         client.tag, client.one_suffices = tag, one_suffices
         self._add_listener(client)
 
     def disconnect(self, connection: Connection) -> None:
-        """Remove a connection, and drop its requests that still wait."""
+        """Unregister a connection and drop its queued requests."""
         client = self._clients.pop(connection)
         self._remove_listener(client)
         self.waiting.pop(client, None)
@@ -222,7 +221,7 @@ class ClientRequests(ABC):
 
     @property
     def clients(self) -> int:
-        """Return the number of keys with which clients are connected."""
+        """Number of distinct public keys among the connected clients."""
         return len(self._listeners)
 
     # -- requests ---------------------------------------------------------------------------------
@@ -235,16 +234,16 @@ class ClientRequests(ABC):
 
     @property
     def depth(self) -> int:
-        """Return the number of requests that wait for a turn."""
+        """Number of queued requests from all clients."""
         return sum(len(client.requests) for client in self.waiting)
 
     @property
     def is_ready(self) -> bool:
-        """Return whether some requests wait only for the next turn."""
+        """Whether the next turn can process any queued requests."""
         return bool(self.waiting) and any(client.is_ready for client in self.waiting)
 
     def _take_turns(self, limits: Limits) -> None:
-        """Check a bounded number of requests, and submit the valid ones together; pause the clients that have more."""
+        """Validate a bounded number of requests, submit the valid ones together, and pause clients with a backlog."""
         context, waiting, self._limits = self._context, self.waiting, limits
         accepted: list[Submission] = []
         ready = deque([client for client in waiting if client.is_ready])
@@ -279,7 +278,7 @@ class ClientRequests(ABC):
         checks.add(client, client.holder or client.public_key, requests, partial(self._release, client, held))
 
     def _release(self, client: ConnectedClient, held: list[Submission], refusals: Sequence[Reason | None]) -> None:
-        """Submit the requests that have passed the checks that read the state, and refuse the others."""
+        """Submit the requests that passed the application's stateful checks, and refuse the rest."""
         client.is_held = False
         for submission, reason in zip(held, refusals, strict=True):
             if reason is not None:
@@ -293,7 +292,7 @@ class ClientRequests(ABC):
             self._context.effects.append(PauseClient(client.connection, is_paused))
 
     def _check_some(self, client: ConnectedClient, count: int, accepted: list[Submission]) -> None:
-        """Add the valid ones of a client's next requests to a list, and refuse the others."""
+        """Validate a client's next `count` requests. Append valid requests to `accepted` and refuse the rest."""
         for _ in range(count):
             data = client.requests.popleft()
             try:
@@ -323,14 +322,14 @@ class ClientRequests(ABC):
 
     @abstractmethod
     def _overload_ms(self, client: ConnectedClient, key: bytes, size: int) -> int:
-        """Return after which delay a client may repeat a request, or 0 if it is accepted now."""
+        """Return the retry delay in milliseconds if the node is overloaded, or 0 if it can accept the request."""
 
     @abstractmethod
     def _lacks_state(self) -> bool:
-        """Return whether a snapshot is about to replace the state, which may be false."""
+        """Return whether the local state is untrusted and about to be replaced by a snapshot."""
 
     def _problem(self, client: ConnectedClient, request: AnyRequest) -> Reason | None:
-        # Readers and operators have no further rights here, so a member does not tell them from clients.
+        # Readers and operators have no additional permissions here, so they are treated as ordinary clients.
         role = SenderRole.OBSERVER if client.is_observer else SenderRole.CLIENT
         if (asked := (role, type(request).__name__)) not in ALLOWED:
             return Reason.invalid(denial(*asked))
@@ -376,8 +375,8 @@ class ClientRequests(ABC):
             return SESSION_NOT_OPEN_YET
         if owner is None:
             return missing_session_problem(envelope.session, executed)
-        # Requests are deduplicated by session and sequence: a request in another client's session would suppress its
-        # own.
+        # Requests are deduplicated by session and sequence number, so a request in another client's session could
+        # suppress the owner's request.
         return None if owner == signer else Reason.invalid("the session belongs to another client")
 
     # -- replies ----------------------------------------------------------------------------------
@@ -394,12 +393,12 @@ class ClientRequests(ABC):
             self._refuse(token.client, token.request, refuse.reason, refuse.retry_after_ms)
 
     def _frame(self, reply: AnyReply) -> bytes:
-        """Return a reply with its header. A connection over the network cuts a long one into pieces."""
+        """Encode a reply with its header. Network connections split long replies into several frames."""
         payload = _encode_reply(reply)
         return message_header(FrameType.REPLY, len(payload)) + payload
 
     def end_turn(self) -> None:
-        """Write to each client once."""
+        """Flush this turn's replies, with one write per client."""
         replies, self.replies = self.replies, {}
         for client, frames in replies.items():
             client.reply_bytes = 0
@@ -427,10 +426,10 @@ class Requests(ClientRequests):
         self._disk = disk
         self._pipeline = pipeline
         self._observers: dict[bytes, ConnectedClient] = {}
-        """The observers whose requests wait, by name. Each counts as one client."""
+        """The observers with queued requests, by name. Each observer is scheduled as a single client."""
 
     def on_passed(self, connection: Connection, message: PassOn) -> None:
-        """Queue the requests that an observer passes on; drop them if too many wait, for their clients repeat them."""
+        """Queue requests forwarded by an observer. Drop them if its queue is full; the clients will retry."""
         self._observers = {name: each for name, each in self._observers.items() if each.requests or each.is_held}
         client = self._observers.setdefault(connection.holder, ConnectedClient(connection, is_observer=True))
         if message.requests and len(client.requests) < MAX_PASSED and sum(map(len, client.requests)) < MAX_PASSED_BYTES:
@@ -438,9 +437,10 @@ class Requests(ClientRequests):
             self.waiting[client] = None
 
     def drop_revoked(self, config: EpochConfig) -> None:
-        """Drop the waiting requests of the names that a later epoch revokes; valid clients repeat theirs.
+        """Drop the queued requests of clients whose certificates an upcoming epoch revokes.
 
-        The driver closes their connections only once that epoch is durable, and that takes a moment too.
+        The driver closes their connections only after that epoch is durable, so their requests could otherwise slip
+        through. A valid client with the same name simply retries.
         """
         revoked = config.revoked_after(self._context.settings.epoch)
         for client in self.waiting:
@@ -461,7 +461,7 @@ class Requests(ClientRequests):
         return self._replica.commits.lacks_state
 
     def _overload_ms(self, client: ConnectedClient, key: bytes, size: int) -> int:
-        """Return after which delay a client may repeat a request, or 0 if the replica accepts it now."""
+        """Return the retry delay in milliseconds if the disk or the replica is overloaded, otherwise 0."""
         if self._disk.is_full:
             return FULL_DISK_RETRY_MS
         if self._disk.unsynced_bytes > HIGH_BYTES:
@@ -470,20 +470,20 @@ class Requests(ClientRequests):
         return self._replica.dissemination.overload_ms(client.holder, key, size)
 
     def _items(self, client: ConnectedClient) -> Iterator[Item]:
-        """Yield the signatures of short requests that are not refused for overload: only those repay a worker."""
+        """Yield pipeline items for a client's requests, except those that are large or will be refused for overload."""
         for data in client.requests:
-            with suppress(*DECODE_ERRORS):  # `_check_some` finds that too
+            with suppress(*DECODE_ERRORS):  # `_check_some` reports the error
                 request = decode_request(data) if len(data) <= LITTLE_BYTES else None
                 if request is not None and not self._overload_ms(client, request_key(request), 0):
                     for claim in request_claims((request,), self.domain, self._executor.sessions.owner_of):
                         yield claim[2][:4], CLIENTS, claim
 
     def answer(self, batches: Sequence[BatchAnswers]) -> None:
-        """Send each reply of executed batches to the connections that wait for it."""
+        """Route the replies from executed batches to the connections that are waiting for them."""
         replica, listeners = self._replica, self._listeners
         for batch in () if replica.commits.lacks_state else batches:
-            # A client that needs one reply gets it from the member that has taken its request. While a change is open
-            # it may learn of an epoch in which it needs more.
+            # A client that needs only one reply gets it from the member that accepted its request. During a
+            # reconfiguration all members reply, because the next epoch may require more replies.
             origin = batch.trusted_origin if batch.epoch == replica.settings.epoch else None
             is_answered = origin not in (None, replica.settings.own) and replica.changes.state.open is None
             for answer in batch.answers:
@@ -496,7 +496,7 @@ class Requests(ClientRequests):
 
 
 class RequestId(msgspec.Struct, frozen=True, gc=False):
-    """Identifies a request to its client: session and first sequence, or the nonce of a read; else empty."""
+    """Identifies a request by session and first sequence number, or by read nonce. Empty for session requests."""
 
     session: SessionId = (0, 0)
     first: int = 0
@@ -504,7 +504,7 @@ class RequestId(msgspec.Struct, frozen=True, gc=False):
     count: int = 0
 
     def busy(self, reason: Reason, retry_after_ms: int) -> Busy:
-        """Return the refusal of the request."""
+        """Build the reply that refuses this request."""
         return Busy(
             self.session, self.first, Reason(reason.code, reason.text[:200]), retry_after_ms, self.nonce, self.count
         )

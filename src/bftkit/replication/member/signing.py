@@ -1,7 +1,8 @@
-"""Signatures from a signer outside the node: the messages that wait for them, and the state of that signer.
+"""Queue messages for a remote signer, and track the signer's health.
 
-Only messages that lack their signature wait, in order. All else goes on, so a member without its signer still follows
-the group. One request is open at a time; all that is queued meanwhile costs one further round trip and one sync.
+Only messages that need a signature are queued, in order. All others are sent immediately, so a member still follows the
+group while its signer is down. One request is in flight at a time; statements queued in the meantime share the next
+round trip and sync.
 """
 
 from collections import OrderedDict
@@ -27,38 +28,38 @@ from bftkit.replication.signer.messages import (
 )
 
 RETRY_MS = 500
-"""Pause before a request is repeated."""
+"""Delay before retrying a request to the signer."""
 
 PROBE_MS = 1_000
-"""Pause after which an idle member asks whether its signer is still there."""
+"""Idle time after which the member probes its signer."""
 
 SILENT_MS = 2_000
-"""How long an answer may take before the signer counts as silent."""
+"""Response timeout after which the signer is considered silent."""
 
 EXPLAINED_MS = 60_000
-"""How long a refusal stays in the member's explanation and state."""
+"""How long a signer's refusal remains visible in the member's status and diagnostics."""
 
 REFUSALS_IN_A_ROW = 4
-"""Refused votes after which the signer counts as refusing. Single ones are normal after a restart."""
+"""Number of consecutive refused votes that marks the signer as refusing. A few are normal after a restart."""
 
 SPARE_PLACES = 1_024
-"""Statements that may wait besides four for each position of the engine's window. Then the oldest is dropped."""
+"""Queue capacity beyond four statements per position of the engine's window. On overflow, the oldest is dropped."""
 
 
 class SignerReport(Report, frozen=True, tag="signer"):
-    """The signer is in another state."""
+    """The signer's state has changed."""
 
     state: SignerState
 
 
 class SignerRefusedReport(Report, frozen=True, tag="signer refused"):
-    """The signer has refused statements that the replica's own guard allowed; this is the first of one answer."""
+    """The signer refused a statement that the replica's own guard allowed. Reported at most once per response."""
 
     statement: Statement
 
 
 class SigningQueue:
-    """Stands between the durability gate and the egress of a member that has a signer."""
+    """Holds messages between the durability gate and the egress until the remote signer has signed them."""
 
     def __init__(self, context: MemberContext, replica: Replica, egress: Egress, verifier: Verifier) -> None:
         self._context = context
@@ -66,9 +67,9 @@ class SigningQueue:
         self._egress = egress
         self._verifier = verifier
         self._waiting: dict[Statement, dict[tuple[type, int | None], Send | Broadcast]] = {}
-        """The messages of each statement by type and receiver: a retransmission takes no further place."""
+        """Queued messages by statement, then by type and recipient, so that retransmissions are deduplicated."""
         self._signatures = OrderedDict[Statement, bytes]()
-        """The newest ones, so that a peer that asks for retransmissions cannot keep the signer busy."""
+        """Cache of recent signatures, so that a peer requesting retransmissions cannot keep the signer busy."""
         self._open: SignRequest | None = None
         self._number = 0
         self._asked_at = context.now
@@ -78,11 +79,11 @@ class SigningQueue:
         self._refusals = self._dropped = self._answers = self._latency_ms = self._total_latency_ms = 0
         self._state = SignerState.READY
         self.problem: str = ""
-        """Why the member gets no signatures in time; empty if it does."""
+        """Why the signer is not signing in time; empty if it is healthy."""
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
-        """Drop what waits, and lead the signer to the context's epoch. The end of the last one is certified already."""
+        """Advance the signer to the new epoch. Queued messages are dropped, as the old epoch's end is certified."""
         self._dropped += len(self._waiting)
         self._waiting.clear()
         self._signatures.clear()
@@ -92,7 +93,7 @@ class SigningQueue:
         self._must_ask = True
 
     def put(self, output: Send | Broadcast) -> None:
-        """Let a message wait if it lacks its signature, and else send it now."""
+        """Queue a message if it needs a new signature; otherwise send it immediately."""
         message = output.message
         if not isinstance(message, SignedMessage) or getattr(message, "signature", None):
             self._send(output)
@@ -116,7 +117,7 @@ class SigningQueue:
             self._egress.broadcast(output)
 
     def _drop_obsolete(self) -> None:
-        """Drop the statements that the replica's guard has deleted at a stable checkpoint: the engine is past them."""
+        """Drop the queued statements that a stable checkpoint has made obsolete."""
         for statement in list(filter(self._replica.guard.is_new, self._waiting)):
             self._dropped += 1
             del self._waiting[statement]
@@ -124,11 +125,11 @@ class SigningQueue:
     # -- requests ---------------------------------------------------------------------------------
 
     def probe(self) -> None:
-        """Let this turn ask the signer, if the last request is long ago."""
+        """Schedule a request for this turn if the signer has been idle for `PROBE_MS`."""
         self._must_ask |= self._open is None and self._context.now - self._asked_at >= PROBE_MS
 
     def end_turn(self) -> None:
-        """Request the signatures that wait, unless a request is open or the last one has just failed."""
+        """Request signatures for the queued statements, unless a request is in flight or a retry is scheduled."""
         context, settings = self._context, self._context.settings
         if not (self._waiting or self._must_ask) or self._retry in context.timers or self._replica.halted:
             return
@@ -151,7 +152,7 @@ class SigningQueue:
                 self._enter(SignerState.SILENT, "its signer does not answer")
 
     def on_connection(self, event: SignerConnection) -> None:
-        """Note that the signer is gone, or ask it at once if it is back."""
+        """Mark the signer as silent when it disconnects, and retry immediately when it reconnects."""
         if event.problem:
             self._enter(SignerState.SILENT, f"its signer is not available: {event.problem}")
         else:
@@ -161,7 +162,7 @@ class SigningQueue:
     # -- answers ----------------------------------------------------------------------------------
 
     def on_answer(self, answer: SignAnswer) -> None:
-        """Send the messages that are signed, and drop those that are refused."""
+        """Send the messages that the signer signed, and drop those that it refused."""
         context, request = self._context, self._open
         if request is None or answer.number != request.number:
             return
@@ -184,14 +185,14 @@ class SigningQueue:
             if latency_ms >= SILENT_MS:
                 self._enter(SignerState.SILENT, "its signer takes seconds to answer")
                 self._must_ask = True
-            # For a limited time: in an idle group no vote could show that the refusals are over.
+            # This state expires, because an idle group casts no vote that could clear it.
             elif self._refused_in_a_row >= REFUSALS_IN_A_ROW and context.now - self._refused_at < EXPLAINED_MS:
                 self._enter(SignerState.REFUSING, "its signer refuses its votes")
             else:
                 self._enter(SignerState.READY, "")
 
     def _invalid(self, request: SignRequest, answer: SignAnswer) -> str:
-        """Return what is wrong with an answer. With an invalid signature, peers would take this member for faulty."""
+        """Return why a signer's response is invalid, or "". A bad signature would make this member look faulty."""
         if len(answer.results) != len(request.statements):
             return "its answer does not fit the request"
         settings, verify = self._context.settings, self._verifier.verify
@@ -230,21 +231,21 @@ class SigningQueue:
         self._state, self.problem = state, problem
 
     def vote_problem(self) -> str:
-        """Return why the signer keeps the engine from voting.
+        """Return why the signer prevents the engine from voting, or an empty string.
 
-        An engine that signs nothing, as Raft, goes on until its window is full for lack of a stable checkpoint.
+        An engine that signs nothing, such as Raft, continues until the lack of a stable checkpoint fills its window.
         """
         replica = self._replica
         is_full = replica.commits.position >= replica.guard.low_watermark + replica.settings.window
         return self.problem if replica.settings.spec.signing or is_full else ""
 
     def status(self) -> SignerStatus:
-        """Return the figures for status and metrics."""
+        """Return the signer's state and counters, for status and metrics."""
         counts = self._refusals, self._dropped, self._answers, self._latency_ms, self._total_latency_ms
         return SignerStatus(self._state, self.problem, len(self._waiting), *counts)
 
     def explain(self) -> list[str]:
-        """Return sentences about a signer that is not ready, or has lately refused a statement."""
+        """Return diagnostics for operators if the signer is not ready or has recently refused a statement."""
         sentences = [f"It waits for signatures, because {self.problem}."] if self.problem else []
         if self._refusal and self._context.now - self._refused_at < EXPLAINED_MS:
             sentences.append(

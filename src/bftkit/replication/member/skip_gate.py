@@ -16,12 +16,12 @@ ApplyJob = Execute | SaveSnapshot | InstallSnapshot
 
 
 class SkipGate:
-    """Holds back the jobs of the apply loop, in their order. The replica bounds their number, as for a slow loop."""
+    """Holds back apply jobs, in order, until a quorum is connected. The replica bounds the number of jobs."""
 
     def __init__(
         self, context: MemberContext, replica: Replica, skip: Iterable[tuple[int, int]], executed: int
     ) -> None:
-        """`skip` holds height and index of the skipped entries; the state already has the height `executed`."""
+        """Find the first entry to skip after height `executed`. `skip` contains pairs of height and index."""
         self._context = context
         self._replica = replica
         self.height: int | None = min((at for at, index in skip if at > executed and index != READS), default=None)
@@ -35,7 +35,7 @@ class SkipGate:
 
     @property
     def held_to(self) -> int:
-        """Return the last position that waits here, or 0."""
+        """The highest log position among the held jobs, or 0."""
         return max((job.position for job in self.held if isinstance(job, Execute)), default=0)
 
     def end_turn(self) -> None:
@@ -47,6 +47,6 @@ class SkipGate:
             self.height, self.held = None, []
 
     def reason(self) -> str:
-        """Return why execution waits here, for operators; an empty string if it does not."""
+        """Explain to operators why execution is blocked; return an empty string if it is not."""
         reason = f"it waits for a quorum of members with the same node.skip before it executes height {self.height}"
         return reason if self.held else ""

@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 K = TypeVar("K", bound=Hashable)
 
 COMPACTION_FLOOR = 16
-"""Stale entries up to which the heap is not rebuilt."""
+"""The heap is rebuilt only if it has more stale entries than this."""
 
 
 class TimerHeap(Generic[K]):
@@ -39,7 +39,7 @@ class TimerHeap(Generic[K]):
 
     def set(self, key: K, deadline_ms: int) -> None:
         """Set a timer, or change its deadline."""
-        # The running number orders equal deadlines, and keeps the heap from comparing keys.
+        # The sequence number breaks ties between deadlines, so the heap never compares keys.
         self._order += 1
         self._live[key] = (deadline_ms, self._order)
         heappush(self._heap, (deadline_ms, self._order, key))
@@ -57,9 +57,9 @@ class TimerHeap(Generic[K]):
         return bool(self._heap) and self._heap[0][0] <= now_ms
 
     def expire(self, now_ms: int) -> Iterator[K]:
-        """Remove and yield the expired timers, by deadline, then in the order in which they were set.
+        """Remove and yield the expired timers, ordered by deadline and then by when they were set.
 
-        Timers that the caller cancels or sets meanwhile are left out, so this ends even if it sets one without a delay.
+        Timers cancelled or set during iteration are not yielded, so a zero-delay timer cannot cause an infinite loop.
         """
         last = self._order
         while self._heap and self._heap[0][0] <= now_ms and self._heap[0][1] <= last:

@@ -1,1 +1,4 @@
-"""What members and observers send to observers, and the server that both of them run (decision 0083)."""
+"""The protocol and the server with which members and observers supply blocks to observers (decision 0083).
+
+Start with `messages.py`, then read `server.py`.
+"""

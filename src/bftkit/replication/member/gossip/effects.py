@@ -1,4 +1,4 @@
-"""What a driver does on the connections of observers, for a member or for an observer."""
+"""The effects that a member's or observer's driver performs on gossip connections."""
 
 from collections.abc import Callable
 
@@ -14,12 +14,12 @@ from bftkit.replication.replica.outputs import SendSnapshotChunk
 
 
 class SendGossip(msgspec.Struct, frozen=True):
-    """Write `payload` as one frame. Close the connection if its queue is full; do nothing if it has ended."""
+    """Write `payload` as one frame. Close the connection if its queue is full; do nothing if it is already closed."""
 
     connection: Connection
     message: GossipMessage | ReplicaMessage
     digests: tuple[bytes, ...] = ()
-    """The batch bodies that a `Supply` is to carry."""
+    """Digests of the batch bodies to include in a `Supply`."""
 
     def payload(self, read_body: Callable[[bytes], tuple[bytes, bytes | memoryview] | None]) -> bytes:
         """Return the encoded message; `read_body` returns header and blob for a digest, or None."""
@@ -30,16 +30,16 @@ class SendGossip(msgspec.Struct, frozen=True):
 
 
 class CloseGossip(msgspec.Struct, frozen=True):
-    """Close a connection. The machine has forgotten it, and ignores what is still reported of it."""
+    """Close a gossip connection. The state machine ignores any later events from it."""
 
     connection: Connection
     reason: str
     is_fault: bool = False
-    """Whether the other side has sent something false, or too little; else this is routine."""
+    """Whether the connection is closed because the peer misbehaved, rather than routinely."""
 
 
 class ReadGossipChunk(msgspec.Struct, frozen=True):
-    """Read a chunk of a snapshot for an observer. `GossipChunkRead` follows."""
+    """Read a snapshot chunk for an observer. The driver responds with `GossipChunkRead`."""
 
     connection: Connection
     request: SendSnapshotChunk
@@ -47,13 +47,13 @@ class ReadGossipChunk(msgspec.Struct, frozen=True):
 
 
 class GossipChunkRead(msgspec.Struct, frozen=True):
-    """A chunk for an observer; None if the snapshot is deleted or damaged."""
+    """The result of `ReadGossipChunk`. `chunk` is None if the snapshot was deleted or is corrupt."""
 
     job: ReadGossipChunk
     chunk: SnapshotChunk | None
 
 
 class DialSource(msgspec.Struct, frozen=True, gc=False):
-    """Connect to a client port, and accept a member or an observer there. Report success only, and do not retry."""
+    """Connect to the client port of a member or an observer. The driver neither reports nor retries failures."""
 
     address: str

@@ -1,4 +1,4 @@
-"""The log of a member, as observers get it."""
+"""Expose a member's log to the gossip server."""
 
 from collections.abc import Iterator, Sequence
 
@@ -19,7 +19,7 @@ from bftkit.replication.replica.sync.serving import fit_one_message
 
 
 class MemberLog:
-    """A `ServedLog` that reads a replica, and stores nothing."""
+    """A stateless `ServedLog` backed by a replica."""
 
     def __init__(self, context: MemberContext, replica: Replica, egress: Egress) -> None:
         self._context = context
@@ -29,7 +29,7 @@ class MemberLog:
 
     @property
     def transitions(self) -> tuple[EpochTransition, ...]:
-        """Return the transitions that are durable here."""
+        """The epoch transitions that this member has made durable."""
         return self._replica.transitions[: self._context.settings.epoch]
 
     @property
@@ -39,17 +39,17 @@ class MemberLog:
 
     @property
     def snapshots(self) -> Sequence[tuple[CheckpointCertificate, MerkleRoot]]:
-        """Return the durable snapshots, the newest one first."""
+        """The durable snapshots, newest first."""
         return list(filter(None, (self._replica.serving.snapshot, self._replica.serving.older_snapshot)))
 
     def why_unavailable(self) -> str:
-        """Return why this replica must not vouch for its log; empty if it may."""
+        """Return why this replica must not serve its log, or an empty string if it may."""
         if not self._context.settings.has_vote:
             return "it has no vote"
         return self._replica.halted or (NO_STATE if self.commits.lacks_state else "")
 
     def runs(self, epoch: int, after: int, last: int) -> Iterator[CommitRun]:
-        """Yield the positions from behind `after` up to `last`; sign them where that is their proof."""
+        """Yield the positions from `after` + 1 through `last`, signed if the current epoch is crash-tolerant."""
         settings = self._context.settings
         while entries := self.commits.after(after, min(SUPPLY_POSITIONS, last - after)):
             run = CommitRun(epoch, fit_one_message(entries))

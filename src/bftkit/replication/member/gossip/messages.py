@@ -1,6 +1,6 @@
-"""Messages between an observer and a *source*: a member or another observer, which it has dialled.
+"""Messages between an observer and a *source*, which is a member or another observer that it has dialled.
 
-Blocks flow from the source to the observer, and requests of clients the other way.
+Blocks flow from the source to the observer, and client requests flow in the opposite direction.
 """
 
 from enum import IntEnum
@@ -21,13 +21,13 @@ from bftkit.protocol.wire.framing import CAPS, FrameType
 from bftkit.replication.replica.messages import MAX_LISTED, EpochConfirmation, FetchSnapshot, SnapshotChunk
 
 MAX_GOSSIP_BYTES = 4 << 20
-"""Longest encoded message."""
+"""Maximum size of an encoded gossip message."""
 
 MAX_RECORDS = 32
-"""Most address records in one message."""
+"""Maximum number of address records in one message."""
 
 MAX_HOPS = 16
-"""Most observers that a request passes on its way to a member."""
+"""Maximum number of observers that relay a request on its way to a member."""
 
 _Hops = Annotated[int, Meta(ge=0, le=MAX_HOPS)]
 _Request = Annotated[bytes, Meta(max_length=CAPS[FrameType.REQUEST])]
@@ -35,26 +35,26 @@ _Record = Annotated[bytes, Meta(max_length=1_024)]
 
 
 class GossipMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Base class of the messages and their parts."""
+    """Base class of gossip messages and their nested structures."""
 
 
 class Reached(GossipMessage, frozen=True):
-    """How far a member or an observer is."""
+    """The replication progress of a member or an observer."""
 
     epoch: Number = 0
-    """The newest epoch that it knows."""
+    """The latest epoch that the node knows."""
     position: Number = 0
     stable: Number = 0
-    """Position of its newest checkpoint certificate."""
+    """Position of the node's latest checkpoint certificate."""
 
     def exceeds(self, other: "Reached") -> bool:
-        """Return whether this one has something that the other one can use."""
+        """Return whether this node has an epoch, position or checkpoint that the other node lacks."""
         has_certificate = self.epoch == other.epoch and self.stable > other.stable
         return self.epoch > other.epoch or self.position > other.position or has_certificate
 
 
 class CommitRun(GossipMessage, frozen=True):
-    """Successive positions of one epoch. If that is crash-tolerant they have no proofs, so a member signs the run."""
+    """Consecutive log entries from one epoch. Crash-tolerant entries have no proofs, so a member signs the run."""
 
     epoch: Number
     entries: Annotated[tuple[CommitEntry, ...], Meta(min_length=1, max_length=MAX_LISTED)]
@@ -70,23 +70,23 @@ class CommitRun(GossipMessage, frozen=True):
 
 
 class BeginVisit(GossipMessage, frozen=True, tag="visit"):
-    """The first message of an observer. `Referral` and `Have` follow."""
+    """An observer's first message. The source responds with `Referral` and `Have`."""
 
     record: _Record
-    """Its encoded address record; empty if other observers cannot dial it."""
+    """The observer's encoded address record; empty if it does not accept connections from other observers."""
 
 
 class ClaimPlace(GossipMessage, frozen=True, tag="claim"):
-    """Take a free place at the source, or wait in line for one."""
+    """Claim a free serving slot at the source, or join the queue for a slot."""
 
 
 class FetchSupply(GossipMessage, frozen=True, tag="fetch-supply"):
-    """Request what follows, or else the batch bodies with these digests. One `Supply` follows."""
+    """Request the log after `after`, or the batch bodies in `digests`. The source responds with one `Supply`."""
 
     after: Reached
     digests: Annotated[tuple[Digest, ...], Meta(max_length=MAX_LISTED)] = ()
     needs_state: bool = False
-    """Whether only a snapshot helps."""
+    """Whether the observer needs a snapshot instead of log entries."""
     through: Number = 0
     """If not 0, the answer must be one run that ends with this position; see `CertifiedLog`."""
 
@@ -96,15 +96,15 @@ class FetchConfirmations(GossipMessage, frozen=True, tag="fetch-confirmations"):
 
     nonce: Digest
     hops: _Hops = 0
-    """Observers that have relayed it."""
+    """Number of observers that have relayed the request."""
 
 
 class PassOn(GossipMessage, frozen=True, tag="pass-on"):
-    """Encoded requests of clients, on their way to a member. Nothing is sent back: the blocks have the results."""
+    """Forwards encoded client requests towards a member. There is no reply, because blocks contain the results."""
 
     requests: Annotated[tuple[_Request, ...], Meta(max_length=MAX_LISTED)]
     hops: _Hops = 0
-    """Observers that have passed them on before the sender."""
+    """Number of observers that forwarded the requests before the sender did."""
 
 
 # -- to the observer ------------------------------------------------------------------------------
@@ -117,7 +117,7 @@ class Referral(GossipMessage, frozen=True, tag="referral"):
 
 
 class PlaceState(IntEnum):
-    """Whether a source serves an observer."""
+    """Whether the observer holds a serving slot at the source and, if not, whether a slot is free."""
 
     TAKEN = 0
     FREE = 1
@@ -125,7 +125,7 @@ class PlaceState(IntEnum):
 
 
 class Have(GossipMessage, frozen=True, tag="have"):
-    """Announces what the source can supply. It is repeated as a sign of life."""
+    """Announces what the source can supply. It also serves as a heartbeat."""
 
     reached: Reached
     place: PlaceState
@@ -139,7 +139,7 @@ class Supply(GossipMessage, frozen=True, tag="supply"):
     links: Links = ()
     runs: Annotated[tuple[CommitRun, ...], Meta(max_length=65_536)] = ()
     bodies: Annotated[tuple[tuple[EncodedHeader, Payload], ...], Meta(max_length=MAX_LISTED)] = ()
-    """Header and blob of batches."""
+    """The header and blob of each included batch."""
     stable: CheckpointCertificate | None = None
     snapshot: tuple[CheckpointCertificate, MerkleRoot] | None = None
     """The source's newest snapshot, if its log may not suffice."""

@@ -1,8 +1,8 @@
-"""Serve a bounded number of observers: places, announcements, and answers to their requests.
+"""Serve blocks and snapshots to a bounded number of observers.
 
-A source has a few *places*. Only their holders get blocks. Any other observer is a *guest*: it learns addresses and how
-far the source is, and may claim a place. Claims are served in order, and each displaces the longest holder. So faulty
-observers cannot keep the places for themselves.
+A source has a few serving *slots*, and only observers that hold a slot receive blocks. Any other observer is a *guest*:
+it receives addresses and the source's progress, and may claim a slot. Claims are granted in order, each evicting the
+longest-standing holder, so faulty observers cannot monopolise the slots.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -41,37 +41,37 @@ from bftkit.replication.replica.sync.serving import page_through
 
 MEMBER_PLACES = 1
 OBSERVER_PLACES = 8
-"""Observers that a member serves by default, and that an observer does."""
+"""Default number of serving slots at a member and at an observer, respectively."""
 
 MAX_GUESTS = 32
-"""Connections of observers without a place."""
+"""Maximum number of connected observers that have no serving slot."""
 
 TENURE_MS = 2_000
-"""How long an observer keeps its place although others wait for one."""
+"""Minimum time for which an observer keeps its slot while others are waiting."""
 
 ROUND_MS = 5
-"""Least time between two rounds of serving. The positions of that time share one message and one signature."""
+"""Minimum interval between serving rounds. Positions decided in between share one message and one signature."""
 
 DEFERRED_MS = 100
-"""Longest time for which a member's own work puts off a round."""
+"""Maximum time by which a busy member postpones serving observers."""
 
 HEARTBEAT_MS = 1_000
-"""Time after which an announcement is repeated. Guests get no others."""
+"""Interval between repeated `Have` announcements. Guests receive updates only at this interval."""
 
 SUPPLY_BYTES = 1 << 20
 SUPPLY_POSITIONS = 256
-"""Most bytes of runs in one answer, the same for bodies, and most positions."""
+"""Limits for one `Supply`: the size of its runs and, separately, of its bodies, and the number of positions."""
 
 REFERRED = 8
-"""Latest visitors whose address records are passed on."""
+"""Number of recently connected observers whose address records are included in referrals."""
 
 RECEIVED_BYTES = 64 << 20
 ITEM_BYTES = 2_048
-"""What an observer may send between two heartbeats, and what each message and request counts beside its length."""
+"""An observer's traffic limit per heartbeat interval, and the overhead charged for each message or request."""
 
 
 class ServedLog(Protocol):
-    """What a member or an observer has to offer."""
+    """The log and snapshots that a `GossipServer` serves."""
 
     commits: CommitLog
 
@@ -81,17 +81,17 @@ class ServedLog(Protocol):
 
     @property
     def stable(self) -> CheckpointCertificate:
-        """Return the newest certified checkpoint that was executed here."""
+        """The latest certified checkpoint that this node has executed."""
 
     @property
     def snapshots(self) -> Sequence[tuple[CheckpointCertificate, MerkleRoot]]:
-        """Return the durable snapshots, the newest one first."""
+        """The durable snapshots, newest first."""
 
     def why_unavailable(self) -> str:
         """Return why the log must not be served; empty if it may."""
 
     def runs(self, epoch: int, after: int, last: int) -> Iterator[CommitRun]:
-        """Yield runs with the positions of an epoch from behind `after` up to `last`."""
+        """Yield runs that cover an epoch's positions from `after` + 1 through `last`."""
 
     def body_ref(self, digest: bytes) -> BatchRef | None:
         """Return the reference of a stored body."""
@@ -107,11 +107,11 @@ class _Visitor:
     received_bytes: int = 0
     next_answer_at: int = 0
     is_reading: bool = False
-    """Whether a chunk is being read for it."""
+    """Whether a snapshot chunk is being read for this observer."""
 
 
 class GossipServer:
-    """The observers that have dialled one member or observer."""
+    """Serves the observers that are connected to a member or to another observer."""
 
     def __init__(
         self,
@@ -128,19 +128,19 @@ class GossipServer:
         self.places = places
         self.visitors: dict[Connection, _Visitor] = {}
         self._holders: dict[_Visitor, int] = {}
-        """Since when each has its place, the longest first."""
+        """The time at which each holder received its slot, oldest first."""
         self._claims: dict[_Visitor, None] = {}
         self._records: dict[bytes, bytes] = {}
-        """One address record for each name among the latest visitors. Their receivers verify them."""
+        """Address records of recently connected observers, by name. They are unverified; recipients verify them."""
         self._round_at = self._heartbeat_at = context.now - HEARTBEAT_MS
 
     @property
     def served(self) -> list[str]:
-        """Return the names of the observers that have a place."""
+        """The names of the observers that hold a serving slot."""
         return [visitor.connection.holder.decode() for visitor in self._holders]
 
     def connect(self, connection: Connection, records: Sequence[bytes] = ()) -> None:
-        """Add the connection of an observer; `records` are the encoded address records of the members."""
+        """Register an observer's connection. `records` are the members' encoded address records."""
         for other in [other for other in self.visitors if other.holder == connection.holder]:
             self._close(other, "the observer has connected again")
         self.visitors[connection] = _Visitor(connection, records)
@@ -149,7 +149,7 @@ class GossipServer:
             self._close(next(guest for guest in guests if guest not in self._claims).connection, "too many observers")
 
     def disconnect(self, connection: Connection) -> None:
-        """Forget a connection."""
+        """Unregister a connection and release its slot or claim."""
         if (visitor := self.visitors.pop(connection, None)) is not None:
             self._holders.pop(visitor, None)
             self._claims.pop(visitor, None)
@@ -159,7 +159,7 @@ class GossipServer:
         self._context.effects.append(CloseGossip(connection, reason, is_fault))
 
     def receive(self, connection: Connection, payloads: Iterable[bytes | memoryview]) -> None:
-        """Take the messages of an observer; a later turn answers them."""
+        """Decode an observer's messages and record its requests, which a later turn answers."""
         for payload in payloads:
             visitor = self.visitors.get(connection)
             if visitor is None:
@@ -201,7 +201,7 @@ class GossipServer:
     # -- rounds -----------------------------------------------------------------------------------
 
     def end_turn(self, *, is_busy: bool = False, hops: int = 0, records: Sequence[bytes] = ()) -> None:
-        """Serve a round if one is due. An observer passes its distance from the members, and their address records."""
+        """Serve the observers if a round is due. On an observer, `hops` is its distance from the members."""
         context = self._context
         if context.now < self._round_at + (DEFERRED_MS if is_busy else ROUND_MS):
             context.call_later(ROUND_MS, self._round_is_due)
@@ -231,10 +231,10 @@ class GossipServer:
             self._round_at = context.now
 
     def _round_is_due(self) -> None:
-        """Do nothing: the timer causes a turn, whose end serves."""
+        """Do nothing. The timer only triggers a turn, and `end_turn` serves the round."""
 
     def _heartbeat_is_due(self) -> None:
-        """Do nothing, for the same reason."""
+        """Do nothing. The timer only triggers a turn, and `end_turn` sends the heartbeat."""
 
     def _give_places(self) -> None:
         for visitor in list(self._claims) if self.places else ():
@@ -252,7 +252,7 @@ class GossipServer:
             return Reached(len(log.transitions))
         links, stable = log.transitions, log.stable
         is_news = stable.certificate is not None and epoch_at(links, stable.position) == len(links)
-        # Only executed positions: a later one may lie behind the end of its epoch, or wait for this member's disk.
+        # Announce only executed positions: a later position may be past the end of its epoch, or not yet durable.
         return Reached(len(links), log.commits.executed, stable.position if is_news else 0)
 
     def _answer(self, visitor: _Visitor, request: FetchSupply | FetchSnapshot, reached: Reached) -> None:
@@ -268,10 +268,10 @@ class GossipServer:
         visitor.next_answer_at = context.now + 1_000 * size // context.settings.tuning.snapshot_bytes_per_s
 
     def _supply(self, connection: Connection, request: FetchSupply, reached: Reached) -> int:
-        """Send what follows, and return about its size."""
+        """Answer a `FetchSupply`, and return the approximate size of the response in bytes."""
         log, after = self._log, request.after
         links = first_links(log.transitions[after.epoch :])
-        if after.epoch + len(links) < reached.epoch:  # the observer needs all of them to judge the rest
+        if after.epoch + len(links) < reached.epoch:  # the observer needs all transitions to verify the rest
             self._context.effects.append(SendGossip(connection, Supply(links)))
             return len(canonical(links))
         runs, size = ((), 0) if request.digests or request.needs_state else self._runs(request, reached.position)
@@ -316,7 +316,7 @@ class GossipServer:
         return tuple(runs), size
 
     def _read_chunk(self, visitor: _Visitor, request: FetchSnapshot) -> int:
-        """Have a chunk read, and return its size."""
+        """Ask the driver to read a snapshot chunk; return the chunk size, or 0 if there is no such chunk."""
         for certificate, head in self._log.snapshots:
             if (certificate.position, head) == (request.position, request.head) and request.number < head.chunks:
                 self._log.commits.note_fetched()
