@@ -104,16 +104,9 @@ def recover(
     # Without a step record the engine needs nothing from the log, so it does not keep the log from being trimmed.
     step_index = history.step_index if history.step_index is not None else next_index
     context = ReplicaContext(settings, history.links, incarnations, next_index, step_index, first)
-    bodies = history.bodies(settings)
+    bodies, checkpoints = history.bodies(settings), Checkpoints(settings, stable)
     replica = Replica(
-        context,
-        incarnations,
-        engine,
-        guard,
-        history.commits,
-        bodies,
-        Checkpoints(settings, stable),
-        ChangeStateMachine(changes),
+        context, incarnations, engine, guard, history.commits, bodies, checkpoints, ChangeStateMachine(changes)
     )
     if snapshot is not None and snapshot[1] is not None:
         needed = min(history.continued_at or next_index, context.needed_from)

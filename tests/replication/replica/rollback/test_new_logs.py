@@ -68,7 +68,7 @@ def test_the_mark_of_an_earlier_log_stops_a_replica_however_often_it_has_restart
         host = started(host.restarted(), bytes([run + 100]) * len(SECOND))
     host.hear(1, returns(FIRST_MARK))
     (report,) = host.of(RollbackReport)
-    assert "n1 has shown that this replica has run before with another log" in report.detail
+    assert "n1 proved that this replica has run before with another log" in report.detail
 
 
 @pytest.mark.parametrize(

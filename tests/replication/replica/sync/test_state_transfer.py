@@ -403,7 +403,7 @@ def test_an_installed_snapshot_clears_the_failures_of_its_source_and_all_offers(
 
 
 @pytest.mark.parametrize("executed", [0, 12])
-@pytest.mark.parametrize(("is_outdated", "reports"), [(True, []), (False, ["a snapshot: it does not fit"])])
+@pytest.mark.parametrize(("is_outdated", "reports"), [(True, []), (False, ["invalid snapshot: it does not fit"])])
 def test_a_snapshot_that_this_replica_has_overtaken_is_no_misbehaviour_unless_it_is_false(
     is_outdated, reports, executed
 ):
