@@ -226,9 +226,9 @@ def _measure(
     on_workers = None
     if cluster is not None:
         from bftkit.bench.sweep import measure_on_worker
-        from bftkit.testing.campaign.tasks import for_each_group
+        from bftkit.testing.campaign.tasks import in_turn
 
-        on_workers = for_each_group(measure_on_worker, (measurement, machine), plans, cluster)
+        on_workers = in_turn(measure_on_worker, (measurement, machine), plans, cluster)
     for plan in plans:
         print_progress(
             f"{plan.engine}, {plan.replicas} replicas, {plan.payload_bytes} bytes, {plan.submit}, "
