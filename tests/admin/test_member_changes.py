@@ -89,7 +89,7 @@ async def test_clients_follow_a_new_member_and_the_removal_of_the_leader(tmp_pat
 async def test_a_refused_removal_changes_nothing(tmp_path):
     async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
         folder = ClusterFolder(net.folder)
-        with pytest.raises(Rejected, match="3 members survive no byzantine fault: that takes 4"):
+        with pytest.raises(Rejected, match="3 members cannot tolerate a byzantine fault; at least 4 are required"):
             await leave(operator, folder, "n0", ChangeConditions(), 30)
         assert folder.node_folder("n0") is not None
         await operator.refresh()

@@ -38,7 +38,7 @@ def test_a_chain_is_verified(tmp_path, capsys):
     assert genesis.digest().hex() in shown
     write_chain(tmp_path / "chain.json", genesis, links[1:])
     assert run(["verify", str(tmp_path)]) == CHECK_FAILED
-    assert "invalid: the transition to epoch 2: it does not follow this epoch" in capsys.readouterr().out
+    assert "invalid: the transition to epoch 2: the link does not follow the preceding epoch" in capsys.readouterr().out
 
 
 def test_a_chain_of_another_cluster_is_invalid(tmp_path, capsys):

@@ -86,7 +86,10 @@ async def test_a_command_can_be_proved_in_its_own_epoch_and_in_later_ones(tmp_pa
         found = judge_proof(read_proof(tmp_path / "proof.json"), net.folder / "genesis.toml")
         assert (found.ok, found.anchored, found.place, found.weakest_link) == (True, True, 1, "crash")
         forged = msgspec.structs.replace(proof, links=proof.links[1:])
-        assert judge_proof(forged, None).problem == "the transition to epoch 2: it does not follow this epoch"
+        assert (
+            judge_proof(forged, None).problem
+            == "the transition to epoch 2: the link does not follow the preceding epoch"
+        )
 
 
 async def test_commands_that_are_missing_or_of_another_client_have_no_proof(tmp_path):
@@ -130,7 +133,10 @@ async def test_forged_proofs_are_skipped(tmp_path):
         for node in net.nodes.values():
             node.runtime.prover.prove = forged  # type: ignore[method-assign]
         await refusal_says(
-            NotReady, "the batch is another one", lambda seconds: client.admin.prove(receipt, timeout=seconds), 0.5
+            NotReady,
+            "the batch does not match the digest in the proof",
+            lambda seconds: client.admin.prove(receipt, timeout=seconds),
+            0.5,
         )
 
 

@@ -93,7 +93,7 @@ async def test_members_and_keys_change_under_load(tmp_path: Path, capsys: pytest
             await load.progress()
 
             refused = await shell("cluster", "remove", "n1", code=CHECK_FAILED)
-            assert refused["error"] == "3 members survive no byzantine fault: that takes 4"
+            assert refused["error"] == "3 members cannot tolerate a byzantine fault; at least 4 are required"
 
             rotated = await shell("keys", "rotate", "n2")
             assert rotated["epoch"] == 4

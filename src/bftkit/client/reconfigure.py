@@ -15,7 +15,13 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.statement import PrivateKey, Statement, statement_bytes
 from bftkit.errors import Rejected
-from bftkit.protocol.reconfig.change import Change, ChangeRequest, cancel_statement, config_after, present_engine
+from bftkit.protocol.reconfig.change import (
+    Change,
+    ChangeRequest,
+    cancel_statement,
+    config_after,
+    current_engine_fallback,
+)
 from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 
@@ -82,7 +88,7 @@ def with_engine(
         chosen = msgspec.convert(dict(options or {}), spec.options_type, strict=False)
     except msgspec.ValidationError as error:
         raise Rejected(f"options of {spec.name}: {error}") from error
-    fallback = present_engine(config, round(1_000 * fall_back_after_s)) if fall_back_after_s else None
+    fallback = current_engine_fallback(config, round(1_000 * fall_back_after_s)) if fall_back_after_s else None
     return config_after(config, spec, chosen, fallback)
 
 

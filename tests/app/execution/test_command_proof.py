@@ -80,12 +80,15 @@ def test_nothing_else_in_the_proof_can_be_changed():
 
     elsewhere = msgspec.structs.replace(GENESIS, config=msgspec.structs.replace(config, cluster="other"))
     assert changed(genesis=elsewhere) == "a signature is not valid"
-    assert changed(batch=msgspec.structs.replace(batch, blob=batch.blob[:-1])) == "the batch is another one"
+    assert (
+        changed(batch=msgspec.structs.replace(batch, blob=batch.blob[:-1]))
+        == "the batch does not match the digest in the proof"
+    )
     assert changed(batch=proved(BATCH, signers=(0, 1))) == "2 signatures where 3 are needed"
     for height in (0, 2, 2**53 - 1):
         path = msgspec.structs.replace(batch.path, height=height)
         moved = msgspec.structs.replace(batch, path=path)
-        assert changed(batch=moved) == "the log does not lead to the checkpoint"
+        assert changed(batch=moved) == "the proof's hash chain does not lead to the checkpoint"
 
 
 def test_a_batch_that_executes_nothing_proves_nothing():

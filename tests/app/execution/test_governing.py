@@ -16,7 +16,7 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import Genesis, Governed
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.core.votes import Evidence
-from bftkit.protocol.reconfig.change import Change, ChangeRequest, present_engine
+from bftkit.protocol.reconfig.change import Change, ChangeRequest, current_engine_fallback
 from bftkit.protocol.reconfig.commands import (
     AnyControl,
     CancelChange,
@@ -105,9 +105,9 @@ def test_requests_are_carried_out_in_their_order_and_new_members_learn_first():
     ("arguments", "reason"),
     [
         (([], []), "nothing would change"),
-        (([], ["n9"]), "n9 is no member"),
+        (([], ["n9"]), "n9 is not a member"),
         (([], ["n4", "n4"]), "removed twice"),
-        (([], ["n3", "n4"]), "survive no byzantine fault"),
+        (([], ["n3", "n4"]), "cannot tolerate a byzantine fault"),
         (([Member("n0", N5.public_key)], []), "n0 is taken"),
         (([Member("n5", KEYS[0].public_key)], []), "key"),
         (([Member("n5", bytes(32))], []), "key"),
@@ -126,13 +126,13 @@ def test_a_change_that_the_group_must_not_make_is_rejected(arguments, reason):
 def test_a_downgrade_must_be_allowed_and_the_faults_of_the_genesis_stay_tolerated():
     group = Group(governing(7, min_faults=2))
     assert "allow_downgrade" in str(group.call(Council.swap, RAFT))
-    assert "as the genesis demands" in str(group.call(Council.change, [], ["n6"]))
+    assert "the genesis requires" in str(group.call(Council.change, [], ["n6"]))
 
 
 def test_a_request_is_checked_against_those_that_wait_and_only_so_many_wait():
     group = Group()
     group.call(Council.change, [], ["n4"])
-    assert "survive no byzantine fault" in str(group.call(Council.change, [], ["n3"]))
+    assert "cannot tolerate a byzantine fault" in str(group.call(Council.change, [], ["n3"]))
     results = [group.call(Council.swap, replace(RAFT, version=str(number)), True) for number in range(MAX_REQUESTS)]
     assert results[:-1] == [None] * (MAX_REQUESTS - 1)
     assert "wait already" in str(results[-1])
@@ -169,7 +169,7 @@ def test_a_request_lapses_with_its_change_and_the_next_one_is_checked_again():
     while group.executor.height < expires:
         assert group.outcomes == []
         group.block()
-    assert [outcome[:13] for outcome in group.outcomes] == ["it has lapsed", "3 members sur"]
+    assert [outcome[:13] for outcome in group.outcomes] == ["it has lapsed", "3 members can"]
 
 
 def test_operators_can_cancel_a_request():
@@ -192,7 +192,9 @@ def test_a_request_for_exactly_the_cancelled_change_does_not_hold_up_others():
 
 def test_a_request_outlasts_a_change_of_the_operators_and_an_abandoned_epoch():
     group = Group()
-    theirs = change_of(group.genesis, next_config(group.genesis, fallback=present_engine(group.genesis.config, 1_000)))
+    theirs = change_of(
+        group.genesis, next_config(group.genesis, fallback=current_engine_fallback(group.genesis.config, 1_000))
+    )
     group.call(Council.change, [], ["n4"])
     first = group.change
     group.propose(theirs)

@@ -32,7 +32,7 @@ def test_the_first_invalid_link_is_named():
     forged = (links[0], msgspec.structs.replace(links[1], start=start))
     verdict = verify_chain_file(ChainFile(genesis, forged), None)
     assert (verdict.ok, verdict.epoch, verdict.engine, verdict.links) == (False, 1, "pbft", 1)
-    assert verdict.problem == "the transition to epoch 2: the members have signed something else"
+    assert verdict.problem == "the transition to epoch 2: the members' signatures are for a different transition"
 
 
 def test_the_first_genesis_is_compared_with_the_genesis_file(tmp_path):

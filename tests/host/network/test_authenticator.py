@@ -124,8 +124,8 @@ async def test_random_bytes_inside_tls(cluster):
 async def test_a_vote_before_the_hello(cluster):
     async with under_attack(cluster) as victim, raw_tls(cluster, victim) as stream:
         await stream.send(b"bk\x01\x11\x00\x00\x00\x00")
-        assert b"a VOTE frame is not accepted here" in await last_word(stream)
-        assert "a VOTE frame is not accepted here" in await refused(victim)
+        assert b"a VOTE frame is not accepted on this connection" in await last_word(stream)
+        assert "a VOTE frame is not accepted on this connection" in await refused(victim)
 
 
 async def test_a_valid_certificate_with_the_name_of_another(cluster):
@@ -169,7 +169,7 @@ async def test_a_certificate_of_another_cluster_of_one_authority(cluster):
 
 async def test_a_plain_connection_at_a_tls_port(cluster):
     async with under_attack(cluster) as victim:
-        assert "the setting `insecure` differs" in await try_to_connect(cluster, victim, secure=False)
+        assert "use the same `insecure` setting" in await try_to_connect(cluster, victim, secure=False)
         assert "`insecure = true`" in await refused(victim)
 
 
@@ -243,7 +243,7 @@ async def test_tls_at_a_plain_port(tmp_path):
     async with under_attack(cluster) as victim:
         cluster.secure = True
         assert "`insecure = true`" in await try_to_connect(cluster, victim, name="n0")
-        assert "the setting `insecure` differs" in await refused(victim)
+        assert "use the same `insecure` setting" in await refused(victim)
 
 
 async def test_renewed_certificates_are_used_from_the_next_connection_on(cluster):

@@ -206,7 +206,7 @@ async def test_a_closed_connection_frees_unread_frames(cluster):
     [
         (b"bk\x01\x11\xff\xff\xff\xff", "a VOTE frame of 4294967295 bytes"),
         (b"no frame at all", "not a bftkit frame"),
-        (b"bk\x01\x20\x00\x00\x00\x00", "a REQUEST frame is not accepted here"),
+        (b"bk\x01\x20\x00\x00\x00\x00", "a REQUEST frame is not accepted on this connection"),
         (b"bk\x07\x11\x00\x00\x00\x00", "frame version 7"),
     ],
 )

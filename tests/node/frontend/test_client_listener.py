@@ -140,7 +140,7 @@ async def test_frames_of_replicas_are_refused(cluster):
             connection = await connect("eve", role)
             await handler.until(lambda role=role: handler.ups and handler.ups[-1].role == role)
             connection.send(encode_frame(FrameType.VOTE, b"yes"))
-            assert "a VOTE frame is not accepted here" in await reason_of(connection)
+            assert "a VOTE frame is not accepted on this connection" in await reason_of(connection)
 
 
 async def test_replicas_cannot_connect_to_the_client_port(cluster):

@@ -208,7 +208,7 @@ async def test_without_an_operators_key_nothing_changes():
 
 async def test_three_members_cannot_change_to_an_engine_that_needs_four():
     async with group_of(3, "raft") as cluster:
-        with pytest.raises(Rejected, match="that takes 4"):
+        with pytest.raises(Rejected, match="at least 4"):
             await swap(cluster.nodes[0], "pbft")
 
 

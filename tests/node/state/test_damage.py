@@ -345,5 +345,5 @@ async def test_the_scan_finds_a_key_that_the_index_has_lost(tmp_path):
         await cluster.stop("n1")
         with closing(sqlite3.connect(disks.database("n1"))) as connection, connection:
             connection.execute("DELETE FROM keys WHERE key = ?", (Bank.accounts.row_of(50),))
-        assert "the index of the keys lacks a row" in (await cluster.start("n1")).runtime.damage
+        assert "the key index lacks a row" in (await cluster.start("n1")).runtime.damage
         await disks.check("n1")

@@ -132,7 +132,9 @@ def test_an_epoch_begins_with_what_was_handed_over_and_needs_no_other_proof_of_i
     assert check(later, 2, view_change(2, 1, checkpoint=CheckpointCertificate(start, None))) is None
     assert check(later, 2, view_change(2, 1, checkpoint=checkpoint_at(12, [0, 1, 2], 4))) is None
     assert "other than the start" in str(check(later, 2, view_change(2, 1, checkpoint=START)))
-    assert "has no certificate" in str(check(later, 2, view_change(2, 1, checkpoint=checkpoint_at(8, [0, 1, 2], 4))))
+    assert "must have no certificate" in str(
+        check(later, 2, view_change(2, 1, checkpoint=checkpoint_at(8, [0, 1, 2], 4)))
+    )
 
 
 def test_each_signature_inside_a_message_is_claimed():

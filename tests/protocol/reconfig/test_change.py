@@ -11,7 +11,7 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import Limits, Operators, Revocation
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel
-from bftkit.protocol.reconfig.change import authority_problem, cancel_statement, change_problem, present_engine
+from bftkit.protocol.reconfig.change import authority_problem, cancel_statement, change_problem, current_engine_fallback
 from bftkit.protocol.wire.auth import SigningKey
 from tests.replication.replica.epochs.changes import OPERATOR, change_of, governed, next_config, request_of
 from tests.replication.replica.parts import KEYS
@@ -29,8 +29,8 @@ def test_engine_members_and_weights_can_be_changed():
 
 
 REFUSED = {
-    "the same epoch": ({"epoch": 0}, "the next one is 1"),
-    "an epoch left out": ({"epoch": 2}, "the next one is 1"),
+    "the same epoch": ({"epoch": 0}, "the next epoch is 1"),
+    "an epoch left out": ({"epoch": 2}, "the next epoch is 1"),
     "another cluster": ({"cluster": "another"}, "another cluster"),
     "another group": ({"group": 1}, "another cluster or group"),
     "other limits": ({"limits": Limits(checkpoint_interval=7)}, "checkpoint_interval cannot change"),
@@ -45,7 +45,7 @@ REFUSED = {
     "an operator whose signatures bind nothing": ({"operators": Operators((bytes(32),))}, "small order"),
     "more operators than there are": ({"operators": Operators((KEY,), 2)}, "2 operators must agree"),
     "no operator is enough": ({"operators": Operators((KEY,), 0)}, "0 operators must agree"),
-    "too few members": ({"members": MEMBERS[:3]}, "that takes 4"),
+    "too few members": ({"members": MEMBERS[:3]}, "at least 4"),
     "an engine that tolerates crashes only": ({"fault_model": FaultModel.CRASH}, "allow_downgrade"),
 }
 
@@ -68,15 +68,15 @@ FALLBACKS = {
     "the present engine": ({}, None),
     "one that tolerates crashes only": (
         {"fault_model": FaultModel.CRASH},
-        "the engine to fall back to: .* allow_downgrade",
+        "invalid fallback engine: .* allow_downgrade",
     ),
-    "no patience": ({"after_ms": 10}, "after 1000 ms at the earliest"),
+    "no patience": ({"after_ms": 10}, "at least 1000 ms"),
 }
 
 
 @pytest.mark.parametrize(("fields", "reason"), FALLBACKS.values(), ids=FALLBACKS.keys())
 def test_the_engine_to_fall_back_to_must_be_one_that_the_group_could_have_now(fields, reason):
-    fallback = replace(present_engine(GENESIS.config, 5_000), **fields)
+    fallback = replace(current_engine_fallback(GENESIS.config, 5_000), **fields)
     problem = change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, fallback=fallback)))
     assert re.search(reason, problem or "") if reason else problem is None
 
@@ -96,7 +96,7 @@ def test_a_change_that_leaves_no_fault_tolerance_is_refused():
     genesis = governed(3, FaultModel.CRASH)
     config = next_config(genesis, fault_model=FaultModel.BYZANTINE)
     problem = change_problem(genesis, change_of(genesis, config, allow_downgrade=True))
-    assert problem == "3 members survive no byzantine fault: that takes 4"
+    assert problem == "3 members cannot tolerate a byzantine fault; at least 4 are required"
 
 
 def test_the_digest_of_a_change_covers_all_fields():
@@ -115,7 +115,7 @@ def test_a_request_needs_as_many_signatures_as_the_threshold():
     one = request_of(genesis, change, (OPERATOR,)).authority
     assert authority_problem(genesis.config, change.statement(), one) == "1 signatures where 2 are needed"
     problem = authority_problem(genesis.config, cancel_statement(change.digest()), both)
-    assert problem == "the operators have signed something else"
+    assert problem == "the operators' signatures are for a different request"
 
 
 def test_a_group_without_operators_cannot_be_changed():
@@ -126,4 +126,4 @@ def test_a_group_without_operators_cannot_be_changed():
 def test_a_change_whose_transition_fits_into_no_message_is_refused():
     revoked = tuple(Revocation(f"client-{number}", bytes(32), 1) for number in range(1_500))
     assert change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, revoked=revoked[:900]))) is None
-    assert "may take 49,152" in str(change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, revoked=revoked))))
+    assert "limit is 49,152" in str(change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, revoked=revoked))))

@@ -12,7 +12,7 @@ from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.protocol.reconfig.change import Change, cancel_statement
 from bftkit.protocol.reconfig.commands import (
-    MAX_OVER,
+    MAX_CLOSED,
     AnyControl,
     CancelChange,
     ChangeState,
@@ -139,19 +139,19 @@ def test_a_change_that_has_just_lapsed_counts_as_over():
 
 def test_the_number_of_changes_kept_as_over_is_bounded():
     log = ChangeStateMachine()
-    for number in range(MAX_OVER + 5):
+    for number in range(MAX_CLOSED + 5):
         change = change_of(GENESIS, expires=10_000 + number)
         log.take(2 * number + 1, ask(change))
         log.take(2 * number + 2, off(change))
     assert log.open is None
-    assert len(log.state.over) == MAX_OVER
+    assert len(log.state.over) == MAX_CLOSED
 
 
 def test_a_change_that_is_ruled_out_repeatedly_is_kept_once():
     """Any member can repeat what operators have signed: that must not drive out what else is over."""
     log = ChangeStateMachine()
     for height, command in enumerate(
-        [ask(A), off(A), ask(change_of(GENESIS, at=500)), *(MAX_OVER * [ask(B), off(B), off(A)])], 1
+        [ask(A), off(A), ask(change_of(GENESIS, at=500)), *(MAX_CLOSED * [ask(B), off(B), off(A)])], 1
     ):
         log.take(height, command)
     assert [digest for digest, _ in log.state.over] == [A.digest(), B.digest()]
@@ -212,19 +212,19 @@ LARGER = next_config(GENESIS, members=(*GENESIS.config.members, *NEW_MEMBERS))
 
 REFUSED = {
     "too many new members": (prepare(GENESIS, change_of(GENESIS, LARGER), [OPERATOR]), "at most 1 can"),
-    "ready for another change": (msgspec.structs.replace(sealed(A), change=B), "ready for something else"),
+    "ready for another change": (msgspec.structs.replace(sealed(A), change=B), "for a different change"),
     "a change for another epoch": (
         CommitChange(0, change_of(governed(5)), sealed(A).ready),
-        "ready for something else",
+        "for a different change",
     ),
     "no digest": (msgspec.structs.replace(cancel(GENESIS, A.digest(), [OPERATOR]), change=b"short"), OUT_OF_BOUNDS),
     "taking another one back": (
         msgspec.structs.replace(cancel(GENESIS, A.digest(), [OPERATOR]), change=B.digest()),
-        "signed something else",
+        "for a different request",
     ),
     "another request than was signed": (
         ProposeChange(0, msgspec.structs.replace(request_of(GENESIS, A), change=B)),
-        "signed something else",
+        "for a different request",
     ),
 }
 

@@ -10,7 +10,7 @@ from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.epoch import Genesis
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel
-from bftkit.protocol.reconfig.change import present_engine
+from bftkit.protocol.reconfig.change import current_engine_fallback
 from bftkit.protocol.reconfig.epoch_chain import (
     BrokenChain,
     EpochTransition,
@@ -71,10 +71,10 @@ ELSEWHERE = transition_statement(bytes(32))
 
 BROKEN = {
     "another parent": (replace(LINK, parent=bytes(32)), "does not follow"),
-    "another start than was signed": (replace(LINK, start=replace(LINK.start, height=9)), "signed something else"),
+    "another start than was signed": (replace(LINK, start=replace(LINK.start, height=9)), "for a different"),
     "another configuration than was signed": (
         replace(LINK, request=request_of(FIRST, change_of(FIRST, next_config(FIRST, engine="third")))),
-        "signed something else",
+        "for a different",
     ),
     "nothing was ordered": (restarted(0, 8), "before anything was ordered"),
     "nothing was executed": (restarted(10, 0), "before anything was ordered"),
@@ -87,13 +87,13 @@ BROKEN = {
     ),
     "a signature for another statement": (
         replace(LINK, certificate=signed(FIRST, FIRST.config, ELSEWHERE)),
-        "signed something else",
+        "for a different",
     ),
-    "a second certificate of the same members": (replace(LINK, successors=LINK.certificate), "signed twice"),
-    "successors that have not signed": (replace(GROWTH, successors=None), "the next members have not signed"),
+    "a second certificate of the same members": (replace(LINK, successors=LINK.certificate), "unexpected successor"),
+    "successors that have not signed": (replace(GROWTH, successors=None), "members have not signed"),
     "successors that signed something else": (
         replace(GROWTH, successors=signed(FIRST, LARGER, ELSEWHERE)),
-        "the next members have not signed",
+        "members have not signed",
     ),
     "too few successors": (
         replace(GROWTH, successors=signed(FIRST, LARGER, transition_statement(GROWTH.genesis().digest()), (0, 1, 4))),
@@ -130,7 +130,7 @@ def test_an_invalid_link_is_reported_with_its_reason(link, reason):
 def test_three_crash_tolerant_members_cannot_become_a_byzantine_group():
     genesis = governed(3, FaultModel.CRASH)
     link = link_from(genesis, change_of(genesis, next_config(genesis, fault_model=FaultModel.BYZANTINE)))
-    with pytest.raises(BrokenChain, match="3 members survive no byzantine fault"):
+    with pytest.raises(BrokenChain, match="3 members cannot tolerate a byzantine fault"):
         verify_epoch_chain(genesis, [link], verify)
 
 
@@ -189,7 +189,7 @@ def test_the_digest_of_a_genesis_covers_its_start_and_its_parent():
 # --- Epochs that decided nothing --------------------------------------------------------------------------------------
 
 
-WITH_A_WAY_BACK = next_config(FIRST, fallback=present_engine(FIRST.config, 5_000))
+WITH_A_WAY_BACK = next_config(FIRST, fallback=current_engine_fallback(FIRST.config, 5_000))
 DEAD = link_from(FIRST, change_of(FIRST, WITH_A_WAY_BACK))
 
 
@@ -211,11 +211,11 @@ def test_an_epoch_that_decided_nothing_is_followed_by_its_fallback():
     assert verify_epoch_chain(FIRST, [DEAD, given_up(), link_from(reached)], verify).config.epoch == 3
 
 
-OTHER_CONFIG = replace(WITH_A_WAY_BACK, fallback=present_engine(FIRST.config, 6_000))
+OTHER_CONFIG = replace(WITH_A_WAY_BACK, fallback=current_engine_fallback(FIRST.config, 6_000))
 NOT_GIVEN_UP = {
-    "fields that no signature covers": ({"request": DEAD.request}, "not the one that led"),
-    "another start": ({"start": replace(DEAD.start, position=11)}, "starts elsewhere"),
-    "another request": ({"request": request_of(FIRST, change_of(FIRST, OTHER_CONFIG))}, "not the one that led"),
+    "fields that no signature covers": ({"request": DEAD.request}, "does not match the abandoned"),
+    "another start": ({"start": replace(DEAD.start, position=11)}, "same checkpoint"),
+    "another request": ({"request": request_of(FIRST, change_of(FIRST, OTHER_CONFIG))}, "does not match the abandoned"),
 }
 
 

@@ -66,8 +66,8 @@ def test_every_change_to_a_proof_is_detected():
     thin = QuorumCertificate.of(checkpoint.statement(), {0: bytes(64), 1: bytes(64)}, 4)
     forged = QuorumCertificate.of(checkpoint.statement(), dict.fromkeys(range(3), bytes(64)), 4)
     forgeries = {
-        "the batch is another one": changed(proof, blob=b"\x90"),
-        "the log does not lead to the checkpoint": changed(proof, path=changed(path, height=4)),
+        "the batch does not match the digest in the proof": changed(proof, blob=b"\x90"),
+        "the proof's hash chain does not lead to the checkpoint": changed(proof, path=changed(path, height=4)),
         "the checkpoint is not certified": changed(proof, checkpoint=CheckpointCertificate(checkpoint, None)),
         "2 signatures where 3 are needed": changed(proof, checkpoint=CheckpointCertificate(checkpoint, thin)),
         "a signature is not valid": changed(proof, checkpoint=CheckpointCertificate(checkpoint, forged)),

@@ -38,4 +38,6 @@ def test_the_signers_from_before_a_replacement_are_refused():
 
 def test_a_longer_chain_that_bypasses_the_anchor_is_refused():
     fork = replacing(RAFT, 0)
-    assert "another epoch 1" in str(TrustAnchor.of(RAFT, LINKS[:1]).proof_problem(RAFT, fork, signed_in(2, fork)))
+    assert "epoch 1 in the proof does not match" in str(
+        TrustAnchor.of(RAFT, LINKS[:1]).proof_problem(RAFT, fork, signed_in(2, fork))
+    )

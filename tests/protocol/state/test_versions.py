@@ -57,7 +57,7 @@ class History(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         # So that released lists wait for several commits.
-        self.slow_collection = patch("bftkit.protocol.state.versions.FEWEST_DELETED", 1)
+        self.slow_collection = patch("bftkit.protocol.state.versions.MIN_GC_NODES", 1)
         self.slow_collection.start()
         self.database, self.rows, self.versions = stored({})
         self.present, self.committed, self.kept = {}, {}, {0: {}}

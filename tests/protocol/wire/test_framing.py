@@ -175,7 +175,7 @@ def test_an_ended_decoder_frees_its_partial_frame():
 
 def test_types_outside_the_role_are_refused():
     assert plain(FrameDecoder(CLIENT_FRAMES).feed(encoded(FrameType.REQUEST, b"r"))) == [(FrameType.REQUEST, b"r")]
-    with pytest.raises(WireError, match="a VOTE frame is not accepted here"):
+    with pytest.raises(WireError, match="a VOTE frame is not accepted on this connection"):
         FrameDecoder(CLIENT_FRAMES).feed(encoded(FrameType.VOTE, b"v"))
 
 
@@ -192,7 +192,7 @@ def test_frames_after_the_proof_wait_for_accept(cut):
 
 def test_an_unauthenticated_peer_gets_no_large_buffer():
     decoder = FrameDecoder(HANDSHAKE_FRAMES)
-    with pytest.raises(WireError, match="a BULK frame is not accepted here"):
+    with pytest.raises(WireError, match="a BULK frame is not accepted on this connection"):
         decoder.feed(frame_header(FrameType.BULK, 2 * 1024 * 1024))
 
 

@@ -256,7 +256,7 @@ def test_a_claimed_public_key_without_its_private_key_fails_at_the_proof():
     initiator = side(identity("n0", key=WrongKey(), certificate_digest=b""), True, None)
     responder = side(identity("n1", certificate_digest=b""), False, None)
     run(initiator, responder)
-    with pytest.raises(HandshakeRefused, match="the proof of 'n0' is not signed by its key"):
+    with pytest.raises(HandshakeRefused, match="proof from 'n0' is not signed by its key"):
         _ = responder.result
 
 

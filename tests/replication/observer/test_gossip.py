@@ -15,7 +15,7 @@ from bftkit.core.log import CommitEntry
 from bftkit.replication.member.gossip.messages import TO_OBSERVER, CommitRun, Supply
 from bftkit.replication.replica.messages import SnapshotChunk
 from bftkit.replication.replica.sync.state_transfer import WRONG_CHUNK
-from bftkit.testing.faults.reconfigurations import LEAST_PATIENCE_MS, present_engine
+from bftkit.testing.faults.reconfigurations import MIN_FALLBACK_MS, current_engine_fallback
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import finish
@@ -190,8 +190,8 @@ def test_an_observer_follows_a_fallback():
     overlay = started(mute("pbft"))
     observer = overlay.add("n00", discovers=False)
     run(overlay, 500)
-    swap(overlay, "pbft", fallback=present_engine(overlay.world.settings.genesis.config, LEAST_PATIENCE_MS))
-    run(overlay, LEAST_PATIENCE_MS + 6_000)
+    swap(overlay, "pbft", fallback=current_engine_fallback(overlay.world.settings.genesis.config, MIN_FALLBACK_MS))
+    run(overlay, MIN_FALLBACK_MS + 6_000)
     expect_every_block(overlay, [observer])
     assert observer.machine.chain.transitions[-1].fell_back
     assert observer.executor.height > observer.machine.chain.newest.start.height

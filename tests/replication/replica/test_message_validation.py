@@ -94,7 +94,7 @@ TWICE = replace(CHAIN[0], successors=QuorumCertificate(CHAIN[0].certificate.stat
 REFUSED = {
     "a chain with a gap": (EpochTransitions((CHAIN[0], CHAIN[2])), "does not follow"),
     "a chain that is too long": (EpochTransitions((CHAIN[0],) * (MAX_LINKS + 1)), OUT_OF_BOUNDS),
-    "invalid signers, where no other signature is needed": (EpochTransitions((TWICE,)), "signed twice"),
+    "invalid signers, where no other signature is needed": (EpochTransitions((TWICE,)), "unexpected successor"),
     "a state with half a digest": (replace(offer(FIRST), head=MerkleRoot(100, 10, bytes(31))), OUT_OF_BOUNDS),
     "a state of a later epoch than the chain leads to": (offer(LATER, CHAIN[:1]), "do not lead"),
     "a state of an earlier epoch than the chain leads to": (offer(FIRST, CHAIN[:1]), "do not lead"),
@@ -179,7 +179,7 @@ INVALID = {
     "a forged command": (control(FORGED), "control command has an invalid signature"),
     "two commands": (control(GOOD, 2), "one command for its epoch"),
     "no command": (made(control=True), "one command for its epoch"),
-    "an unwanted change": (control(prepare(FIRST, change_of(FIRST, FIRST.config), [OPERATOR])), "the next one is 1"),
+    "an unwanted change": (control(prepare(FIRST, change_of(FIRST, FIRST.config), [OPERATOR])), "the next epoch is 1"),
 }
 
 

@@ -10,7 +10,7 @@ from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.errors import EngineError
-from bftkit.protocol.reconfig.change import CANCEL_KIND, CHANGE_KIND, present_engine
+from bftkit.protocol.reconfig.change import CANCEL_KIND, CHANGE_KIND, current_engine_fallback
 from bftkit.protocol.reconfig.commands import UNGUARDED_KINDS
 from bftkit.protocol.reconfig.epoch_chain import (
     EpochTransition,
@@ -212,7 +212,9 @@ def test_it_says_why_it_can_sign_nothing_and_goes_on_once_the_engine_is_installe
 
 @pytest.mark.parametrize("kind", ["vote", "commit", "checkpoint"])
 def test_it_signs_that_an_epoch_is_empty_only_without_a_deciding_vote_but_follows_the_fallback(kind):
-    link = link_from(FIRST, change_of(FIRST, next_config(FIRST, fallback=present_engine(FIRST.config, 10_000))))
+    link = link_from(
+        FIRST, change_of(FIRST, next_config(FIRST, fallback=current_engine_fallback(FIRST.config, 10_000)))
+    )
     stuck = link.genesis()
     signer, after = Signer(stuck), fallen_back_genesis(stuck)
     assert signer.signs(kind, 0, 12)

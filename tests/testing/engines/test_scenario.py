@@ -80,7 +80,7 @@ def test_members_can_be_byzantine_crash_and_restart():
         ("cluster", r"does not have the form: cluster MEMBERS"),
         ("cluster 4 colour=red", "colour"),
         ("cluster 4 in_flight=many", "in_flight"),
-        ("cluster 4 in_flight=0", "in_flight is 0"),
+        ("cluster 4 in_flight=0", "in_flight must be between"),
         ("submit a by 0", "does not have the form: submit BATCH of ORIGIN"),
         ("submit a of 0 at 1", "does not have the form: submit BATCH of ORIGIN"),
         ("submit a of 0 to 9", "out of range"),

@@ -16,7 +16,7 @@ from bftkit.bench.load import multi_node
 from bftkit.bench.results import Traffic
 from bftkit.host.network.transport import Transport
 from bftkit.node.components import NodeComponents
-from bftkit.protocol.wire.framing import TYPE_PLACE, FrameType
+from bftkit.protocol.wire.framing import TYPE_OFFSET, FrameType
 
 ORDERING, SPREADING, OTHER = range(3)
 PURPOSES: dict[int, int] = {FrameType.VOTE: ORDERING, FrameType.PROPOSAL: ORDERING, FrameType.BODY: SPREADING}
@@ -26,7 +26,7 @@ _COUNTS = Layout("6q")
 
 def purpose_of(frame: bytes | memoryview) -> int:
     """Classify a frame by its header, and return the index of the matching `Traffic` field."""
-    return PURPOSES.get(frame[TYPE_PLACE], OTHER)
+    return PURPOSES.get(frame[TYPE_OFFSET], OTHER)
 
 
 class CountingTransport:

@@ -1,1 +1,5 @@
-"""Change the members, the engine or the options of a running group, and prove to verifiers how it has changed."""
+"""Reconfiguration rules, and the proofs that let verifiers follow a group across epochs.
+
+Start with `change.py` for requests, then read `commands.py` for their effect on the log and `epoch_chain.py` for signed
+epoch transitions.
+"""

@@ -1,7 +1,8 @@
-"""A reconfiguration request: what the operators sign, and the rules that a change of configuration must satisfy.
+"""Reconfiguration requests and the rules that they must satisfy.
 
-Engine, options, members, keys and weights are parts of one configuration, and operators sign the next one as a whole.
-The same request is in the log, in the signed transition to the next epoch, and in proofs for light clients.
+A configuration comprises the engine, its options, and the members with their keys and weights. Operators sign the next
+configuration as a whole. The same request appears in the log, in the signed epoch transition, and in light client
+proofs.
 """
 
 import zlib
@@ -23,62 +24,70 @@ from bftkit.core.quorum import FaultModel, Quorum, members_needed
 from bftkit.core.statement import Statement
 
 CHANGE_KIND = "change"
-"""Kind of the statement that operators sign to request a change."""
+"""Statement kind that operators sign to request a reconfiguration."""
 
 CANCEL_KIND = "cancel"
-"""Kind of the statement that operators sign to cancel one."""
+"""Statement kind that operators sign to cancel a reconfiguration."""
 
 REQUEST_KIND = "requested"
-"""Kind of the statement that members sign to confirm that their application has requested a change."""
+"""Statement kind that members sign to confirm that the application requested a reconfiguration."""
 
-LEAST_PATIENCE_MS = 1_000
-"""Shortest time after which an epoch may be abandoned: a slow network could silence an engine for less."""
+MIN_FALLBACK_MS = 1_000
+"""Minimum timeout before an epoch may be abandoned. A slow network alone could trigger a shorter timeout."""
 
 MAX_CHANGE_BYTES = 48 * 1024
-"""Longest change with its certificates, since the transition to its epoch must fit into one message."""
+"""Maximum size of a change including its certificates, so that the epoch transition fits in one message."""
 
 MAX_SCHEMA_BYTES = 1 << 20
-"""Longest encoded schema of a typed application."""
+"""Maximum size of a typed application's encoded schema."""
 
-_AROUND_CHANGE_BYTES = 1_024
-"""More than what surrounds a change in a batch or a transition, without the signatures."""
+_CHANGE_OVERHEAD_BYTES = 1_024
+"""Upper bound on the overhead of embedding a change in a batch or a transition, excluding signatures."""
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The configuration of the next epoch, and the conditions on which the present one may end."""
+    """The next epoch's configuration, and the conditions under which the current epoch may end."""
 
     config: EpochConfig
-    # Only one change can be open at a time. If its members never got ready, it would block all others until operators
-    # cancel it.
+    # Only one change can be pending at a time. Without an expiry, a change whose members never become ready would block
+    # all other changes until operators cancel it.
     expires: Number
-    """Height with which the change lapses, unless the end of the epoch is ordered by then."""
+    """Height at which the change expires, unless the end of the epoch has been ordered by then."""
     at: Number = 0
-    """Height with which the epoch ends, if that is still ahead once all members are ready; else it ends at once."""
+    """Height at which the epoch ends. If that height has passed when the members are ready, it ends immediately."""
     allow_missing: bool = False
-    """Whether as many members as may be faulty need not be ready."""
+    """Whether the change may proceed while up to f members are not ready."""
     allow_downgrade: bool = False
-    """Whether a group that tolerates Byzantine faults may become one that tolerates crashes only."""
+    """Whether the group may go from Byzantine fault tolerance to crash fault tolerance."""
     not_before_ms: TimeMs = 0
-    """Milliseconds since 1970 (UTC): the end of the epoch counts only in a batch of this time or a later one."""
+    """Earliest batch time at which the end of the epoch may be ordered, as Unix time in milliseconds."""
     schema: Payload = b""
-    """The schema that an upgrade of a typed application puts in force, compressed with zlib; empty if it stays."""
+    """The zlib-compressed schema that an application upgrade activates. Empty if the schema is unchanged."""
 
     def digest(self) -> bytes:
-        """Return the digest that identifies this change."""
+        """Compute the identifier of this change.
+
+        Returns:
+            A 32-byte digest that covers all fields.
+        """
         return digest_of("change", self)
 
     def statement(self) -> Statement:
-        """Return what operators sign to request this change."""
+        """Build the statement that operators sign to request this change.
+
+        Returns:
+            A statement containing the change's digest.
+        """
         return Statement(CHANGE_KIND, 0, 0, self.digest())
 
 
 def short_schema_digest(encoded: bytes) -> str:
-    """Return the digits by which operators compare the schema of a request with the schema of a program."""
+    """Return a short hexadecimal fingerprint that operators can use to compare schemas."""
     return sha256(encoded).hexdigest()[:16]
 
 
 def unpack_schema(packed: bytes) -> bytes:
-    """Return the encoded schema of a change, cut off at `MAX_SCHEMA_BYTES`; empty if it is malformed."""
+    """Decompress a change's schema, truncated to `MAX_SCHEMA_BYTES`. Return empty bytes if it is malformed."""
     try:
         return zlib.decompressobj().decompress(packed, MAX_SCHEMA_BYTES)
     except zlib.error:
@@ -91,20 +100,20 @@ def cancel_statement(change: bytes) -> Statement:
 
 
 def request_statement(change: bytes) -> Statement:
-    """Return what a member signs whose application has requested the change with this digest."""
+    """Return the statement by which a member confirms that its application requested this change."""
     return Statement(REQUEST_KIND, 0, 0, change)
 
 
 class ChangeRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A change, signed in the epoch that is to end: by operators, or by members for their application."""
+    """A change signed in the outgoing epoch, either by operators or by members on behalf of the application."""
 
     change: Change
     authority: QuorumCertificate
-    """Its bit map counts the `authority_keys` of the present configuration."""
+    """The authorizing signatures. The bitmap indexes the `authority_keys` of the current configuration."""
 
 
 def config_after(config: EpochConfig, spec: EngineSpec, options: Any, fallback: Fallback | None = None) -> EpochConfig:
-    """Return the configuration of the next epoch with an engine and its options Struct; the rest stays as it is."""
+    """Return a copy of `config` for the next epoch, with the given engine, options and fallback."""
     return msgspec.structs.replace(
         config,
         epoch=config.epoch + 1,
@@ -116,8 +125,8 @@ def config_after(config: EpochConfig, spec: EngineSpec, options: Any, fallback: 
     )
 
 
-def present_engine(config: EpochConfig, after_ms: int) -> Fallback:
-    """Return the engine of an epoch as the fallback for the next one, should that decide nothing for so long."""
+def current_engine_fallback(config: EpochConfig, after_ms: int) -> Fallback:
+    """Return a fallback to the current engine, used if the next epoch decides nothing within `after_ms`."""
     return Fallback(config.engine, config.engine_version, config.fault_model, config.options, after_ms)
 
 
@@ -127,30 +136,33 @@ def authority_problem(config: EpochConfig, statement: Statement, authority: Quor
         if not config.is_governed:
             return "the application may not govern this group"
         if statement.kind != CHANGE_KIND or authority.statement != request_statement(statement.content):
-            return "the members have signed something else"
+            return "the members' signatures are for a different request"
         return certificate_problem(authority, config.members, Quorum.of(config.fault_model, len(config.members)).quorum)
-    # Operators of the present epoch decide, even about a change that replaces them.
+    # The current epoch's operators authorize every change, including a change that replaces them.
     operators = config.operators
     if not operators.keys:
         return "this group has no operators, so it cannot be changed"
     if authority.statement != statement:
-        return "the operators have signed something else"
+        return "the operators' signatures are for a different request"
     return certificate_problem(authority, operators.keys, operators.threshold)
 
 
 def authority_keys(config: EpochConfig, authority: QuorumCertificate) -> tuple[bytes, ...]:
-    """Return the keys that the bit map of an authority counts: the members' for their application, else operators'."""
+    """Return the keys that an authority's bitmap indexes.
+
+    These are the member keys for an application request, and the operator keys otherwise.
+    """
     if authority.statement.kind == REQUEST_KIND:
         return tuple(member.public_key for member in sorted_by_name(config.members))
     return config.operators.keys
 
 
 def change_problem(genesis: Genesis, change: Change) -> str | None:
-    """Return why a group must not make a change, or None; this depends on the two configurations alone."""
+    """Return why a change is not allowed, or None. The result does not depend on the log or the state."""
     old, new = genesis.config, change.config
-    # Epochs have consecutive numbers: `epoch_at` and others use the number of an epoch as its place in the chain.
+    # Epoch numbers must be consecutive, because `epoch_at` and others use them as indices into the chain.
     if new.epoch != old.epoch + 1:
-        return f"the change is for epoch {new.epoch}, and the next one is {old.epoch + 1}"
+        return f"the change is for epoch {new.epoch}, but the next epoch is {old.epoch + 1}"
     if (new.cluster, new.group) != (old.cluster, old.group):
         return "the change is for another cluster or group"
     if problem := raise_problem(old.limits, new.limits):
@@ -160,14 +172,14 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
     if new.application != old.application:
         return "the application of a running group cannot be changed, only its version"
     if new.governed != old.governed:
-        return "only the genesis file says whether the application governs"
-    # The state may hold what only the present version understands.
+        return "only the genesis file can set whether the application governs the group"
+    # The state may contain data that an older version cannot read.
     if new.application_version < old.application_version:
         return f"the group runs version {old.application_version} of its application, and cannot return to an older one"
     if change.schema and new.application_version == old.application_version:
-        return "the schema changes only with the version of the application"
+        return "a schema change requires a new version of the application"
     if change.not_before_ms and Quorum.of(old.fault_model, len(old.members)).clocks > MAX_READINGS:
-        return "a group of this size has no agreed time for which a change could wait"
+        return f"a group of {len(old.members)} members has no agreed time; schedule the change by height instead"
     # Such a change would interrupt the group without an effect.
     if msgspec.structs.replace(new, epoch=old.epoch) == old:
         return "nothing would change"
@@ -183,31 +195,34 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
 
 
 def size_problem(old: EpochConfig, change: Change, requesters: int, most: int) -> str | None:
-    """Return why a change that `requesters` keys may sign does not fit into `most` bytes, or None."""
-    # A transition has the request, and signatures of both epochs. Msgpack adds two bytes to each.
+    """Return a problem if a change with up to `requesters` authorizing signatures may exceed `most` bytes."""
+    # A transition contains the request and signatures from both epochs. Msgpack adds two bytes per signature.
     signatures = (requesters + len(old.members) + len(change.config.members)) * (SIGNATURE_BYTES + 2)
-    size = len(canonical(change)) + signatures + _AROUND_CHANGE_BYTES
-    return f"the change takes {size:,} bytes, and may take {most:,}" if size > most else None
+    size = len(canonical(change)) + signatures + _CHANGE_OVERHEAD_BYTES
+    return f"the change takes {size:,} bytes, but the limit is {most:,}" if size > most else None
 
 
 def retained_members(old: EpochConfig, new: EpochConfig) -> frozenset[str]:
-    """Return the names of the next members that are members or learners now, with the same key: they have the state."""
-    # The key must be the same: a replica that gets a new one may have lost its disk, and the state with it.
+    """Return the names of next-epoch members that are already members or learners with the same key."""
+    # The key must match, because a replica with a new key may have lost its disk and therefore its state.
     known = keys_of(old.members + old.learners)
     return frozenset(member.name for member in new.members if known.get(member.name) == member.public_key)
 
 
 def promoted_learners(old: EpochConfig, new: EpochConfig) -> frozenset[str]:
-    """Return the names of the next members that are learners now."""
+    """Return the names of the learners that become members in the next epoch."""
     return retained_members(old, new) & {learner.name for learner in old.learners}
 
 
 def keeps_final_state(old: EpochConfig, new: EpochConfig) -> bool:
-    """Return whether members keep the state at the end of an epoch as a snapshot, because others have to fetch it.
+    """Return whether members must keep a snapshot of an epoch's final state for other replicas to fetch.
 
-    New members and learners have no log. And once more Byzantine members are tolerated, a replica that they have
-    deceived needs a certified state, possibly before the group can certify another one. After an upgrade, a program
-    may be unable to execute the earlier log.
+    The snapshot is needed in three cases:
+
+    - New members or learners join, and they have no log.
+    - The group starts to tolerate more Byzantine members. A replica that was deceived then needs a certified state,
+      possibly before the group can certify another.
+    - The application is upgraded, and the new program may be unable to execute the earlier log.
     """
     return (
         new.quorum.weak > old.quorum.weak
@@ -222,15 +237,15 @@ def keys_of(members: tuple[Member, ...]) -> dict[str, bytes]:
 
 
 def _state_problem(old: EpochConfig, new: EpochConfig) -> str | None:
-    """Refuse more members without the state than may be faulty: the group must be able to decide without them."""
+    """Reject a change that leaves more than f members without the state, since the rest must form a quorum."""
     without_state = len(new.members) - len(retained_members(old, new))
     # Members without the state cannot vote yet, so for the quorum they are like faulty ones.
     faults = Quorum.of(new.fault_model, len(new.members)).faults
     if without_state <= faults:
         return None
     return (
-        f"{without_state} of {len(new.members)} members would be new or have a new key, and be without the state at "
-        f"first: at most {faults} can; others must be learners before"
+        f"{without_state} of {len(new.members)} members would be new or have a new key, but at most "
+        f"{faults} can start without the state; add the others as learners first"
     )
 
 
@@ -245,37 +260,35 @@ def operators_problem(operators: Operators) -> str | None:
         return "an operator's key is listed twice"
     for problem in map(public_key_problem, operators.keys):
         if problem is not None:
-            return f"an operator: {problem}"
+            return f"invalid operator key: {problem}"
     # A group without operators has the default threshold of 1, although it has no keys.
     if not 1 <= operators.threshold <= max(1, len(operators.keys)):
-        return f"{operators.threshold} operators must agree, and there are {len(operators.keys)}"
+        return f"{operators.threshold} operators must agree, but there are {len(operators.keys)}"
     return None
 
 
 def _fallback_problem(old: EpochConfig, change: Change, fallback: Fallback, members: int) -> str | None:
-    """Apply the rules for the next engine to the one that the group would fall back to."""
-    # The rules apply now, because it would be too late at the fallback: an epoch that decides nothing cannot order a
-    # correction.
+    """Check the fallback engine against the same fault tolerance rules as the next engine."""
+    # Check now rather than when falling back, because an epoch that decides nothing cannot order a correction.
     problem = _faults_problem(old, fallback_config(change.config), change, members)
     if problem is not None:
-        return f"the engine to fall back to: {problem}"
-    if fallback.after_ms < LEAST_PATIENCE_MS:
-        return f"an epoch is abandoned after {LEAST_PATIENCE_MS} ms at the earliest"
+        return f"invalid fallback engine: {problem}"
+    if fallback.after_ms < MIN_FALLBACK_MS:
+        return f"the fallback timeout must be at least {MIN_FALLBACK_MS} ms, got {fallback.after_ms}"
     return None
 
 
 def _faults_problem(old: EpochConfig, new: EpochConfig, change: Change, members: int) -> str | None:
-    """Refuse a group that would tolerate fewer or weaker faults by mistake."""
+    """Reject a change that loses all fault tolerance, or that weakens the fault model without permission."""
     before = Quorum.of(old.fault_model, len(old.members)).faults
     after = Quorum.of(new.fault_model, members).faults
     # A group that tolerated no fault before, such as a single node, loses nothing and may do this.
     if before and not after:
         needed = members_needed(new.fault_model, 1)
-        return f"{members} members survive no {new.fault_model.value} fault: that takes {needed}"
+        return f"{members} members cannot tolerate a {new.fault_model.value} fault; at least {needed} are required"
     is_downgrade = old.fault_model is FaultModel.BYZANTINE and new.fault_model is FaultModel.CRASH
     if is_downgrade and not change.allow_downgrade:
         return (
-            f"{new.engine} does not tolerate Byzantine faults, as {old.engine} does: the request must say "
-            "allow_downgrade"
+            f"unlike {old.engine}, {new.engine} does not tolerate Byzantine faults; to accept this, set allow_downgrade"
         )
     return None

@@ -1,8 +1,8 @@
 """Reconfiguration commands in the log, and the state that follows from them.
 
-Each command is alone in a batch whose reference says `control`. `ChangeStateMachine` applies the log twice: in the
-replica, which must cut the log at the end of the epoch before it executes anything behind, and in the executor, whose
-copy is part of snapshots and of the sessions root. Both apply the same commands at the same heights.
+Each command has its own batch, whose reference is marked `control`. Two instances of `ChangeStateMachine` apply the
+same commands at the same heights. The replica's instance finds the end of the epoch before any later batch is executed.
+The executor's instance is included in snapshots and in the sessions root.
 """
 
 from collections.abc import Collection, Iterator
@@ -35,71 +35,71 @@ from bftkit.protocol.reconfig.epoch_chain import KeySignature, certificate_claim
 from bftkit.protocol.reconfig.governance import Governance
 
 READY_KIND = "ready"
-"""Kind of the statement that a member of the next epoch signs once it could go on there."""
+"""Statement kind that a next-epoch member signs when it is ready to enter that epoch."""
 
 # The signing guard allows any content for these kinds, and a replica signs them without a record in its log.
 UNGUARDED_KINDS = (READY_KIND, REQUEST_KIND)
-"""Kinds that need no protection against equivocation: a correct member may sign several contents."""
+"""Statement kinds without equivocation protection, because a correct member may sign several of each."""
 
-MAX_OVER = 64
-"""Most changes of one epoch that are kept as over. Those that have not expired involve operators, not members alone."""
+MAX_CLOSED = 64
+"""Maximum number of closed changes recorded per epoch. Only operators can add entries that have not expired."""
 
 
 class ControlCommand(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Base of the commands in control batches; each has an effect in its own epoch only."""
+    """Base class for commands in control batches. A command takes effect only in the epoch that it names."""
 
     epoch: Number
 
 
-# The tags are part of the log's format. They must stay as they are even if the classes get other names.
+# The tags are part of the log format and must not change, even if the classes are renamed.
 class ProposeChange(ControlCommand, frozen=True, tag="prepare"):
-    """Begin a change: the members of the next epoch get ready for it."""
+    """Command that opens a change, so that the next epoch's members prepare for it."""
 
     request: ChangeRequest
 
 
 class CommitChange(ControlCommand, frozen=True, tag="seal"):
-    """End the epoch: all members that must be ready have signed so.
+    """Command that ends the epoch, with proof that the required members are ready.
 
-    If the change names a time, members take the command only in a batch of that time or a later one.
+    If the change sets `not_before_ms`, members accept this command only in a batch with that time or later.
     """
 
     change: Change
-    # The members exchange their ready votes as messages. So the log has one certificate instead of a command of each
-    # member (decision 0020).
+    # Members exchange ready votes as messages, so the log holds one certificate instead of one command per member
+    # (decision 0020).
     ready: QuorumCertificate
-    """Signatures of the next members, in the domain of the epoch that is to end."""
+    """Signatures of the next epoch's members, in the signing domain of the outgoing epoch."""
 
 
 class CancelChange(ControlCommand, frozen=True, tag="cancel"):
-    """Cancel a change before the epoch has ended, whether it has begun or was only signed."""
+    """Command that cancels a change before the epoch ends, even if the change has not been proposed yet."""
 
     change: Digest
-    """Its digest."""
+    """Digest of the change to cancel."""
     authority: QuorumCertificate
 
 
 class ReportEvidence(ControlCommand, frozen=True, tag="evidence"):
-    """Give the application the proof that a member has equivocated in this epoch."""
+    """Command that gives the application proof that a member equivocated in this epoch."""
 
     public_key: PublicKey
-    """That of the member."""
+    """Public key of the accused member."""
     evidence: Evidence
 
 
 AnyControl = ProposeChange | CommitChange | CancelChange | ReportEvidence
-"""Union for the codec."""
+"""Union of all control command types."""
 
 _decoder: msgspec.msgpack.Decoder[tuple[AnyControl]] = msgspec.msgpack.Decoder(tuple[AnyControl])
 
 
 def encode_control(command: AnyControl) -> bytes:
-    """Return the content of a control batch."""
+    """Encode a command as the content of a control batch."""
     return canonical(command)
 
 
 def decode_control(blob: bytes | memoryview) -> AnyControl | None:
-    """Return the one command of a control batch; None if the content is malformed."""
+    """Decode the single command in a control batch, or return None if the batch is malformed."""
     try:
         # Each blob is an array of requests, see `make_batch`. For a control batch it must have exactly one entry. The
         # batch is ordered already, so a malformed one has no effect instead of raising.
@@ -110,7 +110,7 @@ def decode_control(blob: bytes | memoryview) -> AnyControl | None:
 
 
 def ready_statement(prepared_at: int, change: bytes) -> Statement:
-    """Return what a member signs that is ready for a change, given by its digest and the height of its proposal."""
+    """Return the ready statement for a change, identified by its proposal height and its digest."""
     return Statement(READY_KIND, prepared_at, 0, change)
 
 
@@ -122,10 +122,10 @@ def ready_needed(old: EpochConfig, change: Change) -> int:
 
 
 def unready_problem(old: EpochConfig, change: Change, ready: Collection[ReplicaIndex]) -> str | None:
-    """Return why the epoch must not end while only these members are ready, by their next indices; None if it may."""
+    """Return why the epoch cannot end yet, or None. `ready` holds the next-epoch indices of the ready members."""
     needed, membership = ready_needed(old, change), change.config.membership()
     if len(ready) < needed:
-        return f"{len(ready)} members are ready where {needed} must be"
+        return f"{len(ready)} members are ready, but {needed} are required"
     # `allow_missing` does not cover learners that become members. One that has not caught up would count in every
     # quorum without being able to vote (Raft thesis §4.2.1).
     learning = promoted_learners(old, change.config) - {membership.name(index) for index in ready}
@@ -134,19 +134,19 @@ def unready_problem(old: EpochConfig, change: Change, ready: Collection[ReplicaI
 
 def evidence_problem(evidence: Evidence, engine_kinds: Collection[str]) -> str | None:
     """Return why a correct member might have signed both statements, or None. The caller verifies the signatures."""
-    # Only for the engine's votes does the signing guard keep the slots, through restarts too.
+    # The signing guard prevents double signing across restarts only for the engine's votes.
     kind = evidence.first.kind
     if kind not in engine_kinds or kind in (CHECKPOINT_KIND, *UNGUARDED_KINDS):
-        return "evidence is not about a vote of the engine"
+        return "the evidence does not concern an engine vote"
     if not evidence.proves_equivocation:
-        return "the statements of evidence do not contradict each other"
+        return "the statements in the evidence do not contradict each other"
     return None
 
 
 def control_problem(genesis: Genesis, command: AnyControl) -> str | None:
     """Return why a command must not be ordered in this epoch, or None.
 
-    Checks that need the log are elsewhere, and so is `evidence_problem`, which needs the engine.
+    This omits the checks that need the log, and `evidence_problem`, which needs the engine.
     """
     config = genesis.config
     match command:
@@ -159,14 +159,14 @@ def control_problem(genesis: Genesis, command: AnyControl) -> str | None:
         case ReportEvidence(_, public_key, evidence):
             members = config.membership().members
             is_member = evidence.signer < len(members) and members[evidence.signer].public_key == public_key
-            return None if is_member else "evidence is not about a member"
+            return None if is_member else "the evidence is not about a member of this epoch"
         # Any member may order this command, so the command itself must prove that the next members are ready.
         case CommitChange(_, change, ready):
             problem = change_problem(genesis, change)
             # The view of the statement is the height of the proposal. Only the log knows it, so `ChangeStateMachine`
             # compares it.
             if problem is None and (ready.statement.kind, ready.statement.content) != (READY_KIND, change.digest()):
-                problem = "the next members are ready for something else"
+                problem = "the ready votes are for a different change"
             problem = problem or certificate_problem(ready, change.config.members, ready_needed(config, change))
             return problem or unready_problem(config, change, ready.signers)
 
@@ -192,9 +192,9 @@ class OpenChange(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
     request: ChangeRequest
     prepared_at: Number
-    """Height of its `ProposeChange`."""
+    """Height of the `ProposeChange` command that opened the change."""
     ends_at: Number = 0
-    """Height with which the epoch ends; 0 until that is ordered."""
+    """Last height of the epoch, or 0 until the `CommitChange` command is ordered."""
 
     @property
     def change(self) -> Change:
@@ -205,22 +205,22 @@ class OpenChange(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 # The state is immutable. So a replica can look ahead in the log: it applies the next heights to a second
 # `ChangeStateMachine` that begins with the same state.
 class ChangeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What the log says about epochs up to a height."""
+    """The reconfiguration state that results from applying the log up to some height."""
 
     epoch: Number = 0
     open: OpenChange | None = None
-    over: Annotated[tuple[tuple[Digest, Number], ...], Meta(max_length=MAX_OVER)] = ()
-    """Changes of this epoch that can never begin: they lapsed, were cancelled, or came behind another one.
+    over: Annotated[tuple[tuple[Digest, Number], ...], Meta(max_length=MAX_CLOSED)] = ()
+    """Closed changes of this epoch: expired, cancelled, or proposed while another change was pending.
 
-    Each is a digest with the height at which the request expires.
+    Each entry holds the change's digest and its expiry height.
     """
     application_version: Number = 1
-    """Version of the application in force, see `EpochConfig`. All replicas execute the next height with it."""
+    """Active application version, with which all replicas execute the next height. See `EpochConfig`."""
     # None, so that the root of a restored state does not depend on the limits in the genesis file of its new cluster.
     limits: Limits | None = None
-    """The limits in force; None in the first epoch, whose genesis has them."""
+    """The active limits, or None in the first epoch, which takes them from the genesis."""
     group: Names | Governance = ()
-    """`names` alone, unless there is more to keep. Only the executor keeps `Governance` up to date."""
+    """The replica names, or a `Governance` that includes them. Only the executor keeps `Governance` up to date."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -241,13 +241,13 @@ class ChangeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
 
 class ChangeStateMachine:
-    """Applies the log to `ChangeState`: the present epoch, the pending change, and where the epoch ends.
+    """Applies control commands to a `ChangeState` to track the pending change and the end of the epoch.
 
-    The first `ProposeChange` wins. One that comes while another change is open is over at once: its operators are told
-    that it was refused, and a member that has the request must not be able to repeat it later.
+    The first `ProposeChange` wins. A change proposed while another is pending is closed immediately. Its operators are
+    told that it was rejected, so no member may be able to replay it later.
 
-    The first `CommitChange` of the open change ends the epoch: with the height that the change names, if that is still
-    ahead, else with its own height. Until then no replica has acted on it, so the change can still be cancelled.
+    The first `CommitChange` for the pending change ends the epoch, at the height in `Change.at` or at the command's own
+    height, whichever is later. No replica acts on the change before that height, so it can be cancelled until then.
     """
 
     __slots__ = ("state",)
@@ -256,7 +256,7 @@ class ChangeStateMachine:
         self.restart(state or ChangeState())
 
     def restart(self, state: ChangeState) -> None:
-        """Continue from the start of an epoch, or from the state of a snapshot."""
+        """Reset the state, at the start of an epoch or from a snapshot."""
         self.state: ChangeState = state
 
     @property
@@ -265,7 +265,7 @@ class ChangeStateMachine:
         return self.state.open
 
     def take(self, height: int, command: AnyControl | None) -> bool:
-        """Apply the next height, with its command if it is a control batch; return whether the epoch ends with it."""
+        """Apply the next height and its control command, if any. Return whether the epoch ends at this height."""
         # Nearly every height ends here, since reconfigurations are rare.
         if command is None and self.state.open is None:
             return False
@@ -276,10 +276,10 @@ class ChangeStateMachine:
         if change is None:
             return False
         if change.ends_at == height:
-            # `over` starts empty: each of those requests names the epoch that begins now, so none can be valid in it.
+            # `over` starts empty: all its requests were for the epoch that starts now, so none can be valid again.
             self.state = ChangeState.at_start(change.change.config)
             return True
-        # After the end is ordered the change no longer lapses, even if the epoch ends at a later height.
+        # Once the end is ordered, the change cannot expire, even if the epoch ends at a later height.
         if not change.ends_at and height >= change.change.expires:
             self._close(height)
         return False
@@ -319,17 +319,17 @@ class ChangeStateMachine:
         self._rule_out(height, change.change.digest(), change.change.expires)
 
     def is_closed(self, change: bytes) -> bool:
-        """Return whether the change with this digest can never begin in this epoch."""
+        """Return whether the change with this digest is closed and can no longer be proposed."""
         return any(digest == change for digest, _ in self.state.over)
 
     def _rule_out(self, height: int, change: bytes, expires: int) -> None:
-        """Keep a change from ever beginning, given by its digest."""
+        """Close the change with this digest so that it cannot be proposed again."""
         if self.is_closed(change):
             return
-        # Requests that have expired cannot begin anyway, and make room.
+        # Drop expired entries to make room, since those requests cannot be proposed anyway.
         over = [(digest, last) for digest, last in self.state.over if last > height]
         over.append((change, expires))  # even if it has just expired: operators read the outcome here
-        self.state = msgspec.structs.replace(self.state, over=tuple(over[-MAX_OVER:]))
+        self.state = msgspec.structs.replace(self.state, over=tuple(over[-MAX_CLOSED:]))
 
 
 class Followed(NamedTuple):
@@ -337,6 +337,6 @@ class Followed(NamedTuple):
 
     height: int
     command: AnyControl | None
-    """The command at that height; None if a change lapsed there."""
+    """The command at this height, or None if the state changed without one, as when a change expires."""
     before: ChangeState
     after: ChangeState

@@ -1,12 +1,12 @@
 """Signed transitions from epoch to epoch: a chain that anyone with the first genesis can verify.
 
-The members sign the digest of the genesis that the next epoch starts from: its configuration, the height and the roots
-at the cut, and the digest of the previous genesis. So each link names its predecessor, and one chain leads from the
-first genesis of a cluster to its present members.
+Members sign the digest of the next epoch's genesis, which contains the configuration, the starting height and roots,
+and the digest of the previous genesis. Each link therefore identifies its predecessor, and the chain leads from a
+cluster's first genesis to its current members.
 
-A chain is as trustworthy as its signers. The members of a crash-tolerant epoch trust each other, so a single Byzantine
-one can make them sign a false past. And the keys of members that left long ago can sign another chain (a long-range
-attack): without a recent link that it trusts, a verifier learns that a chain is consistent, not that no other exists.
+A chain is only as trustworthy as its signers. Members of a crash-tolerant epoch trust each other, so a single Byzantine
+member can make them sign a false history. Keys of former members can also sign an alternative chain (a long-range
+attack). Without a recent trusted link, a verifier learns that a chain is consistent, but not that it is the only chain.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -33,34 +33,34 @@ from bftkit.protocol.reconfig.change import (
 )
 
 HANDOFF_KIND = "handoff"
-"""Kind of the statement that ends an epoch; a member signs only one."""
+"""Statement kind that ends an epoch. A member signs at most one such statement per epoch."""
 
 
 def transition_statement(genesis: bytes) -> Statement:
     """Return what members sign to begin the epoch with this genesis digest."""
-    # View and position are always 0, so an epoch has a single slot for this kind. The signing guard lets a member sign
-    # one content there, and two signed ones prove equivocation.
+    # View and position are always 0, so each epoch has a single slot for this kind. The signing guard allows one
+    # statement per slot, and two different signed statements prove equivocation.
     return Statement(HANDOFF_KIND, 0, 0, genesis)
 
 
 class EpochTransition(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One link of the chain: the end of an epoch, and what the next one starts from."""
+    """One link in the epoch chain: the certified end of an epoch and the starting point of the next."""
 
     request: ChangeRequest
     """The request of the operators or of the application, with the configuration of the next epoch.
 
-    After an abandoned epoch, it is `fallback_request`: the configuration of that epoch names the next engine.
+    After an abandoned epoch, this is the result of `fallback_request`, whose configuration names the fallback engine.
     """
     start: Checkpoint
-    """The last position of the epoch that ended, and the roots there."""
+    """Checkpoint at the last position of the outgoing epoch."""
     parent: Digest
-    """Digest of the genesis of the epoch that ended."""
+    """Genesis digest of the outgoing epoch."""
     certificate: QuorumCertificate
-    """Signatures of the members of the epoch that ended, in its domain."""
+    """Signatures of the outgoing epoch's members, in that epoch's signing domain."""
     successors: QuorumCertificate | None = None
-    """Signatures of the members of the next epoch, in the same domain; None if the members are the same."""
+    """Signatures of the next epoch's members, in the outgoing domain. None if the membership is unchanged."""
     fell_back: bool = False
-    """Whether the epoch that ended was abandoned, as it had decided nothing."""
+    """Whether the outgoing epoch was abandoned because it decided nothing."""
 
     def __post_init__(self) -> None:
         # Raises ValueError if the configuration names no fallback. The decoder then reports a malformed message, and
@@ -75,12 +75,16 @@ class EpochTransition(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
         return fallback_config(config) if self.fell_back else config
 
     def genesis(self) -> Genesis:
-        """Return the genesis of the next epoch."""
+        """Build the genesis of the next epoch.
+
+        Returns:
+            The genesis whose digest the members signed.
+        """
         return Genesis(self.config, self.start, self.parent)
 
 
 MAX_LINKS = 64
-"""Maximum number of epoch transitions in one message. A party that needs more asks again."""
+"""Maximum number of epoch transitions in one message. Longer chains take several requests."""
 
 Links = Annotated[tuple[EpochTransition, ...], Meta(max_length=MAX_LINKS)]
 """Successive transitions in one message."""
@@ -102,13 +106,14 @@ def epoch_at(links: Sequence[EpochTransition], position: int) -> int:
 def links_to(links: Sequence[EpochTransition], checkpoint: CheckpointCertificate) -> tuple[EpochTransition, ...]:
     """Return the transitions up to the epoch of a checkpoint, given all of them from the first epoch on.
 
-    That is the epoch whose members signed it; without signatures, the epoch that starts there.
+    A certified checkpoint belongs to the epoch whose members signed it. A checkpoint without a certificate belongs to
+    the epoch that starts from it.
     """
     return tuple(links[: epoch_at(links, checkpoint.position + (checkpoint.certificate is None))])
 
 
 class KeySignature(NamedTuple):
-    """A signature that is still to be verified."""
+    """An unverified signature, with its public key and the signed bytes."""
 
     public_key: bytes
     signed: bytes
@@ -119,22 +124,29 @@ class Thresholds(NamedTuple):
     """How many members must sign an epoch transition."""
 
     predecessors: int
-    """Of the epoch that ends: a quorum, so that no second transition can get one."""
+    """Signatures required from the outgoing epoch: a quorum, so that no conflicting transition can be certified."""
     successors: int
-    """Of the next one: n - f, so that enough of them have the state.
+    """Signatures required from the next epoch: n - f, so that enough of its members have the state.
 
     A member with a new key may have signed with its old one: see `count_rekeyed_signers`.
     """
 
 
 def fallen_back_genesis(genesis: Genesis) -> Genesis:
-    """Return the genesis that follows an epoch that decided nothing; raises ValueError if it has no fallback."""
+    """Return the genesis that follows an abandoned epoch.
+
+    Raises:
+        ValueError: If the epoch has no fallback.
+    """
     # Nothing was decided, so the next epoch starts from the same state. Only the parent and the configuration differ.
     return Genesis(fallback_config(genesis.config), genesis.start, genesis.digest())
 
 
 def fallback_request(abandoned: EpochConfig, certificate: QuorumCertificate) -> ChangeRequest:
-    """Return the request in the transition out of an abandoned epoch. No field is free, as no signature covers it."""
+    """Return the request for the transition out of an abandoned epoch.
+
+    No signature covers this request, so every field must have a fixed value.
+    """
     return ChangeRequest(Change(abandoned.in_order(), expires=0), certificate)
 
 
@@ -156,11 +168,11 @@ def thresholds(old: EpochConfig, new: EpochConfig) -> Thresholds:
 
 
 def count_rekeyed_signers(old: EpochConfig, new: EpochConfig, signers: Iterable[ReplicaIndex]) -> int:
-    """Count the signers of the epoch that ends that are members of the next one with another key.
+    """Count the outgoing epoch's signers that remain members under a new key.
 
-    They have the state, as all signers do, so they count as successors, too. Otherwise all other members would have to
-    sign, and a single silent one could stop the group for good once the end was ordered. Signatures count here, not
-    names: a member that gets a new key because it lost its disk has no state.
+    Every signer has the state, so these members also count as successors. Otherwise all other members would have to
+    sign, and one silent member could halt the group permanently after the end of the epoch was ordered. Only actual
+    signers count, because a member that gets a new key after losing its disk has no state.
     """
     # Members in `stay` have the same key in both epochs and sign the successors' certificate, so they must not be
     # counted here as well.
@@ -173,12 +185,12 @@ def link_problem(genesis: Genesis, link: EpochTransition) -> str | None:
     """Return why a link does not follow from a genesis, or None; `link_claims` has the signatures to verify."""
     change = link.request.change
     if link.parent != genesis.digest():
-        return "it does not follow this epoch"
+        return "the link does not follow the preceding epoch"
     if link.fell_back:
         return _abandonment_problem(genesis, link)
     start = link.start
     if start.position <= genesis.start.position or start.height <= genesis.start.height:
-        return "it ends the epoch before anything was ordered in it"
+        return "the link ends the epoch before anything was ordered in it"
     problem = change_problem(genesis, change) or authority_problem(
         genesis.config, change.statement(), link.request.authority
     )
@@ -186,11 +198,11 @@ def link_problem(genesis: Genesis, link: EpochTransition) -> str | None:
 
 
 def _abandonment_problem(genesis: Genesis, link: EpochTransition) -> str | None:
-    """Check the end of an epoch that decided nothing: the next one starts where it did."""
+    """Validate the transition out of an abandoned epoch, which must keep the same starting checkpoint."""
     if link.request != fallback_request(genesis.config, link.certificate):
-        return "the request is not the one that led to this epoch"
+        return "the fallback request does not match the abandoned epoch"
     if link.start != genesis.start:
-        return "an epoch that decided nothing is followed by one that starts elsewhere"
+        return "a fallback epoch must start from the same checkpoint as the abandoned epoch"
     return _signers_problem(genesis, link)
 
 
@@ -200,14 +212,14 @@ def _signers_problem(genesis: Genesis, link: EpochTransition) -> str | None:
     statement = transition_statement(link.genesis().digest())
     needed = thresholds(genesis.config, link.config)
     if link.certificate.statement != statement:
-        return "the members have signed something else"
+        return "the members' signatures are for a different transition"
     problem = certificate_problem(link.certificate, genesis.config.members, needed.predecessors)
     if problem is not None:
         return problem
     if same_members(genesis.config, link.config):
-        return None if link.successors is None else "the members have signed twice"
+        return None if link.successors is None else "unexpected successor certificate for an unchanged membership"
     if link.successors is None or link.successors.statement != statement:
-        return "the next members have not signed"
+        return "the next epoch's members have not signed this transition"
     known = count_rekeyed_signers(genesis.config, link.config, link.certificate.signers)
     return certificate_problem(link.successors, link.config.members, needed.successors - known)
 
@@ -215,9 +227,9 @@ def _signers_problem(genesis: Genesis, link: EpochTransition) -> str | None:
 def link_claims(genesis: Genesis, link: EpochTransition) -> Iterator[KeySignature]:
     """Yield every signature to verify in a link that has no `link_problem`."""
     domain = genesis.domain()
-    # The bit map counts the members in the order of their names, and the configuration may list them in another one.
+    # The bitmap indexes members in name order, which may differ from the order in the configuration.
     members = genesis.config.membership().members
-    if not link.fell_back:  # else the request holds nothing but the certificate and the verified configuration
+    if not link.fell_back:  # a fallback request has no signatures of its own
         authority = link.request.authority
         yield from certificate_claims(domain, authority, authority_keys(genesis.config, authority))
     yield from certificate_claims(domain, link.certificate, [member.public_key for member in members])
@@ -229,14 +241,14 @@ def link_claims(genesis: Genesis, link: EpochTransition) -> Iterator[KeySignatur
 def certificate_claims(
     domain: bytes, certificate: QuorumCertificate, public_keys: Sequence[bytes]
 ) -> Iterator[KeySignature]:
-    """Yield the signatures of a certificate; its bit map counts these keys."""
+    """Yield a certificate's signatures, using its bitmap to index `public_keys`."""
     signed = statement_bytes(domain, certificate.statement)
     for signer, _, signature in certificate.claims():
         yield KeySignature(public_keys[signer], signed, signature)
 
 
 class BrokenChain(ValueError):
-    """A chain of epoch transitions is not valid; `epoch` is the one that the first invalid link leads to."""
+    """Raised when an epoch chain is invalid. `epoch` is the target epoch of the first invalid link."""
 
     def __init__(self, epoch: int, reason: str) -> None:
         super().__init__(f"the transition to epoch {epoch}: {reason}")
@@ -247,14 +259,14 @@ class BrokenChain(ValueError):
 def verify_epoch_chain(
     genesis: Genesis, links: Sequence[EpochTransition], verify: Callable[[bytes, bytes, bytes], bool]
 ) -> Genesis:
-    """Return the genesis that a chain leads to; `verify` takes public key, bytes and signature.
+    """Verify a chain and return its last genesis. `verify` takes a public key, the signed bytes and a signature.
 
-    Raises BrokenChain with the first invalid link.
+    Raises:
+        BrokenChain: If a link is invalid.
     """
     for link in links:
         problem = link_problem(genesis, link)
-        # Structure first: `link_claims` uses signers as indices of keys, and only a link without a problem has valid
-        # ones.
+        # Check the structure first, because `link_claims` relies on valid signer indices.
         if problem is None and not all(verify(*claim) for claim in link_claims(genesis, link)):
             problem = "a signature is not valid"
         if problem is not None:
@@ -264,7 +276,7 @@ def verify_epoch_chain(
 
 
 def weakest_fault_model(genesis: Genesis, links: Sequence[EpochTransition]) -> FaultModel:
-    """Return the weakest fault model among the epochs of a chain: its history is no more trustworthy than that."""
+    """Return the weakest fault model of any epoch in a chain, which limits how far its history can be trusted."""
     models = [genesis.config.fault_model, *(link.config.fault_model for link in links)]
     return FaultModel.CRASH if FaultModel.CRASH in models else FaultModel.BYZANTINE
 
@@ -272,8 +284,8 @@ def weakest_fault_model(genesis: Genesis, links: Sequence[EpochTransition]) -> F
 def through_last_upgrade(links: Sequence[EpochTransition]) -> Sequence[EpochTransition]:
     """Return the transitions up to the last one that changes the schema; none if it has never changed.
 
-    A node builds its first state with the schema of its own program. If it first starts after an upgrade, that is not
-    the schema with which the log was executed, so it fetches the state after the upgrade.
+    A node builds its initial state with its own program's schema. A node that first starts after an upgrade cannot
+    replay the earlier log with that schema, so it fetches a state from after the upgrade.
     """
     upgrades = (count for count, link in enumerate(links, 1) if link.request.change.schema and not link.fell_back)
     return links[: max(upgrades, default=0)]

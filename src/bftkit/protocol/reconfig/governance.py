@@ -1,7 +1,7 @@
 """The changes that an application has requested, and how they become reconfigurations (decision 0076).
 
-Requests wait in the replicated state, and are carried out one after the other. The first of them determines one
-`Change`, which each member signs once it has executed so far. Everything here follows from the log alone.
+Requests are queued in the replicated state and applied in order. The oldest request determines a single `Change`, which
+each member signs once it has executed that far. Everything in this module is a deterministic function of the log.
 """
 
 from collections.abc import Mapping
@@ -22,11 +22,11 @@ from bftkit.errors import Rejected
 from bftkit.protocol.reconfig.change import MAX_CHANGE_BYTES, Change, change_problem, size_problem
 
 MAX_REQUESTS = 16
-"""Most requests that wait."""
+"""Maximum number of queued application requests."""
 
 
 class EngineChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An engine with its version and all its options, for `change_engine`. It may be an argument of a command."""
+    """An engine, its version and its options, for `change_engine`. Can be passed as a command argument."""
 
     name: Name
     version: Name
@@ -36,24 +36,34 @@ class EngineChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @classmethod
     def of(cls, spec: EngineSpec, options: Mapping[str, Any] | None = None) -> Self:
-        """Return the choice of an installed engine; raise Rejected for options that it does not take.
+        """Select an installed engine and validate its options.
 
-        Call it in a client, not in a command: members may have installed different engines.
+        Call this method in a client, not in a command, because members may have different engines installed.
+
+        Args:
+            spec: The engine's specification.
+            options: Option values by name. Omitted options take their defaults.
+
+        Returns:
+            The choice, with all options encoded.
+
+        Raises:
+            Rejected: If an option is unknown or invalid.
         """
         try:
             chosen = msgspec.convert(dict(options or {}), spec.options_type)
         except msgspec.ValidationError as error:
-            raise Rejected(f"options of {spec.name}: {error}") from error
+            raise Rejected(f"invalid options of {spec.name}: {error}") from error
         return cls(spec.name, spec.version, spec.fault_model, canonical(chosen))
 
 
 class RequestedChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One call of `change_members` or `change_engine`."""
+    """A reconfiguration that the application requested with `change_members` or `change_engine`."""
 
     height: Number
-    """Height of the block with the call."""
+    """Height of the block in which the request was made."""
     lasts: Number
-    """Heights after which a step of it lapses."""
+    """Number of heights after which each step of the request expires."""
     add: Members = ()
     remove: Names = ()
     engine: EngineChoice | None = None
@@ -61,41 +71,41 @@ class RequestedChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ChangeOutcome(msgspec.Struct, frozen=True):
-    """How a request of the application has ended."""
+    """The outcome of a reconfiguration that the application requested."""
 
     request: RequestedChange
     problem: str | None = None
-    """Why it was not carried out; None if it was."""
+    """Why the request failed, or None if it was applied."""
 
 
 class Governance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The part of `ChangeState` for an application that governs, or has got evidence."""
+    """The part of `ChangeState` that holds application requests and reported equivocation."""
 
     names: Names = ()
-    """As `ChangeState.names`."""
+    """The replica names by index. See `ChangeState.names`."""
     config: EpochConfig | None = None
-    """The configuration in force if the application governs; None in the first epoch, whose genesis has it."""
+    """The current configuration of a governed group. None in the first epoch, which takes it from the genesis."""
     requests: Annotated[tuple[RequestedChange, ...], Meta(max_length=MAX_REQUESTS)] = ()
-    """Those without an outcome, the oldest first."""
+    """Pending requests, oldest first."""
     change: Change | None = None
     """The next step of the oldest request: the only change that correct members sign."""
     accused: Names = ()
-    """Members against which this epoch has ordered evidence."""
+    """Members against which evidence was ordered in this epoch."""
 
 
 class Agenda(msgspec.Struct, frozen=True):
-    """What an executed state needs of its replica."""
+    """The governance state that the executor reports to its replica."""
 
     epoch: int
     change: Change | None
-    """As in `Governance`."""
+    """The change that the replica should sign, if any. See `Governance.change`."""
     accused: tuple[str, ...]
     takes_evidence: bool
     """Whether the application has a hook for evidence."""
 
 
 def config_with(config: EpochConfig, request: RequestedChange) -> EpochConfig:
-    """Return the next configuration with all of a request, without any check."""
+    """Return the configuration that results from applying a whole request, without validating it."""
     gone = {*request.remove, *(member.name for member in request.add)}
     members = (*(each for each in config.members if each.name not in gone), *request.add)
     learners = tuple(each for each in config.learners if each.name not in gone)
@@ -113,16 +123,19 @@ def config_with(config: EpochConfig, request: RequestedChange) -> EpochConfig:
 
 
 def next_step(config: EpochConfig, request: RequestedChange, height: int) -> Change:
-    """Return the change with which a request goes on; raise Rejected if that or a later step of it cannot be made.
+    """Return the next change needed to carry out a request.
 
-    New members become learners first. Otherwise they would use up the members that may be missing, and a single silent
-    one could veto the change.
+    New members join as learners first. Otherwise they would count against the f members that may be missing, and a
+    single silent member could veto the change.
+
+    Raises:
+        Rejected: If this step or a later step is not allowed.
     """
     if problem := _request_problem(config, request):
         raise Rejected(problem)
     learners = {learner.name for learner in config.learners}
     new_learners = tuple(member for member in request.add if member.name not in learners)
-    steps = [replace(config, fallback=None)]  # to drop the fallback is no change of its own
+    steps = [replace(config, fallback=None)]  # dropping the fallback does not count as a change
     if new_learners:
         steps.append(replace(config, epoch=config.epoch + 1, learners=config.learners + new_learners, fallback=None))
     steps.append(config_with(steps[-1], request))
@@ -143,13 +156,17 @@ def _request_problem(config: EpochConfig, request: RequestedChange) -> str | Non
     learners = {learner.name: learner.public_key for learner in config.learners}
     for name in request.remove:
         if name not in members and name not in learners:
-            return f"{name} is no member, or its removal is requested already"
+            return f"{name} is not a member, or its removal has already been requested"
     for member in request.add:
         if member.name in members or member.name in request.remove:
-            return f"{member.name} is taken: a new member needs a name of its own"
+            return f"the name {member.name} is taken; choose an unused name for the new member"
         if learners.get(member.name, member.public_key) != member.public_key:
-            return f"{member.name} is a learner with another key"
-    return None if members.difference(request.remove) else "one member must stay, so that clients find the group"
+            return f"{member.name} is already a learner with another key"
+    return (
+        None
+        if members.difference(request.remove)
+        else "at least one member must stay so that clients can find the group"
+    )
 
 
 def _bounds_problem(before: EpochConfig, change: Change) -> str | None:
@@ -157,5 +174,5 @@ def _bounds_problem(before: EpochConfig, change: Change) -> str | None:
     least = config.governed.min_faults if isinstance(config.governed, Governed) else 0
     if Quorum.of(config.fault_model, len(config.members)).faults < least:
         faults = f"{least} {config.fault_model.value} faults"
-        return f"{len(config.members)} members do not survive {faults}, as the genesis demands"
+        return f"{len(config.members)} members cannot tolerate the {faults} that the genesis requires"
     return size_problem(before, change, len(before.members), min(before.limits.max_batch_bytes, MAX_CHANGE_BYTES))

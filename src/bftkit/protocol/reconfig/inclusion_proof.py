@@ -1,9 +1,9 @@
 """Proof for light clients that a batch is in the log.
 
-The log root is a hash chain over the digests of all batches, and a quorum signs it at each checkpoint. So the proof is
-the root before the batch, the batch, and the digests behind it up to a checkpoint. The chain of epoch transitions shows
-whose signatures count there (see `bftkit.protocol.reconfig.epoch_chain`); each transition is also a signed checkpoint
-itself.
+The log root is a hash chain over all batch digests, and a quorum signs it at each checkpoint. A proof consists of the
+root before the batch, the batch itself, and the later digests up to a checkpoint. The epoch chain determines whose
+signatures are valid for that checkpoint (see `bftkit.protocol.reconfig.epoch_chain`). Each epoch transition also serves
+as a signed checkpoint.
 """
 
 from collections.abc import Callable, Sequence
@@ -30,7 +30,7 @@ class InclusionPath(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     before: Digest
     """Log root before the batch."""
     behind: Annotated[tuple[Digest, ...], Meta(max_length=MAX_RESULT_BYTES // DIGEST_BYTES)]
-    """Digests of the batches behind it, up to the checkpoint."""
+    """Digests of the subsequent batches, up to the checkpoint."""
 
 
 class InclusionProof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -38,18 +38,18 @@ class InclusionProof(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
 
     path: InclusionPath
     checkpoint: CheckpointCertificate
-    """Without a certificate, it is the start of an epoch, which the transition to that epoch certifies."""
+    """The checkpoint that ends the path. The start of an epoch is certified by its transition instead of by votes."""
     header: EncodedHeader
     blob: Payload
-    """The stored batch; the clients' requests are in the blob."""
+    """The batch's payload, which contains the client requests."""
 
 
 def genesis_for_checkpoint(
     genesis: Genesis, links: Sequence[EpochTransition], checkpoint: CheckpointCertificate
 ) -> Genesis:
-    """Return the genesis by which to verify a checkpoint, given the first genesis and all transitions since.
+    """Return the genesis needed to verify a checkpoint, given the first genesis and all later transitions.
 
-    It is that of the epoch whose members signed the checkpoint; without signatures, of the epoch that starts there.
+    See `links_to` for how the checkpoint's epoch is determined.
     """
     links = links_to(links, checkpoint)
     return links[-1].genesis() if links else genesis
@@ -58,9 +58,15 @@ def genesis_for_checkpoint(
 def inclusion_problem(
     genesis: Genesis, proof: InclusionProof, verify: Callable[[bytes, bytes, bytes], bool]
 ) -> str | None:
-    """Return why a proof does not show that its batch is at its height, or None.
+    """Verify that a batch is in the log at the height that its proof claims.
 
-    `genesis` comes from `genesis_for_checkpoint`; `verify` takes public key, bytes and signature.
+    Args:
+        genesis: The trusted genesis of the checkpoint's epoch, from `genesis_for_checkpoint`.
+        proof: The proof to verify.
+        verify: A function that checks a signature, given the public key, the signed bytes and the signature.
+
+    Returns:
+        The reason why the proof is invalid, or None if it is valid.
     """
     path, checkpoint = proof.path, proof.checkpoint.checkpoint
     try:
@@ -68,7 +74,7 @@ def inclusion_problem(
     except ValueError as error:
         return str(error)
     if body.ref.digest != path.digest:
-        return "the batch is another one"
+        return "the batch does not match the digest in the proof"
     root, height = path.before, path.height - 1
     # Hash the chain forward from the root before the batch. Only the true digests lead to the log root that the members
     # signed.
@@ -76,7 +82,7 @@ def inclusion_problem(
         height += 1
         root = extend_log_root(root, height, digest)
     if (height, root) != (checkpoint.height, checkpoint.log_root):
-        return "the log does not lead to the checkpoint"
+        return "the proof's hash chain does not lead to the checkpoint"
     return certification_problem(genesis, proof.checkpoint, verify)
 
 

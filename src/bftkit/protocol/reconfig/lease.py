@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 from bftkit.core.ids import DIGEST_BYTES, digest_of
 
 LEASE_MS = 30_000
-"""Duration of a lease. A party that is in use renews its lease after half of this time."""
+"""Duration of an epoch lease. An active holder renews its lease halfway through."""
 
 RELAYED_PER_SECOND = 256
 """Maximum number of nonces that one `ConfirmationRelay` forwards in a second."""
@@ -29,7 +29,7 @@ Requester = TypeVar("Requester")
 
 
 class EpochLease:
-    """The lease of one party. Each `now` is its monotonic clock in milliseconds.
+    """The epoch lease of one member, observer or client. `now` arguments are monotonic times in milliseconds.
 
     The lease must be recent on the wall clock too, because a monotonic clock may stop while a machine is suspended. A
     wrong wall clock can only cause an early renewal.
@@ -56,18 +56,18 @@ class EpochLease:
         """Monotonic time from which a renewal is due."""
 
     def nonce(self, now: int) -> bytes:
-        """Return a nonce of 32 bytes to send now. It authenticates its own time, so nothing has to be stored."""
+        """Return a 32-byte nonce. It embeds an authenticated timestamp, so the lease does not need to store it."""
         return self._authenticated(_TIMES.pack(now, self._read_clock()))
 
     def _authenticated(self, times: bytes) -> bytes:
         return (times + digest_of("nonce", (self._secret, self._epoch, times)))[:DIGEST_BYTES]
 
     def is_own(self, nonce: bytes) -> bool:
-        """Return whether this run has created a nonce for the present epoch."""
+        """Return whether this process created the nonce for the current epoch."""
         return nonce == self._authenticated(nonce[: _TIMES.size])
 
     def add(self, member: int, nonce: bytes) -> None:
-        """Count an authenticated confirmation of the present epoch. A foreign nonce is ignored."""
+        """Count an authenticated confirmation of the current epoch. Nonces from other parties are ignored."""
         if self.is_own(nonce):
             self.confirmed[member] = max(self.confirmed.get(member, _NEVER), _TIMES.unpack_from(nonce))
             if len(self.confirmed) >= self._quorum:
@@ -94,7 +94,7 @@ class ConfirmationRelay(Generic[Requester]):
         self._counts: Counter[Hashable] = Counter()
 
     def admit(self, nonce: bytes, sender: Hashable, requester: Requester, now: int) -> bool:
-        """Record a request, and return whether to forward it. `sender` identifies the share of the rate."""
+        """Record a request and return whether to forward it. `sender` is the key for rate limiting."""
         if now // 1_000 != self._second:
             self._second, self._counts = now // 1_000, Counter()
         used, total = self._counts[sender], self._counts.total()

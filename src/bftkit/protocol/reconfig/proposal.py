@@ -7,25 +7,25 @@ import msgspec
 
 
 class EngineProposal(msgspec.Struct, frozen=True, kw_only=True):
-    """A proposed engine, and the conditions."""
+    """A proposed hot swap: the new engine and the conditions for switching to it."""
 
     engine: str
     options: Mapping[str, Any] = {}
     at: int = 0
-    """Height with which the present epoch is to end; 0: as soon as all members are ready."""
+    """Height at which the current epoch should end, or 0 to end it as soon as all members are ready."""
     not_before_ms: int = 0
-    """The epoch does not end before this time, in milliseconds since 1970 (UTC); 0: no such limit."""
+    """Earliest end of the epoch as Unix time in milliseconds, or 0 for no restriction."""
     allow_downgrade: bool = False
-    """Whether a Byzantine fault tolerant engine may be followed by one that tolerates crashes only."""
+    """Whether the group may go from Byzantine fault tolerance to crash fault tolerance."""
     allow_missing: bool = False
-    """Whether as many members as may be faulty need not be ready."""
+    """Whether the swap may proceed while up to f members are not ready."""
     fall_back_after_s: float = 0.0
-    """If the new engine decides nothing for this many seconds, the group returns to the present one; 0: never."""
+    """Seconds without a decision by the new engine before the group falls back to the current one. 0 disables this."""
     why: str
-    """The reason, for the log."""
+    """The reason for the proposal, used in log messages."""
 
     def __str__(self) -> str:
-        """Return the command line that requests it."""
+        """Return the command line that requests this hot swap."""
         options = "".join(f" --option {name}={value}" for name, value in self.options.items())
         # `not_before_ms` is missing: the command line takes a date instead, which `Proposer.propose` appends.
         at = f" --at {self.at}" if self.at else ""

@@ -1,9 +1,10 @@
 """How many Byzantine members a group tolerates right now (decision 0099).
 
-A party that has not heard of a reconfiguration applies the thresholds of the earlier epoch. So the group tolerates more
-hostile keys than that epoch did only once the epoch is *closed*, and one more lease has passed. An epoch is closed when
-its hostile keys and the members that have not left it are fewer than its quorum. If the hostile keys alone are a
-quorum, the epoch never closes, and only a trust anchor of a later epoch protects a party.
+A party that is unaware of a reconfiguration still applies the earlier epoch's thresholds. A higher fault tolerance
+therefore takes effect only after that epoch is *closed* and one more lease period has passed.
+
+An epoch is closed when its hostile keys and the members still in it together fall short of a quorum. If the hostile
+keys alone form a quorum, the epoch never closes, and only a trust anchor from a later epoch protects a party.
 """
 
 from collections.abc import Mapping, Sequence
@@ -28,18 +29,22 @@ class Tolerance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     epoch: Number
     target: Number
-    """Byzantine members that the engine of this epoch tolerates; 0 if it tolerates only crashes."""
+    """Number of Byzantine members that this epoch's engine tolerates; 0 for a crash-tolerant engine."""
     now: Number
-    """Byzantine members that are tolerated at this moment."""
+    """Number of Byzantine members that the group currently tolerates."""
     waiting_for: Names = ()
     """Members that are not known to have left an earlier epoch, which therefore is not closed."""
     remaining_ms: Number = 0
-    """Time until `target` and the removed keys are tolerated. It begins once `waiting_for` is empty."""
+    """Time until the group is safe against `target` faults and removed keys, counted once `waiting_for` is empty."""
     anchor_epoch: Number = 0
     """Clients, observers and verifiers need a trust anchor of at least this epoch; 0 if the genesis suffices."""
 
     def sentences(self) -> list[str]:
-        """Return what is tolerated and what is still missing, for people."""
+        """Describe the current fault tolerance and what is needed to reach the target.
+
+        Returns:
+            Human-readable lines of text.
+        """
         lines = [f"safe against {_faults(self.now)}"]
         if self.remaining_ms:
             what = _faults(self.target) if self.target > self.now else "the misuse of removed keys"
@@ -60,7 +65,7 @@ def _faults(count: int) -> str:
 
 
 def tolerance_of(configs: Sequence[EpochConfig], sightings: Sightings, now: int) -> Tolerance:
-    """Return the tolerance in the last of all epochs; `now` and the sightings are in monotonic milliseconds."""
+    """Return the fault tolerance of the latest epoch. `now` and the sightings use monotonic milliseconds."""
     *earlier, newest = configs
     # Of epochs with the same replicas and fault model, the last one closes last.
     distinct = {(each.members, each.learners, each.fault_model): each for each in earlier}.values()
@@ -81,7 +86,7 @@ def _wait(old: EpochConfig, new: EpochConfig, faults: int, sightings: Sightings,
     hostile = hostile_keys(old, new, faults)
     if hostile < old.quorum.weak:
         return 0, []
-    # Only in a crash-tolerant epoch does a lease protect the members that lag. Otherwise all of them must have left.
+    # A lease protects lagging members only in a crash-tolerant epoch. In other epochs, all members must have left.
     may_lag = max(0, old.quorum.quorum - 1 - hostile) if old.fault_model is FaultModel.CRASH else 0
     left_at = {
         name: min((at for epoch, at in sightings.get(name, ()) if epoch > old.epoch), default=None)
@@ -95,7 +100,7 @@ def _wait(old: EpochConfig, new: EpochConfig, faults: int, sightings: Sightings,
 
 
 def with_signers(first: EpochConfig, links: Sequence[EpochTransition], sightings: Sightings, own: str) -> Sightings:
-    """Add what the chain proves about members that are down: a signer of a handoff had entered the epoch that ended."""
+    """Add the sightings that the chain implies: every signer of a transition had entered the outgoing epoch."""
     signed = {
         names[signer]: config.epoch
         for config, link in zip((first, *(link.config for link in links)), links, strict=False)

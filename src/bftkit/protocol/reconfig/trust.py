@@ -22,43 +22,44 @@ from bftkit.protocol.reconfig.epoch_chain import EpochTransition, links_to
 def hostile_keys(old: EpochConfig, new: EpochConfig, faults: int | None = None) -> int:
     """Return how many member keys of an earlier epoch an attacker may hold during a later epoch.
 
-    `faults` is the number of Byzantine members in the later epoch; by default as many as it tolerates.
+    `faults` is the number of Byzantine members in the later epoch. It defaults to the maximum that epoch tolerates.
     """
     retained = len(retained_voters(old, new))
     return len(old.members) - retained + min(retained, new.quorum.weak - 1 if faults is None else faults)
 
 
 def retained_voters(old: EpochConfig, new: EpochConfig) -> list[ReplicaIndex]:
-    """Return the indices, in an earlier epoch, of the members that have the same key and a vote in a later epoch."""
+    """Return the indices in `old` of the members that still vote with the same key in `new`."""
     keys = keys_of(new.members)
     return [index for index, each in enumerate(sorted_by_name(old.members)) if keys.get(each.name) == each.public_key]
 
 
 def exceeds_fault_bound(old: EpochConfig, new: EpochConfig) -> bool:
-    """Return whether more keys of an earlier epoch may be hostile during a later epoch than it tolerates."""
+    """Return whether, during epoch `new`, an attacker may hold more of `old`'s keys than `old` tolerates."""
     return hostile_keys(old, new) >= old.quorum.weak
 
 
 def includes_correct_member(signers: Collection[ReplicaIndex], old: EpochConfig, new: EpochConfig) -> bool:
-    """Return whether some members of an earlier epoch include one that is correct during a later epoch."""
+    """Return whether these signers from epoch `old` must include a member that is still correct in `new`."""
     return sum(index in signers for index in retained_voters(old, new)) >= new.quorum.weak
 
 
 def needs_certified_log(config: EpochConfig, later: Sequence[EpochTransition]) -> bool:
     """Return whether only the handoff proves the log of an epoch, given the known transitions after that epoch.
 
-    A commit of a crash-tolerant epoch needs a lease, and an ended epoch grants none. A commit proof is no better once
-    too many keys may be hostile: together with a correct member's vote from an abandoned view, they form a quorum.
+    A commit in a crash-tolerant epoch requires a lease, which an ended epoch does not grant. Commit proofs are also
+    unreliable once too many keys may be hostile, because those keys can form a quorum with a correct member's vote from
+    an abandoned view.
     """
     return any(config.fault_model is FaultModel.CRASH or exceeds_fault_bound(config, link.config) for link in later)
 
 
 def last_true_height(genesis: Genesis, stable: CheckpointCertificate, later: Sequence[EpochTransition]) -> int:
-    """Return the height up to which a log that the handoff has not verified is known to be true.
+    """Return the height up to which a local log can be trusted before it is verified against the handoff.
 
-    That is its stable checkpoint if the fault bound of the epoch still holds, or if a correct member has signed both
-    the checkpoint and the handoff. Otherwise it is the start of the epoch, because
-    deceived and Byzantine members may have been a majority.
+    The log is trusted up to its stable checkpoint if the epoch's fault bound still holds, or if a correct member signed
+    both the checkpoint and the handoff. Otherwise it is trusted only up to the start of the epoch, because deceived and
+    Byzantine members may have formed a majority.
     """
     both = set(stable.certificate.signers if stable.certificate else ()) & set(later[0].certificate.signers)
     is_sound = not any(exceeds_fault_bound(genesis.config, link.config) for link in later)
@@ -67,7 +68,7 @@ def last_true_height(genesis: Genesis, stable: CheckpointCertificate, later: Seq
 
 
 def first_fork(one: Sequence[EpochTransition], other: Sequence[EpochTransition]) -> int | None:
-    """Return the first epoch in which two chains with the same start differ; None if one continues the other."""
+    """Return the first epoch at which two chains diverge, or None if one is a prefix of the other."""
     pairs = ((a.genesis(), b.genesis()) for a, b in zip(one, other, strict=False) if a != b)
     return next((a.config.epoch for a, b in pairs if a.digest() != b.digest()), None)
 
@@ -83,14 +84,22 @@ class TrustAnchor(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, first: Genesis, links: Sequence[EpochTransition] = ()) -> Self:
-        """Return the anchor at the end of a verified chain."""
+        """Create a trust anchor from a verified epoch chain.
+
+        Args:
+            first: The genesis of the first epoch.
+            links: The transitions since the first epoch, already verified by the caller.
+
+        Returns:
+            The anchor for the last epoch in the chain.
+        """
         genesis = links[-1].genesis() if links else first
         return cls(genesis.config.epoch, genesis.digest(), _signers_digest(genesis.config))
 
     def proof_problem(
         self, first: Genesis, links: Sequence[EpochTransition], checkpoint: CheckpointCertificate
     ) -> str | None:
-        """Return why the signers of a proof's checkpoint are not trusted, or None.
+        """Check that a proof's checkpoint was signed by trusted members.
 
         The signers must have the keys and the fault model of the newest known epoch. That is the anchor's epoch, or the
         last epoch of the proof if its chain continues from the anchor. Comparing heights would not suffice, because old
@@ -98,13 +107,16 @@ class TrustAnchor(msgspec.Struct, frozen=True, array_like=True):
 
         Args:
             first: The first genesis in the proof.
-            links: The transitions in the proof. The caller has verified their signatures.
+            links: The transitions in the proof, already verified by the caller.
             checkpoint: The checkpoint in the proof.
+
+        Returns:
+            The reason why the signers are not trusted, or None if they are.
         """
         newest = self
         if len(links) >= self.epoch:
             if self.of(first, links[: self.epoch]) != self:
-                return f"the proof has another epoch {self.epoch} than the trust anchor"
+                return f"epoch {self.epoch} in the proof does not match the trust anchor"
             newest = self.of(first, links)
         signed = self.of(first, links_to(links, checkpoint))
         if signed.signers == newest.signers:

@@ -1,6 +1,8 @@
-"""The state of a typed application: rows in a Merkle tree, with old versions, on top of a small database interface.
+"""The state of a typed application: a versioned Merkle tree of rows, stored through a small database interface.
 
-Like `bftkit.core`, this package is pure: it reads and writes through the `Database` that it is given. Decision 0065
-explains the design. `nodes` has the formats, `tree` the algorithms, `rows` the present state, and `versions` the
-commits and the states of earlier checkpoints. `stream` and `proof` show a state to those who know only its root.
+Start with `nodes.py` for the formats and `tree.py` for the algorithms. `rows.py` holds the current state, and
+`versions.py` commits it and retains earlier checkpoints. `stream.py` and `proof.py` prove a state to parties that know
+only its root.
+
+The package does no I/O except through the `Database` that it is given. Decision 0065 explains the design.
 """

@@ -1,4 +1,4 @@
-"""The interface of the database that holds a state, and its implementation in memory."""
+"""The state database interface and its in-memory implementation."""
 
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
@@ -6,42 +6,70 @@ from typing import Protocol
 
 
 class Database(Protocol):
-    """Blobs by number, and a set of keys in order. Changes are visible at once, and last once they are committed.
+    """Storage for numbered blobs and an ordered set of keys.
 
-    One thread at a time changes it; others may call `blob` and `sync` meanwhile. Every failure is a `StorageError`:
-    `StateDamaged` if the content is at fault. `StorageFull` undoes all changes since the last commit.
+    Changes are visible immediately and are kept once committed. Only one thread writes at a time, but other threads may
+    call `blob` and `sync` concurrently.
+
+    Every failure must be raised as a `StorageError`, or as its subclass `StateDamaged` if the content is corrupt.
+    Raising `StorageFull` rolls back all changes since the last commit.
     """
 
     def blob(self, number: int) -> bytes | None:
-        """Return a blob, or None if there is none with this number."""
+        """Read a blob.
+
+        Args:
+            number: The blob's number, which may be negative.
+
+        Returns:
+            The blob, or None if it does not exist.
+        """
 
     def keys(self, start: bytes, stop: bytes, limit: int, reverse: bool = False) -> list[bytes]:
-        """Return the first `limit` keys from `start` up to but not including `stop`; with `reverse` the last ones."""
+        """List the keys in a range.
+
+        Args:
+            start: Inclusive lower bound.
+            stop: Exclusive upper bound.
+            limit: Maximum number of keys to return.
+            reverse: Whether to scan from the end of the range.
+
+        Returns:
+            The keys in ascending order, or in descending order if `reverse` is true.
+        """
 
     def change_keys(self, changes: Mapping[bytes, bool]) -> None:
-        """Add the keys whose value is true, and remove the others. Either may have happened before."""
+        """Add and remove keys. Both operations are idempotent.
+
+        Args:
+            changes: Maps each key to True to add it, or to False to remove it.
+        """
 
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
-        """Remove blobs, then store blobs, and commit that together with all changes of keys.
+        """Atomically commit blob changes together with all pending key changes.
 
-        Crash: the database is as it was after some commit since the last `sync`.
+        After a crash, the database must reflect the last synced commit or a later commit.
+
+        Args:
+            blobs: The blobs to store, by number.
+            removed: Numbers of the blobs to remove before `blobs` are stored.
         """
 
     def sync(self) -> None:
         """Make all commits durable."""
 
     def close(self) -> None:
-        """Undo the changes since the last commit, and release the database. Closing it twice is allowed."""
+        """Roll back uncommitted changes and release the database. This method is idempotent."""
 
 
 class MemoryDatabase:
-    """A `Database` that lasts as long as this object. It can be used again after `close`."""
+    """An in-memory `Database`. It keeps its committed content and remains usable after `close`."""
 
     def __init__(self) -> None:
         self.blobs: dict[int, bytes] = {}
         self.sorted_keys: list[bytes] = []
         self._keys_at_commit: dict[bytes, bool] = {}
-        """For each key that was changed since the last commit, whether it was there."""
+        """For each key changed since the last commit, whether it existed at that commit."""
 
     def blob(self, number: int) -> bytes | None:
         """Return a blob, or None."""
@@ -56,7 +84,7 @@ class MemoryDatabase:
     def change_keys(self, changes: Mapping[bytes, bool]) -> None:
         """Add and remove keys."""
         keys = self.sorted_keys
-        # In order, so that a load into an empty database only appends.
+        # Sort the changes so that loading an empty database only appends.
         for key, is_wanted in sorted(changes.items()):
             place = bisect_left(keys, key)
             is_there = place < len(keys) and keys[place] == key
@@ -65,7 +93,7 @@ class MemoryDatabase:
                 keys[place : place + is_there] = [key] if is_wanted else []
 
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
-        """Store and remove blobs, and keep the changes of keys."""
+        """Remove and store blobs, and commit the pending key changes."""
         for number in removed:
             self.blobs.pop(number, None)
         self.blobs.update(blobs)
@@ -75,6 +103,6 @@ class MemoryDatabase:
         """Do nothing: there is no disk."""
 
     def close(self) -> None:
-        """Undo the changes of keys since the last commit."""
+        """Roll back the key changes since the last commit."""
         self.change_keys(dict(self._keys_at_commit))
         self._keys_at_commit = {}

@@ -1,4 +1,4 @@
-"""The nodes of a Merkle tree of rows: their bytes, their digests, and the store that reads and collects them.
+"""Encoding, hashing and storage of Merkle tree nodes.
 
 ::
 
@@ -11,8 +11,8 @@ The path is a hash of the key, and its hexadecimal digits lead from the root to 
 the paths and checksums of its records, so a proof can leave out the other rows. The digest of an inner node covers its
 slots. Blob numbers differ from replica to replica, and no digest covers them.
 
-Every node is compared with the digest in its parent when it is read, and every record with its checksum. So damage
-cannot make a read return a wrong value, an old one, or none.
+On every read, a node is checked against the digest in its parent and a record against its checksum. Corruption
+therefore cannot make a value appear wrong, stale or absent.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -31,20 +31,22 @@ from bftkit.protocol.state.database import Database
 
 FANOUT = 16
 LEAF_BYTES = 6_144
-"""Longest leaf with more than one record. It is part of the format: the shape of the tree depends on it."""
+"""Maximum size of a leaf with more than one record. It determines the tree's shape and is part of the format."""
 PIECE_BYTES = 32_768
-"""A value is cut into pieces of this length, so that no node is larger than a message may be. The last piece is
-shorter, and may be empty."""
+"""Size of the pieces into which values are split so that every node fits in a message.
+
+The last piece is always shorter and may be empty.
+"""
 
 PATH_BYTES = 32
 HASHED_BYTES = 64
-"""Path and checksum: the part of a record that the digest of its leaf covers."""
+"""Size of the record prefix (path and checksum) that a leaf's digest covers."""
 SLOT = Struct(">32sQ?")
 SLOTS_BYTES = FANOUT * SLOT.size
 NUMBER = Struct(">q")
 
 INNER_NODES_CACHED = 32_768
-"""Some 30 MB."""
+"""Maximum number of cached inner nodes (about 30 MB)."""
 LEAF_BYTES_CACHED = 8 << 20
 
 _PIECE = Struct(">IH")
@@ -57,8 +59,10 @@ _READ_CHILD = [
 """For each digit, a function that reads its slot and its blob number in one step."""
 
 Ref = tuple[bytes, int, bool, int]
-"""A subtree: its digest, the length of all its nodes without blob numbers, whether it is a leaf, and its blob number.
-A plain tuple, because each changed row makes several."""
+"""Reference to a subtree: (digest, total size excluding blob numbers, is a leaf, blob number).
+
+It is a plain tuple for speed, because every changed row creates several.
+"""
 
 EMPTY: Ref = (ZERO_DIGEST, 0, True, 0)
 
@@ -68,12 +72,12 @@ _decode_leaf: Callable[[bytes], list[bytes]] = msgspec.msgpack.Decoder(_Leaf).de
 
 
 def path_of(key: bytes, piece: int = 0) -> bytes:
-    """Return the place of a piece of a row in the tree."""
+    """Return the tree path for one piece of a row."""
     return sha256(piece.to_bytes(4) + key).digest()
 
 
 def digit_of(path: bytes, depth: int) -> int:
-    """Return the slot that leads to a path in an inner node at this depth; the root has depth 0."""
+    """Return the child slot that a path selects at this depth. The root has depth 0."""
     byte = path[depth >> 1]
     return byte & 15 if depth & 1 else byte >> 4
 
@@ -85,7 +89,7 @@ def make_record(path: bytes, key: bytes, piece: int, data: bytes) -> bytes:
 
 
 def open_record(record: bytes) -> tuple[bytes, int, bytes]:
-    """Return key, piece number and data of a record; raise StateDamaged if they do not match its checksum."""
+    """Return a record's key, piece number and data. Raise `StateDamaged` if its checksum is wrong."""
     if sha256(record[HASHED_BYTES:]).digest() != record[PATH_BYTES:HASHED_BYTES]:
         raise StateDamaged("a row does not match its checksum")
     piece, length = _PIECE.unpack_from(record, HASHED_BYTES)
@@ -103,21 +107,21 @@ def inner_digest(node: bytes | bytearray) -> bytes:
 
 
 def open_leaf(ref: Ref, data: bytes) -> list[bytes]:
-    """Return the records of a leaf; raise StateDamaged if it is not the one that `ref` names."""
+    """Decode the records of a leaf. Raise `StateDamaged` if the leaf does not match the digest in `ref`."""
     try:
         records = _decode_leaf(data)
     except msgspec.DecodeError:
         records = []
     # A short record would shift the bytes that the digest covers into its neighbours.
     if not records or min(map(len, records)) < HASHED_BYTES or leaf_digest(records) != ref[0]:
-        raise StateDamaged("a leaf of the tree does not match its digest")
+        raise StateDamaged("a Merkle tree leaf does not match its digest")
     return records
 
 
 def check_inner(ref: Ref, data: bytes) -> bytes:
-    """Return an inner node; raise StateDamaged if it is not the one that `ref` names."""
+    """Return an inner node unchanged. Raise `StateDamaged` if it does not match the digest in `ref`."""
     if inner_digest(data) != ref[0]:
-        raise StateDamaged("an inner node of the tree does not match its digest")
+        raise StateDamaged("an inner Merkle tree node does not match its digest")
     return data
 
 
@@ -127,7 +131,7 @@ def child_of(node: bytes | bytearray, digit: int) -> Ref:
 
 
 def children_of(node: bytes | bytearray) -> Iterator[Ref]:
-    """Yield the subtrees in all slots of a stored inner node, also the empty ones."""
+    """Yield all children of a stored inner node, including empty subtrees."""
     return (read(node) for read in _READ_CHILD)
 
 
@@ -145,7 +149,7 @@ def empty_inner() -> bytearray:
 class NodeStore:
     """Reads and verifies nodes, and collects new and replaced ones for the next commit.
 
-    A node never changes. Its replacement gets a higher blob number than all nodes before it.
+    Nodes are immutable. Each new node gets a higher blob number than all earlier nodes.
     """
 
     def __init__(self, database: Database, last_number: int = 0) -> None:
@@ -154,8 +158,9 @@ class NodeStore:
         self.new: dict[int, bytes] = {}
         """Nodes that the database does not have yet, by blob number."""
         self.replaced: list[int] = []
-        """Nodes in the database that the present state no longer has. Earlier versions may need them."""
-        # Not by blob number alone: no digest covers that, so a damaged one would find another node here, unverified.
+        """Blob numbers of stored nodes that the current state no longer uses. Earlier versions may still need them."""
+        # Key the caches by the full reference. No digest covers blob numbers, so a corrupt number alone could otherwise
+        # return the wrong node unverified.
         self._inner: dict[Ref, bytes] = {}
         self._leaves: dict[Ref, list[bytes]] = {}
         self._leaf_bytes = 0
@@ -163,15 +168,15 @@ class NodeStore:
     def _blob(self, ref: Ref, length: int) -> bytes:
         data = self.new.get(ref[3]) or self.database.blob(ref[3])
         if data is None or len(data) != length:
-            raise StateDamaged("a node of the tree is missing or cut short")
+            raise StateDamaged(f"Merkle tree node {ref[3]} is missing or has the wrong size")
         return data
 
     def read_inner(self, ref: Ref) -> bytes:
-        """Return an inner node without the cache; any thread may do so for a committed version."""
+        """Read an inner node, bypassing the cache. Thread-safe for committed versions."""
         return check_inner(ref, self._blob(ref, SLOTS_BYTES + FANOUT * NUMBER.size))
 
     def read_leaf(self, ref: Ref) -> list[bytes]:
-        """Return the records of a leaf without the cache, like `read_inner`."""
+        """Read a leaf's records, bypassing the cache. Thread-safe for committed versions."""
         return open_leaf(ref, self._blob(ref, ref[1])) if ref[1] else []
 
     def inner(self, ref: Ref) -> bytes:
@@ -201,7 +206,7 @@ class NodeStore:
         return leaf_digest(records), len(data), True, number
 
     def add_inner(self, node: bytearray, size: int) -> Ref:
-        """Add an inner node; `size` is that of its subtree."""
+        """Add an inner node whose whole subtree takes `size` bytes."""
         self.last_number = number = self.last_number + 1
         self.new[number] = data = bytes(node)
         ref = inner_digest(data), size, False, number
@@ -210,7 +215,7 @@ class NodeStore:
         return ref
 
     def drop(self, ref: Ref) -> None:
-        """Record that the present state no longer has a node."""
+        """Record that the current state no longer uses a node."""
         number = ref[3]
         if not ref[2]:
             self._inner.pop(ref, None)

@@ -1,7 +1,7 @@
 """Prove the value of one key, or its absence, against the state root of a checkpoint.
 
-A proof is the beginning of the state's stream, and then for each piece of the value the nodes from the root to its
-leaf. Of the other rows in that leaf it shows the hashes alone.
+A proof consists of the state stream's header followed by the nodes from the root to the leaf, for each piece of the
+value. It reveals only the hashes of the other rows in that leaf.
 """
 
 from collections.abc import Sequence
@@ -34,7 +34,7 @@ ProofSteps = Annotated[tuple[Payload, ...], Meta(max_length=1 << 19)]
 
 
 def prove_value(nodes: NodeStore, trees: Trees, key: bytes) -> list[bytes]:
-    """Return the proof for a key of the application. Raises StateDamaged."""
+    """Return the proof for an application key. Raise `StateDamaged` if a node is corrupt."""
     proof, piece = [trees.top], 0
     while True:
         path, ref, depth = path_of(key, piece), trees.application, 0
@@ -52,11 +52,15 @@ def prove_value(nodes: NodeStore, trees: Trees, key: bytes) -> list[bytes]:
 
 
 def proved_value(checkpoint: Checkpoint, key: bytes, proof: Sequence[bytes]) -> bytes | None:
-    """Return the value that a key has at a checkpoint, or None if it has none; StateDamaged if the proof is wrong."""
+    """Verify a proof and return the key's value at a checkpoint, or None if the key is absent.
+
+    Raises:
+        StateDamaged: If the proof is invalid.
+    """
     steps = iter(proof)
     trees = Trees.from_top(next(steps, b""))
     if not trees.are_of(checkpoint):
-        raise StateDamaged("the proof is of another state than the certified one")
+        raise StateDamaged("the proof does not match the certified state")
     pieces: list[bytes] = []
     while True:
         path, ref, depth = path_of(key, len(pieces)), trees.application, 0

@@ -1,4 +1,4 @@
-"""The present state of a typed application: its rows by key and in the order of their keys, and its roots."""
+"""The current state of a typed application, with key lookups, range scans and Merkle roots."""
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
@@ -11,11 +11,11 @@ from bftkit.protocol.state.nodes import NodeStore
 from bftkit.protocol.state.stream import Trees, load, whole_stream
 
 LAST_KEY = b"\xff"
-"""Greater than every key: a key begins with the name of a field in UTF-8, or with a zero."""
+"""Upper bound for all keys, which start with either a UTF-8 field name or a zero byte."""
 
 
 class StateFailure(BaseException):
-    """Carries an error of the database through the user's command, which must not take it for an error of its own."""
+    """Wraps a database error so that `except Exception` in a user's command does not catch it."""
 
     def __init__(self, error: BftkitError) -> None:
         super().__init__(error)
@@ -23,40 +23,40 @@ class StateFailure(BaseException):
 
 
 class Rows:
-    """Values by key, on top of two trees. It begins empty, in a database in memory.
+    """A key-value store backed by two Merkle trees. It starts empty, with an in-memory database.
 
-    Changes wait in memory until `flush` hashes them into the trees; `bftkit.protocol.state.versions` commits them. The
-    tree orders rows by the hashes of their keys, so the database keeps the keys a second time, in their own order.
+    Changes are buffered until `flush` hashes them into the trees, and `bftkit.protocol.state.versions` commits them.
+    The tree orders rows by key hash, so the database keeps a separate sorted key index for range scans.
     """
 
     def __init__(self) -> None:
         self.lock: RLock = RLock()
-        """Held by each command, query and commit: the program around a node may read the state from any thread."""
+        """Lock held by every command, query and commit, since the host program may read from any thread."""
         self.failure: BftkitError | None = None
-        """The first error of the database. The state must not be used after it."""
+        """The first database error, if any. Once it is set, the state must not be used."""
         self.key_changes: int = 0
-        """Rises whenever `keys` may return something else than before."""
+        """Counter that is incremented whenever the result of `keys` may have changed."""
         self.generation: int = 0
-        """Rises whenever another state takes the place of the present one."""
+        """Counter that is incremented whenever the whole state is replaced."""
         self.read: set[bytes | None] | None = None
-        """While it is set, it gets the key of each row that is read, and None for a scan."""
+        """If set, collects the key of every row that is read. A range scan adds None."""
         self.written: deque[tuple[bytes, ...]] | None = None
-        """While it is set, it gets the keys of each change; another thread may take them out."""
+        """If set, collects the keys of every write. Another thread may consume them."""
         self.clear()
 
     def fail(self, error: BftkitError) -> BftkitError:
-        """Record an error after which the state must not be used; return the first one."""
+        """Mark the state as unusable, and return the first recorded error."""
         if self.failure is None:
-            # Callers would try again after StorageFull, and a command cannot continue from its middle.
+            # Callers retry after StorageFull, but a partially executed command cannot be resumed.
             self.failure = StorageError(str(error)) if isinstance(error, StorageFull) else error
         return self.failure
 
     def clear(self) -> None:
-        """Continue with an empty state in memory."""
+        """Replace the state with an empty in-memory state."""
         self.use(NodeStore(MemoryDatabase()), Trees())
 
     def use(self, nodes: NodeStore, trees: Trees) -> None:
-        """Continue with another state, whose keys are in its database; all waiting changes are dropped."""
+        """Switch to another state and drop all pending changes. Its key index must already be in its database."""
         with self.lock:
             self.key_changes += 1
             self.generation += 1
@@ -64,21 +64,21 @@ class Rows:
             self.trees: Trees = trees
             """The state at the last `flush`."""
             self.changed: dict[bytes, bytes | None] = {}
-            """Rows of the application that have changed since then; None for a deleted one."""
+            """Application rows changed since the last `flush`. None marks a deletion."""
             self.flushed: int = 0
             self.changed_bytes: int = 0
-            """Rows that were flushed, and bytes of all rows that have changed, since the last commit."""
+            """Total size of the values written since the last commit."""
             self.changed_keys: dict[bytes, bool] = {}
             """Keys that were added (true) or removed since the last commit."""
             self._unwritten_keys: dict[bytes, bool] = {}
-            """Those of them that the database has not seen."""
+            """The subset of `changed_keys` that has not been written to the database."""
 
     def restore(self, stream: Iterable[bytes | memoryview]) -> None:
-        """Continue with the state of a stream, in memory; raises StateDamaged if it is malformed."""
+        """Replace the state by loading a stream into memory. Raise `StateDamaged` if the stream is malformed."""
         self.use(*load(MemoryDatabase(), stream))
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value of a row of the application, or None."""
+        """Return the value of an application row, or None if it does not exist."""
         if (read := self.read) is not None:
             read.add(key)
         if key in self.changed:
@@ -86,36 +86,36 @@ class Rows:
         return tree.read(self.nodes, self.trees.application, key)
 
     def put(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Change rows of the application. The caller passes new and deleted keys to `index` as well."""
+        """Write application rows. The caller must also pass new and deleted keys to `index`."""
         self.changed.update(rows)
         if (written := self.written) is not None:
             written.append(tuple(rows))
         self.changed_bytes += sum(map(len, filter(None, rows.values())))
 
     def index(self, key: bytes, is_present: bool) -> None:
-        """Add a key to those that `keys` returns, or remove it."""
+        """Add a key to the key index, or remove it."""
         self.changed_keys[key] = self._unwritten_keys[key] = is_present
         self.key_changes += 1
 
     def keys(self, start: bytes, stop: bytes, limit: int, reverse: bool = False) -> list[bytes]:
-        """Return keys of the application in order, as `Database.keys` does; the caller checks that they have rows."""
+        """Return a range of application keys, like `Database.keys`. The caller must check that their rows exist."""
         if (read := self.read) is not None:
             read.add(None)
         self.write_keys()
         keys = self.nodes.database.keys(start, stop, limit, reverse)
         in_order = sorted(dict.fromkeys(keys), reverse=reverse)
         if keys != in_order or (keys and not start <= min(keys[0], keys[-1]) <= max(keys[0], keys[-1]) < stop):
-            raise StateDamaged("the index of the keys is out of order")
+            raise StateDamaged("the key index is out of order")
         return keys
 
     def write_keys(self) -> None:
-        """Pass the changed keys on to the database, which does not commit them yet."""
+        """Write the pending key changes to the database without committing them."""
         if self._unwritten_keys:
             self.nodes.database.change_keys(self._unwritten_keys)
             self._unwritten_keys = {}
 
     def rewrite_keys(self) -> None:
-        """Record that the database has undone all changes of keys since the last commit."""
+        """Mark all uncommitted key changes as unwritten after a database rollback."""
         self._unwritten_keys = self.changed_keys.copy()
 
     def committed(self) -> None:
@@ -124,7 +124,7 @@ class Rows:
         self.flushed = self.changed_bytes = 0
 
     def flush(self, library: Mapping[bytes, bytes | None] | None = None) -> Trees:
-        """Hash the waiting changes into the trees, with these changes of the library's rows; return the trees."""
+        """Apply the buffered changes and the given library rows to the trees, and return the new trees."""
         with self.lock:
             nodes, old = self.nodes, self.trees
             self.trees = Trees(
@@ -134,5 +134,5 @@ class Rows:
             return self.trees
 
     def stream(self) -> Iterator[bytes]:
-        """Yield the state at the last `flush`; it must not change before the last byte is read."""
+        """Stream the state as of the last `flush`. The state must not change until the stream is consumed."""
         return whole_stream(self.nodes, self.trees)

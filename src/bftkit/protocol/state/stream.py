@@ -1,13 +1,13 @@
-"""A state as one stream of bytes, of which any part can be verified against the roots of a checkpoint.
+"""Serialization of a state as a byte stream in which any range can be verified against a checkpoint.
 
 ::
 
     stream   slot of the library's tree | slot of the application's tree | the first tree | the second tree
     tree     a leaf, or the slots of an inner node followed by its subtrees
 
-Equal states have equal streams. Each slot holds the length of its subtree, and the roots cover all slots. So a source
-can choose neither the bytes of a chunk nor the length of the stream. A chunk travels with the nodes above it, and with
-the rest of the nodes at which it is cut.
+Equal states have equal streams. Each slot holds the length of its subtree, and the roots cover all slots, so a sender
+can forge neither a chunk's content nor the stream's length. A chunk's proof contains its ancestor nodes and the
+remainder of any node that crosses a chunk boundary.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -38,10 +38,9 @@ from bftkit.protocol.state.nodes import (
 TOP_BYTES = 2 * SLOT.size
 
 LOADED_BYTES = 4 << 20
-"""Nodes that `load` collects for one commit."""
+"""Total size of the nodes that `load` buffers per commit."""
 LOADED_KEY_BYTES = 24 << 20
-"""Memory for the keys that it collects. They come in random order, so each commit rewrites many pages of their
-index."""
+"""Memory that `load` uses to buffer keys. Keys arrive in random order, so each commit rewrites many index pages."""
 _KEY_OVERHEAD_BYTES = 100
 
 _NO_NUMBERS = bytes(FANOUT * NUMBER.size)
@@ -51,19 +50,19 @@ class Trees(NamedTuple):
     """The two trees of a state."""
 
     library: Ref = EMPTY
-    """Height, client sessions and pending reconfigurations."""
+    """The tree that holds the height, client sessions and pending reconfigurations."""
     application: Ref = EMPTY
 
     @classmethod
     def from_top(cls, top: bytes) -> "Trees":
-        """Return the trees, without blob numbers, of a stream that begins so; StateDamaged for another length."""
+        """Parse a stream header into trees without blob numbers. Raise `StateDamaged` if its length is wrong."""
         if len(top) != TOP_BYTES:
-            raise StateDamaged("the beginning of the state has the wrong length")
+            raise StateDamaged(f"the state header has the wrong length: {len(top)} bytes instead of {TOP_BYTES}")
         return cls(*((digest, size, is_leaf, 0) for digest, size, is_leaf in SLOT.iter_unpack(top)))
 
     @property
     def top(self) -> bytes:
-        """Return the beginning of the stream."""
+        """Return the stream header, which holds the root slots of both trees."""
         return b"".join(SLOT.pack(*tree[:3]) for tree in self)
 
     @property
@@ -73,11 +72,11 @@ class Trees(NamedTuple):
 
     @property
     def roots(self) -> tuple[bytes, bytes]:
-        """Return state root and sessions root, as a checkpoint has them."""
+        """Return the state root and the sessions root as they appear in a checkpoint."""
         return digest_of("rows", self.application[:3]), digest_of("library rows", self.library[:3])
 
     def are_of(self, checkpoint: Checkpoint) -> bool:
-        """Return whether this is the state of a checkpoint."""
+        """Return whether these trees match a checkpoint's roots."""
         return self.roots == (checkpoint.state_root, checkpoint.sessions_root)
 
     def head(self, chunk_bytes: int) -> MerkleRoot:
@@ -86,7 +85,7 @@ class Trees(NamedTuple):
 
 
 def is_stream_of(checkpoint: Checkpoint, head: MerkleRoot) -> bool:
-    """Return whether `head` names the stream of a checkpoint, and not a snapshot of a state machine of bytes."""
+    """Return whether `head` identifies a checkpoint's row stream rather than an opaque snapshot."""
     return head.root == digest_of("stream", (checkpoint.state_root, checkpoint.sessions_root))
 
 
@@ -124,12 +123,16 @@ def _stored(nodes: NodeStore, trees: Trees, start: int, stop: int) -> Iterator[t
 
 
 def whole_stream(nodes: NodeStore, trees: Trees) -> Iterator[bytes]:
-    """Yield the stream of a state, node by node. Raises StateDamaged."""
+    """Yield a state's stream node by node. Raise `StateDamaged` if a node is corrupt."""
     return (node for _, node in _stored(nodes, trees, 0, trees.size))
 
 
 def chunk_of(nodes: NodeStore, trees: Trees, start: int, stop: int) -> tuple[bytes, tuple[bytes, bytes]]:
-    """Return a range of the stream, and its proof: the needed bytes before and after it. Raises StateDamaged."""
+    """Return a range of the stream, and the bytes before and after it that form its proof.
+
+    Raises:
+        StateDamaged: If a node is corrupt.
+    """
     found = list(_stored(nodes, trees, start, stop))
     data = b"".join(node for _, node in found)
     first = sum(len(node[: max(0, start - at)]) for at, node in found)
@@ -138,9 +141,9 @@ def chunk_of(nodes: NodeStore, trees: Trees, start: int, stop: int) -> tuple[byt
 
 
 def verify_chunk(checkpoint: Checkpoint, head: MerkleRoot, number: int, chunk: bytes, proof: Sequence[bytes]) -> bool:
-    """Return whether a chunk belongs to a snapshot of either kind.
+    """Return whether a chunk belongs to a snapshot, which may be a row stream or opaque bytes.
 
-    The chunk of a stream is verified against the checkpoint itself, any other against `head` alone (decision 0100).
+    Row stream chunks are verified against the checkpoint, and other chunks only against `head` (decision 0100).
     """
     if not is_stream_of(checkpoint, head):
         return head.verify_chunk(number, chunk, proof)
@@ -154,12 +157,12 @@ def verify_chunk(checkpoint: Checkpoint, head: MerkleRoot, number: int, chunk: b
         reader.require_end()
     except StateDamaged:
         return False
-    # All bytes are of the stream now. The last condition makes sure that `chunk` is the requested part of them.
+    # All bytes are now known to belong to the stream. The last condition checks that `chunk` has the right offset.
     return trees.size == head.size and sum(len(node[: max(0, start - at)]) for at, node in found) == len(proof[0])
 
 
 class StreamReader:
-    """Takes nodes from a stream that may be cut anywhere. Its methods raise StateDamaged at the first wrong byte."""
+    """Reads and verifies nodes from an arbitrarily chunked stream. Methods raise `StateDamaged` on invalid data."""
 
     def __init__(self, stream: Iterable[bytes | memoryview]) -> None:
         self._stream = iter(stream)
@@ -169,22 +172,22 @@ class StreamReader:
         while len(self._buffer) < length:
             piece = next(self._stream, None)
             if piece is None:
-                raise StateDamaged("the state is cut short")
+                raise StateDamaged("the state stream is truncated")
             self._buffer += piece
         taken = bytes(self._buffer[:length])
         del self._buffer[:length]
         return taken
 
     def top(self, checkpoint: Checkpoint | None = None) -> Trees:
-        """Read the beginning, and compare it with the roots of a checkpoint, if one is given."""
+        """Read the stream header, and verify it against the checkpoint if one is given."""
         top = self._take(TOP_BYTES)
         trees = Trees.from_top(top)
         if trees.top != top or (checkpoint is not None and not trees.are_of(checkpoint)):
-            raise StateDamaged("its roots differ from the certified ones")
+            raise StateDamaged("the state's roots differ from the certified roots")
         return trees
 
     def node(self, ref: Ref) -> bytes:
-        """Read the next node, which `ref` names; an inner node gets 0 for all blob numbers."""
+        """Read the next node and verify it against `ref`. The blob numbers of an inner node are set to 0."""
         return self.leaf(ref)[0] if ref[2] else check_inner(ref, self._take(SLOTS_BYTES)) + _NO_NUMBERS
 
     def leaf(self, ref: Ref) -> tuple[bytes, list[bytes], list[bytes]]:
@@ -193,13 +196,13 @@ class StreamReader:
         records = open_leaf(ref, data)
         keys = [open_record(record)[0] for record in records]
         if encode_leaf(records) != data:
-            raise StateDamaged("a leaf of the tree is not encoded as replicas do")
+            raise StateDamaged("a Merkle tree leaf is not canonically encoded")
         return data, records, keys
 
     def require_end(self) -> None:
-        """Check that nothing follows."""
+        """Check that the stream has no trailing data."""
         if self._buffer or any(self._stream):
-            raise StateDamaged("bytes follow the end of the state")
+            raise StateDamaged("unexpected bytes follow the end of the state")
 
 
 def verify_stream(stream: Iterable[bytes], checkpoint: Checkpoint) -> None:
@@ -212,7 +215,11 @@ def verify_stream(stream: Iterable[bytes], checkpoint: Checkpoint) -> None:
 
 
 def row_in_stream(stream: Iterable[bytes], key: bytes) -> bytes | None:
-    """Return a row of the application in a stream, or None, with bounded memory. Raises StateDamaged."""
+    """Look up an application row in a stream using bounded memory. Return None if the row is absent.
+
+    Raises:
+        StateDamaged: If the stream is corrupt.
+    """
     reader, pieces = StreamReader(stream), dict[int, bytes]()
     for root in reader.top():  # the application's tree is the last one
         pieces, waiting = {}, [root]
@@ -265,7 +272,7 @@ class Loader:
 
 
 def load(database: Database, stream: Iterable[bytes | memoryview]) -> tuple[NodeStore, Trees]:
-    """Write a stream into an empty database. Raises StateDamaged if it does not match its own beginning."""
+    """Load a stream into an empty database. Raise `StateDamaged` if its content does not match its header."""
     reader = StreamReader(stream)
     library, application = reader.top()
     loader = Loader(database, reader)

@@ -1,10 +1,11 @@
-"""Read and change a Merkle tree of rows.
+"""Lookups and copy-on-write updates in a Merkle tree of rows.
 
-The tree is a trie over the hashes of the keys. A subtree is a leaf if it has one record, or if its records fit into
-`LEAF_BYTES`; else it has 16 children. So shape and root depend on the content alone, not on the order of the changes.
-To make the tree one level deeper, an attacker has to try 16 times as many keys as for the level before.
+The tree is a trie over key hashes. A subtree is a leaf if it has one record or its records fit in `LEAF_BYTES`;
+otherwise it has 16 children. The shape and root therefore depend only on the content, not on the order of updates. Each
+additional level of depth costs an attacker 16 times as many key guesses.
 
-A change copies the nodes on its path, so the old root still leads to the old state.
+An update copies the nodes on its path, so the old root still leads to the old state. Functions that read nodes raise
+`StateDamaged` if a node is corrupt.
 """
 
 from bisect import bisect_left
@@ -32,17 +33,17 @@ from bftkit.protocol.state.nodes import (
 )
 
 _LIST_HEADER_BYTES = 3
-"""Most bytes that a leaf saves when it is merged with others."""
+"""Maximum size of a leaf's msgpack list header, which is saved when leaves are merged."""
 
 
 def record_in(records: Sequence[bytes], path: bytes) -> bytes | None:
-    """Return the record with a path among those of a leaf, or None."""
+    """Find the record with the given path in a sorted list, or return None."""
     place = bisect_left(records, path)
     return records[place] if place < len(records) and records[place].startswith(path) else None
 
 
 def read(nodes: NodeStore, root: Ref, key: bytes) -> bytes | None:
-    """Return the value of a key, or None. Raises StateDamaged, like all functions here."""
+    """Return the value of a key, or None if the key is absent."""
     pieces: list[bytes] = []
     while True:
         path, ref, depth = path_of(key, len(pieces)), root, 0
@@ -58,7 +59,7 @@ def read(nodes: NodeStore, root: Ref, key: bytes) -> bytes | None:
 
 
 def write(nodes: NodeStore, root: Ref, rows: Mapping[bytes, bytes | None]) -> Ref:
-    """Return the tree with these values by key; None deletes a row."""
+    """Write rows and return the new root. A value of None deletes the row."""
     # A change is a record, or a path alone for a deletion.
     changes: list[bytes] = []
     for key, value in rows.items():
@@ -72,7 +73,7 @@ def write(nodes: NodeStore, root: Ref, rows: Mapping[bytes, bytes | None]) -> Re
         changes.sort()
         update = _Update(nodes)
         root = update.subtree(root, 0, changes)
-        # Where a value has become shorter, its further pieces go too.
+        # If a value became shorter, delete its leftover pieces too.
         following = (path_of(key, piece + 1) for key, piece, _ in map(open_record, update.long_records))
         changes = [path for path in following if record_in(changes, path) is None]
     return root
@@ -84,10 +85,10 @@ class _Update:
     def __init__(self, nodes: NodeStore) -> None:
         self._nodes = nodes
         self.long_records: list[bytes] = []
-        """Replaced and deleted records that a further piece may follow."""
+        """Replaced or deleted records that are long enough to be followed by another piece."""
 
     def subtree(self, ref: Ref, depth: int, changes: list[bytes]) -> Ref:
-        """Return the subtree after the changes; the same one if they change nothing."""
+        """Apply changes to a subtree and return the result, which is `ref` itself if nothing changed."""
         if ref[2]:
             return self._leaf(ref, depth, changes)
         nodes = self._nodes
@@ -102,7 +103,7 @@ class _Update:
             return ref
         nodes.drop(ref)
         may_fit = size - SLOTS_BYTES <= LEAF_BYTES + FANOUT * _LIST_HEADER_BYTES
-        # If one child is left, then the last one that has changed is that child, or empty.
+        # If only one child remains, the last changed child is either that child or empty.
         if may_fit or changed_size in (0, size - SLOTS_BYTES):
             children = [child for child in children_of(node) if child[1]]
             if (may_fit or len(children) == 1) and all(child[2] for child in children):
@@ -151,9 +152,9 @@ def _by_digit(records: list[bytes], depth: int) -> Sequence[tuple[int, list[byte
 
 
 def leaves(nodes: NodeStore, ref: Ref, after: bytes = b"", depth: int = 0) -> Iterator[list[bytes]]:
-    """Yield the records of each leaf in the order of their paths, from the leaf of the path `after` on.
+    """Yield each leaf's records in path order, starting with the leaf that covers the path `after`.
 
-    It reads the database and not the cache.
+    This function bypasses the node cache.
     """
     if ref[2]:
         if ref[1]:
@@ -172,7 +173,7 @@ def keys_in(nodes: NodeStore, ref: Ref) -> Iterator[bytes]:
 
 
 def differing_keys(nodes: NodeStore, old: Ref, new: Ref) -> Iterator[tuple[bytes, bool]]:
-    """Yield the keys that only one of two trees has, each with whether that is the new one."""
+    """Yield `(key, is_in_new)` for each key that is in exactly one of the two trees."""
     if old[0] == new[0]:
         return
     if old[2] or new[2]:

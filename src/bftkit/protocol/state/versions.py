@@ -1,11 +1,13 @@
-"""Commit a state to its database, keep the states of earlier checkpoints there, and delete the nodes that none needs.
+"""Committing the state, retaining the states of earlier checkpoints, and garbage-collecting unused nodes.
 
-Nodes never change, so a *version* is no more than its two roots: to keep one costs nothing at first, and later the
-nodes that were replaced since. Blob numbers rise, so a replaced node belongs to a version if its number is not above
-the version's last one. Each version has a list of the nodes that were replaced while it was the newest. When it is
-released, each of these is deleted, or moves to the list of the version before it. (ZFS calls them dead lists.)
+Nodes are immutable, so a *version* is just a pair of roots. Retaining a version costs only the nodes that have been
+replaced since. Blob numbers increase monotonically, so a replaced node belongs to a version if its number is at most
+the version's `last_number`.
 
-Blob 0 holds the catalogue of the versions. A list is a chain of blobs with negative numbers.
+As in ZFS, each version has a *dead list* of the nodes that were replaced while it was the newest version. When a
+version is released, each node on its list is either deleted or moved to the previous version's list.
+
+Blob 0 holds the version catalogue. A dead list is a chain of blobs with negative numbers.
 """
 
 from collections.abc import Container, Iterator
@@ -26,8 +28,8 @@ from bftkit.protocol.state.stream import Trees
 
 T = TypeVar("T")
 
-FEWEST_DELETED = 512
-"""Nodes of released versions that a commit looks at, at least; else as many as it has replaced itself."""
+MIN_GC_NODES = 512
+"""Minimum garbage collection budget per commit, in nodes. The budget grows with the number of replaced nodes."""
 
 _CATALOGUE = 0
 
@@ -36,21 +38,21 @@ class Version(msgspec.Struct, frozen=True, array_like=True):
     """A committed state."""
 
     position: int
-    """The checkpoint that it is kept for; -1 for the newest state."""
+    """Position of the version's checkpoint, or -1 for the head version."""
     height: int
     trees: Trees
     last_number: int = 0
-    """No node of it has a higher blob number."""
+    """Upper bound on the blob numbers of this version's nodes."""
     replaced: int = 0
-    """First blob of its list of replaced nodes; 0 for none."""
+    """First blob number of this version's dead list, or 0 if the list is empty."""
 
 
 class _Catalogue(msgspec.Struct, frozen=True, array_like=True):
     head: Version
     kept: tuple[Version, ...] = ()
-    """The oldest one first."""
+    """The retained checkpoint versions, oldest first."""
     released: tuple[tuple[int, int], ...] = ()
-    """Lists that are being deleted: the last blob number of their version, and their first blob."""
+    """Dead lists awaiting garbage collection, as (the version's last blob number, the list's first blob)."""
     last_list: int = 0
     expected: tuple[Version, ...] = ()
     """See `StateVersions.expected`."""
@@ -62,7 +64,7 @@ class _ListPart(msgspec.Struct, frozen=True, array_like=True):
 
 
 def _sealed(number: int, value: msgspec.Struct) -> bytes:
-    """Encode a value with a checksum, which also covers its place."""
+    """Encode a value with a checksum that also covers its blob number."""
     data = canonical(value)
     return sha256(b"%d " % number + data).digest() + data
 
@@ -70,35 +72,35 @@ def _sealed(number: int, value: msgspec.Struct) -> bytes:
 def _unsealed(database: Database, number: int, kind: type[T]) -> T:
     blob = database.blob(number) or b""
     if sha256(b"%d " % number + blob[DIGEST_BYTES:]).digest() != blob[:DIGEST_BYTES]:
-        raise StateDamaged("the list of its versions is missing or does not match its checksum")
+        raise StateDamaged(f"blob {number} of the version catalogue is missing or does not match its checksum")
     return msgspec.msgpack.decode(blob[DIGEST_BYTES:], type=kind)
 
 
 def stored_versions(database: Database) -> tuple[Version, ...]:
-    """Return the versions that a database keeps. Raises StateDamaged."""
+    """Return the versions retained in a database. Raise `StateDamaged` if the catalogue is corrupt."""
     return _unsealed(database, _CATALOGUE, _Catalogue).kept
 
 
 class StateVersions:
-    """The committed versions of one state. All methods raise the errors of the database."""
+    """The committed versions of one state. All methods propagate database errors."""
 
     def __init__(self, rows: Rows, catalogue: _Catalogue) -> None:
-        """Use `open` or `create`."""
+        """Wrap an existing catalogue. Call `open` instead of using this constructor directly."""
         self._rows = rows
         self._catalogue = catalogue
         self._scanned = b""
-        """Path up to which the present pass of `scan` has come."""
+        """Last path that the current `scan` pass has verified."""
 
     @classmethod
     def open(cls, rows: Rows, database: Database) -> "StateVersions":
-        """Let `rows` continue from the last commit of a database."""
+        """Open a database and point `rows` at its last committed state."""
         catalogue = _unsealed(database, _CATALOGUE, _Catalogue)
         rows.use(NodeStore(database, catalogue.head.last_number), catalogue.head.trees)
         return cls(rows, catalogue)
 
     @classmethod
     def create(cls, nodes: NodeStore, trees: Trees, position: int, height: int) -> None:
-        """Make a state that was loaded into a database its first version, durably."""
+        """Durably record a freshly loaded state as the database's first version."""
         head = Version(-1, height, trees, nodes.last_number)
         catalogue = _Catalogue(head, (replace(head, position=position),))
         nodes.database.commit({**nodes.new, _CATALOGUE: _sealed(_CATALOGUE, catalogue)}, nodes.replaced)
@@ -111,17 +113,17 @@ class StateVersions:
 
     @property
     def kept(self) -> tuple[Version, ...]:
-        """Return the versions of checkpoints, the oldest one first; any thread may call this."""
+        """Return the retained checkpoint versions, oldest first. Thread-safe."""
         return self._catalogue.kept
 
     @property
     def expected(self) -> tuple[Version, ...]:
-        """Return the versions that `return_to` has given up, and that executing the log must lead to again."""
+        """Return the versions that `return_to` rolled back and that replaying the log must reproduce."""
         return self._catalogue.expected
 
     @property
     def has_garbage(self) -> bool:
-        """Return whether further commits would delete nodes."""
+        """Return whether released versions are still awaiting garbage collection."""
         return bool(self._catalogue.released)
 
     def at(self, position: int) -> Version | None:
@@ -131,17 +133,17 @@ class StateVersions:
     def commit(self, height: int, needed: Container[int], position: int | None = None) -> None:
         """Commit the state at the last `Rows.flush`; with a position, keep it as the version of that checkpoint.
 
-        Versions whose positions are not `needed` are released. After StorageFull nothing has changed.
+        Versions whose positions are not in `needed` are released. If `StorageFull` is raised, nothing has changed.
         """
         rows, nodes, old = self._rows, self._rows.nodes, self._catalogue
         with rows.lock:
             change = _Change(nodes.database, old)
             change.retire(nodes.replaced, old.head.last_number)
             change.release(needed)
-            change.collect(max(FEWEST_DELETED, len(nodes.replaced)))
+            change.collect(max(MIN_GC_NODES, len(nodes.replaced)))
             head = Version(-1, height, rows.trees, nodes.last_number)
             if position is not None and all(version.position != position for version in change.kept):
-                # Versions are told apart by their last numbers, also if one has only lost nodes of the one before.
+                # Each version needs a distinct last number, even if it only deleted nodes.
                 head = replace(head, last_number=head.last_number + 1)
                 change.kept.append(replace(head, position=position))
             expected = tuple(version for version in old.expected if version.height > height)
@@ -161,13 +163,13 @@ class StateVersions:
         self._catalogue = catalogue
 
     def return_to(self, version: Version, expected: tuple[Version, ...] = ()) -> None:
-        """Make a kept version the present state, durably, and drop all later ones. Nothing may be uncommitted."""
+        """Durably roll back to a retained version, dropping all later ones. Requires that all changes are committed."""
         rows, old = self._rows, self._catalogue
         nodes, place = rows.nodes, old.kept.index(version)
         for key, is_present in tree.differing_keys(nodes, old.head.trees.application, version.trees.application):
             rows.index(key, is_present)
         change = _Change(nodes.database, old)
-        # The nodes that were replaced since this version are in use again, or among the later ones, which all go.
+        # Nodes replaced since this version are either in use again or newer than it, and all newer nodes are deleted.
         lists = [later.replaced for later in old.kept[place:]]
         lists += [first for last, first in old.released if last >= version.last_number]
         change.kept[place:] = [replace(version, replaced=0)]
@@ -179,13 +181,14 @@ class StateVersions:
         rows.use(NodeStore(nodes.database, version.last_number), version.trees)
 
     def move_scan(self) -> None:
-        """Let the scan go on at a place that the root decides, so that frequent restarts do not hide rows from it."""
+        """Move the scan to a path derived from the root, so that frequent restarts do not leave rows unscanned."""
         self._scanned = self.head.trees.application[0]
 
     def scan(self, most_bytes: int) -> bool:
-        """Verify the next rows of the application against the root; return whether that has ended a pass over all.
+        """Verify the next application rows against the root, and return whether a full pass is complete.
 
-        It finds damage in rows that no command reads, and keys that their index lacks. Nothing may be uncommitted.
+        The scan detects corruption in rows that no command reads, and keys missing from the index. There must be no
+        uncommitted changes.
         """
         rows = self._rows
         with rows.lock:
@@ -194,7 +197,7 @@ class StateVersions:
                     continue
                 for key, _, _ in map(open_record, records):
                     if rows.keys(key, LAST_KEY, 1) != [key]:
-                        raise StateDamaged("the index of the keys lacks a row")
+                        raise StateDamaged("the key index lacks a row")
                 self._scanned = records[-1][:PATH_BYTES]
                 most_bytes -= sum(map(len, records))
                 if most_bytes <= 0:
@@ -215,7 +218,10 @@ class _Change:
         self.removed: list[int] = []
 
     def retire(self, numbers: list[int], last_number: int) -> None:
-        """Delete nodes that no version after the one with `last_number` has, unless it or an earlier one has them."""
+        """Retire nodes that are unused after the version with `last_number`.
+
+        Nodes that a retained version still needs move to its dead list. The rest are deleted.
+        """
         place = max((at for at, kept in enumerate(self.kept) if kept.last_number <= last_number), default=None)
         holder = None if place is None else self.kept[place]
         needed_through = 0 if holder is None else holder.last_number
@@ -227,13 +233,13 @@ class _Change:
             self.kept[place] = replace(holder, replaced=self.last_list)
 
     def release(self, needed: Container[int]) -> None:
-        """Give up the versions at all other positions."""
+        """Release every version whose position is not in `needed`."""
         gone = [version for version in self.kept if version.position not in needed]
         self.kept = [version for version in self.kept if version.position in needed]
         self.released += [(version.last_number, version.replaced) for version in gone if version.replaced]
 
     def collect(self, count: int) -> None:
-        """Look at about so many nodes of released versions."""
+        """Garbage-collect about `count` nodes from released versions."""
         while count > 0 and self.released and self.released[0][1] not in self.lists:
             last_number, first = self.released[0]
             part = _unsealed(self._database, first, _ListPart)
@@ -241,11 +247,11 @@ class _Change:
             self.released[:1] = [(last_number, part.following)] if part.following else []
             before = len(self.removed)
             self.retire(part.numbers, last_number)
-            # A node that only moves to another list is no work for the database.
+            # Moving a node to another dead list is much cheaper than deleting it.
             count -= 1 + len(self.removed) - before + len(part.numbers) // 16
 
     def parts_of(self, first: int) -> Iterator[int]:
-        """Yield the blob numbers of a list."""
+        """Yield the numbers of the blobs that store a dead list."""
         while first:
             yield first
             first = _unsealed(self._database, first, _ListPart).following

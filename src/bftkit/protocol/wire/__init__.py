@@ -1,1 +1,4 @@
-"""Convert between bytes and messages, sans-I/O: frames, envelopes, codecs, signatures and the handshake."""
+"""The sans-I/O wire protocol: frames, envelopes, codecs, signatures and the handshake.
+
+Start with `framing.py`, then read `handshake.py`.
+"""

@@ -16,13 +16,14 @@ from bftkit.protocol.wire.framing import Buffer
 M = TypeVar("M")
 
 _REFUSED = (msgspec.MsgspecError, RecursionError, ValueError, TypeError, OverflowError)
-"""What msgspec, a message's `__post_init__` or the interpreter raises on malformed bytes."""
+"""Exceptions that decoding malformed bytes can raise, including those from a message's `__post_init__`."""
 
 
 class Codec(Generic[M]):
     """Encodes and decodes the messages of one union type.
 
-    Raises ConfigurationError unless every field in the union is bounded, see `bftkit.core.bounds`.
+    Raises:
+        ConfigurationError: If a field in the union is unbounded. See `bftkit.core.bounds`.
     """
 
     __slots__ = ("_decode", "encode")
@@ -35,12 +36,16 @@ class Codec(Generic[M]):
         self._decode = msgspec.msgpack.Decoder(union_type).decode
 
     def decode(self, data: Buffer) -> M:
-        """Return the message; raise `MalformedMessage`, and nothing else, for bytes that are no canonical encoding."""
+        """Decode a message.
+
+        Raises:
+            MalformedMessage: If the bytes are not the canonical encoding of a valid message. No other error is raised.
+        """
         try:
             message: M = self._decode(data)
             canonical = same_bytes(self.encode(message), data)
         except _REFUSED as error:
-            # Without `from None`, a traceback would also print the original text, which may quote bytes of the peer.
+            # Suppress the original exception, whose text may quote untrusted input.
             raise MalformedMessage(_explain(error)) from None
         if not canonical:
             raise MalformedMessage("the message is not in its canonical encoding")
@@ -48,11 +53,11 @@ class Codec(Generic[M]):
 
 
 def same_bytes(encoded: bytes, data: Buffer) -> bool:
-    """Return whether two buffers are equal. `==` compares a memoryview item by item, a hundred times as slowly."""
+    """Return whether two buffers are equal. This is about 100 times faster than `==` on a memoryview."""
     return len(encoded) == len(data) and encoded.startswith(data)
 
 
 def _explain(error: Exception) -> str:
-    """Return a short, printable reason, as the text of the error may quote bytes of the peer."""
+    """Return an error's text, truncated and escaped because it may quote untrusted input."""
     text = "nested too deeply" if isinstance(error, RecursionError) else str(error)
     return text[:200].encode("unicode_escape").decode("ascii")

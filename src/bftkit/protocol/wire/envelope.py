@@ -16,7 +16,7 @@ from bftkit.protocol.wire.codec import same_bytes
 from bftkit.protocol.wire.framing import Buffer
 
 ROUTING_KEY_BYTES: Final = 32
-"""Greatest length of a routing key."""
+"""Maximum length of a routing key."""
 
 
 class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -29,7 +29,7 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_un
     routing_key: Annotated[bytes, msgspec.Meta(max_length=ROUTING_KEY_BYTES)]
     """Id of the message's subject, such as a proposal; messages with equal keys are verified in one shard."""
     kind: Annotated[int, msgspec.Meta(ge=0, le=255)]
-    """Number of the codec for the body."""
+    """Identifier of the codec that decodes the body."""
     body: msgspec.Raw
     """The encoded message."""
 
@@ -46,7 +46,11 @@ def encode_envelope(group: int, epoch: int, routing_key: bytes, kind: int, body:
 
 
 def decode_envelope(payload: Buffer) -> Envelope:
-    """Return the envelope with its body still encoded, a view into `payload`; raises `MalformedMessage`."""
+    """Decode an envelope, leaving its body as an undecoded view into `payload`.
+
+    Raises:
+        MalformedMessage: If the payload is not a canonically encoded envelope.
+    """
     try:
         envelope = _decode(payload)
         canonical = same_bytes(_encode(envelope), payload)
@@ -60,7 +64,7 @@ def decode_envelope(payload: Buffer) -> Envelope:
 def encode_body(header: bytes, blob: Buffer) -> list[Buffer]:
     """Return the payload of a BODY or REQUEST frame as buffers: u16 header length, header, blob (not copied)."""
     if len(header) > MAX_HEADER_BYTES:
-        raise MalformedMessage(f"a body header of {len(header)} bytes: at most {MAX_HEADER_BYTES} are accepted")
+        raise MalformedMessage(f"a body header of {len(header)} bytes exceeds the limit of {MAX_HEADER_BYTES}")
     return [_U16.pack(len(header)) + header, blob]
 
 
@@ -68,9 +72,9 @@ def decode_body(payload: Buffer) -> tuple[bytes, memoryview]:
     """Return the header and a view of the blob; raises `MalformedMessage` if the payload is too short."""
     view = memoryview(payload)
     if len(view) < _U16.size:
-        raise MalformedMessage("a body without a header")
+        raise MalformedMessage("the body is too short to contain a header")
     (length,) = _U16.unpack_from(view)
     end = _U16.size + length
     if length > MAX_HEADER_BYTES or end > len(view):
-        raise MalformedMessage(f"a body header of {length} bytes in a payload of {len(view)}")
+        raise MalformedMessage(f"invalid body header length of {length} bytes in a payload of {len(view)} bytes")
     return bytes(view[_U16.size : end]), view[end:]

@@ -23,13 +23,13 @@ FRAME_VERSION: Final = 1
 """The version of the frame layout, the third byte."""
 HEADER_BYTES: Final = 8
 """The length of a frame's header."""
-TYPE_PLACE: Final = 3
+TYPE_OFFSET: Final = 3
 """Index of the type byte in the header."""
 LARGE_PAYLOAD_BYTES: Final = 64 * 1024
-"""A longer payload that arrived in several chunks is returned as a view of its buffer, to avoid a copy."""
+"""Size above which a reassembled payload is returned as a view of its buffer, to avoid a copy."""
 
 HELD_BYTES: Final = 256 * 1024
-"""Most bytes that may arrive after a handshake's last frame, before `accept` is called."""
+"""Maximum number of bytes buffered between the last handshake frame and the call to `accept`."""
 
 _TLS_RECORDS: Final = (b"\x15\x03", b"\x16\x03")
 """The first bytes of a TLS alert, and of a TLS handshake (RFC 8446 §5.1)."""
@@ -40,7 +40,7 @@ _MIB: Final = 1024 * 1024
 
 # The numbers are part of the protocol, so they must not change.
 class FrameType(IntEnum):
-    """The content of a frame; it determines the length limit, and the queue that the frame enters."""
+    """The type of a frame, which determines its size limit and its queue."""
 
     HELLO = 1
     """The first message of each side in the handshake."""
@@ -49,17 +49,17 @@ class FrameType(IntEnum):
     REFUSE = 3
     """The reason why the sender closes the connection."""
     PING = 4
-    """Asks for a sign of life."""
+    """A keepalive probe."""
     PONG = 5
     """The response to a PING."""
     ADDRESSES = 6
-    """The address records that a replica has."""
+    """The address records known to the sending replica."""
     CONTROL = 16
     """Checkpoint votes, status, requests for synchronisation."""
     VOTE = 17
-    """Messages of an engine."""
+    """Small engine messages, such as votes."""
     PROPOSAL = 18
-    """Proposals, and other large messages of an engine."""
+    """Proposals and other large engine messages."""
     BODY = 19
     """The body of a batch: a short header and the blob."""
     BULK = 20
@@ -71,13 +71,13 @@ class FrameType(IntEnum):
     REQUEST = 32
     """A client's commands."""
     REPLY = 33
-    """The replies to them."""
+    """Replies to a client's commands."""
     ADMIN = 34
-    """An `AdminRequest`, of a client or an operator."""
+    """An `AdminRequest` from a client or an operator."""
     ADMIN_REPLY = 35
-    """The `AdminResponse`."""
+    """An `AdminResponse` to an ADMIN frame."""
     PIECE = 36
-    """A part of a REPLY, ADMIN_REPLY or GOSSIP, which the next frame continues; see `bftkit.protocol.wire.pieces`."""
+    """A non-final fragment of a REPLY, ADMIN_REPLY or GOSSIP message. See `bftkit.protocol.wire.pieces`."""
 
 
 CAPS: Final[dict[FrameType, int]] = {
@@ -101,12 +101,12 @@ CAPS: Final[dict[FrameType, int]] = {
     FrameType.ADMIN_REPLY: 1 * _MIB,
     FrameType.PIECE: 1 * _MIB,
 }
-"""The longest payload of each type, in bytes."""
+"""Maximum payload size for each frame type, in bytes."""
 
 HANDSHAKE_FRAMES: Final = frozenset({FrameType.HELLO, FrameType.PROOF, FrameType.REFUSE})
-"""What an unauthenticated peer may send."""
+"""Frame types that an unauthenticated peer may send."""
 ALL_FRAMES: Final = frozenset(FrameType)
-"""All types; a connection accepts only those of the peer's role."""
+"""All frame types. A connection accepts only the types allowed for the peer's role."""
 _ALWAYS = frozenset({FrameType.REFUSE, FrameType.PING, FrameType.PONG})
 PEER_FRAMES: Final = _ALWAYS | {
     FrameType.ADDRESSES,
@@ -117,15 +117,15 @@ PEER_FRAMES: Final = _ALWAYS | {
     FrameType.BULK,
     FrameType.TRACE,
 }
-"""What a replica may send to a replica."""
+"""Frame types that replicas may send to each other."""
 CLIENT_FRAMES: Final = _ALWAYS | {FrameType.TRACE, FrameType.REQUEST, FrameType.ADMIN}
-"""What a client may send to a replica: commands, their trace contexts, and requests for information."""
+"""Frame types that a client may send to a replica."""
 ADMIN_FRAMES: Final = CLIENT_FRAMES
-"""What an operator may send to a replica."""
+"""Frame types that an operator may send to a replica."""
 REPLY_FRAMES: Final = _ALWAYS | {FrameType.ADDRESSES, FrameType.REPLY, FrameType.ADMIN_REPLY, FrameType.PIECE}
-"""What a replica may send to a client or an operator."""
+"""Frame types that a replica may send to a client or an operator."""
 NEIGHBOUR_FRAMES: Final = _ALWAYS | {FrameType.GOSSIP, FrameType.PIECE}
-"""What an observer and its neighbour may send each other."""
+"""Frame types that an observer and its neighbour may send to each other."""
 
 _HEADER = Layout(">II")
 _read_header = _HEADER.unpack_from
@@ -149,21 +149,21 @@ class Frame(msgspec.Struct, frozen=True, gc=False):
     """One received frame."""
 
     type: FrameType
-    """The content of the payload."""
+    """The type from the frame's header."""
     payload: bytes | memoryview
     """The payload; a read-only view if it was long and arrived in several chunks."""
 
 
 def frame_header(frame_type: FrameType, payload_bytes: int) -> bytes:
-    """Return the header of a frame; raises `FrameTooLarge` above the limit of its type."""
-    # The receiver would close the connection because of such a frame. The sender must learn of its own mistake here.
+    """Return a frame header. Raise `FrameTooLarge` if the payload exceeds the limit for its type."""
+    # The receiver would close the connection, so report the error to the sender instead.
     if payload_bytes > CAPS[frame_type]:
         raise _too_large(frame_type, payload_bytes, CAPS[frame_type])
     return _HEADER.pack(_WORDS[frame_type], payload_bytes)
 
 
 def message_header(frame_type: FrameType, payload_bytes: int) -> bytes:
-    """Return the header of a message to a client, of any length: `pieces_of` cuts a long one into frames."""
+    """Return a header without checking the size limit, for a message that `pieces_of` will split into frames."""
     return _HEADER.pack(_WORDS[frame_type], payload_bytes)
 
 
@@ -190,7 +190,7 @@ class FrameDecoder:
         accepted = frozenset(accepted)
         self._kinds = _kinds_of(accepted)
         self._pause = _PROOF_WORD if accepted <= HANDSHAKE_FRAMES else _NEVER
-        # The bytes behind the last frame of a handshake, from then until `accept`; None at any other time.
+        # Bytes received after the last handshake frame and held until `accept`; None at any other time.
         self._held: bytes | None = None
         # The start of a header that has not arrived completely. A partial payload is in `_buffer` instead.
         self._rest = b""
@@ -206,7 +206,7 @@ class FrameDecoder:
 
     @property
     def pending_bytes(self) -> int:
-        """Return the number of bytes received of the incomplete frame, its header included."""
+        """Return how many bytes of the incomplete frame have arrived, including its header."""
         held = len(self._held) if self._held is not None else 0
         if self._buffer is not None:
             return HEADER_BYTES + self._filled + held
@@ -234,7 +234,7 @@ class FrameDecoder:
             # The handshake has ended, but `accept` was not called yet. A correct caller reads nothing before that.
             self._held += bytes(data)
             if len(self._held) > HELD_BYTES:
-                raise FrameTooLarge(f"more than {HELD_BYTES} bytes behind a handshake that is not finished")
+                raise FrameTooLarge(f"received more than {HELD_BYTES} bytes before the handshake finished")
             return []
         try:
             frames: list[Frame] = []
@@ -248,7 +248,7 @@ class FrameDecoder:
         return frames
 
     def end(self, error: WireError) -> None:
-        """Free the buffer of the partial frame, and raise this error in every further `feed`."""
+        """Free any partial frame, and make all later calls to `feed` raise `error`."""
         self._error = error
         self._buffer, self._rest = None, b""
 
@@ -348,16 +348,16 @@ def _kinds_of(accepted: frozenset[FrameType]) -> Mapping[int, tuple[FrameType, i
 
 
 def _too_large(frame_type: FrameType, length: int, cap: int) -> FrameTooLarge:
-    return FrameTooLarge(f"a {frame_type.name} frame of {length} bytes: at most {cap} are accepted")
+    return FrameTooLarge(f"a {frame_type.name} frame of {length} bytes exceeds the limit of {cap}")
 
 
 def _bad_header(header: bytes) -> WireError:
     if header[:2] in _TLS_RECORDS:
-        return WireError("one side speaks TLS, and the other does not: the setting `insecure` differs")
+        return WireError("only one side speaks TLS; use the same `insecure` setting on both sides")
     if header[:2] != MAGIC:
         return WireError(f"not a bftkit frame: it starts with {header[:2].hex()}")
     if header[2] != FRAME_VERSION:
-        return WireError(f"frame version {header[2]}; this side speaks {FRAME_VERSION}")
+        return WireError(f"unsupported frame version {header[2]}; this side speaks {FRAME_VERSION}")
     if _KINDS.get(int.from_bytes(header[:4])) is None:
         return WireError(f"unknown frame type {header[3]}")
-    return WireError(f"a {FrameType(header[3]).name} frame is not accepted here")
+    return WireError(f"a {FrameType(header[3]).name} frame is not accepted on this connection")

@@ -46,13 +46,13 @@ from bftkit.protocol.wire.shared_settings import (
 NONCE_BYTES: Final = 32
 """The length of a nonce; each handshake needs a fresh one."""
 MAX_CONFIG_KEYS: Final = 128
-"""Greatest number of settings in a hello."""
-# Two texts of this length fit into a REFUSE frame of 4 KiB, even with four bytes for each character.
+"""Maximum number of settings in a hello."""
+# Two strings of this length fit in a 4 KiB REFUSE frame, even at four bytes per character.
 REASON_CHARACTERS: Final = 400
-"""Greatest length of a refusal's reason."""
+"""Maximum length of the reason in a REFUSE frame."""
 
 Role = Literal["peer", "observer", "client", "admin"]
-"""The role of one side for the other: a member or learner, an observer, a client or an operator."""
+"""The role in which a party connects: peer (member or learner), observer, client or operator."""
 CertificateRole = Literal["node", "observer", "client", "admin"]
 """The role in a TLS certificate."""
 
@@ -78,7 +78,7 @@ class ChannelIdentity(msgspec.Struct, frozen=True):
     """The identity in the other side's TLS certificate."""
 
     role: str
-    """"node", "observer", "client" or "admin"."""
+    """The certificate's role: "node", "observer", "client" or "admin"."""
     name: str
     """The name of the certificate's owner."""
     certificate_digest: bytes
@@ -91,19 +91,19 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     """The authenticated identity of the other side."""
 
     role: str
-    """Its `Role`."""
+    """The peer's `Role`."""
     name: str
-    """Its name."""
+    """The peer's name."""
     public_key: bytes
-    """The key that it signs with."""
+    """The peer's public signing key."""
     epoch: int
-    """The epoch that it was in when it connected."""
+    """The peer's epoch at the time it connected."""
     protocol: int = PROTOCOL_VERSION
-    """The highest protocol version that both sides speak: that of all further messages on this connection."""
+    """The negotiated protocol version, which is the highest that both sides support."""
     certificate_digest: bytes = b""
-    """SHA-256 of its certificate's signed part; empty on an insecure channel."""
+    """SHA-256 of the signed part of the peer's certificate; empty on an insecure channel."""
     is_reader: bool = False
-    """As in `ChannelIdentity`."""
+    """Whether the peer's certificate grants the right to read blocks and proofs."""
 
 
 class HelloMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -114,15 +114,15 @@ class HelloMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbi
     genesis: _OptionalDigest
     """Digest of the cluster's first epoch; empty if a client does not know it."""
     role: Role
-    """The role that the sender wants to have for the receiver."""
+    """The role in which the sender connects."""
     name: _Name
     """The sender's name."""
     epoch: Number
     """The epoch that the sender is in."""
     config_digest: _OptionalDigest
-    """Digest of all consensus-critical settings in that epoch."""
+    """Digest of all consensus-critical settings in the sender's epoch."""
     config: Annotated[tuple[_Setting, ...], msgspec.Meta(max_length=MAX_CONFIG_KEYS)]
-    """Each setting with its value, sorted by setting, so that a refusal can say what differs."""
+    """The settings as sorted (name, value) pairs, so that a refusal can report which ones differ."""
     nonce: _Digest
     """Random bytes, new for each handshake."""
     certificate_digest: _OptionalDigest
@@ -135,50 +135,50 @@ class ProofMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbi
     """The signature over both hellos."""
 
     signature: Annotated[bytes, msgspec.Meta(min_length=SIGNATURE_BYTES, max_length=RUN_SIGNATURE_BYTES)]
-    """By the key in the sender's hello, or by a run key that it has certified."""
+    """Signature by the key in the sender's hello, or by a run key that this key has certified."""
 
 
 class RefuseMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
     """The reason why the sender closes the connection."""
 
     reason: Annotated[str, msgspec.Meta(max_length=REASON_CHARACTERS)]
-    """The reason, as text."""
+    """A human-readable explanation."""
     key: Annotated[str, msgspec.Meta(max_length=REASON_CHARACTERS)] = ""
     """The settings that differ, with the values of both sides, if that is the reason."""
 
 
 class LocalIdentity(msgspec.Struct, frozen=True):
-    """The identity of this side, from which its hello is made."""
+    """The local party's identity and settings, used to build its hello."""
 
     cluster: str
     """The cluster that this side belongs to."""
     role: Role
-    """The role that it wants to have for the other side."""
+    """The role in which this side connects."""
     name: str
-    """Its name."""
+    """This side's name."""
     key: PrivateKey
-    """The key that signs its proof."""
+    """The key that signs this side's handshake proof."""
     nonce: bytes
     """`NONCE_BYTES` random bytes, new for each handshake."""
     genesis: bytes = b""
     """Digest of the cluster's first epoch; empty if a client does not know it."""
     epoch: int = 0
-    """The epoch that it is in."""
+    """This side's current epoch."""
     config_digest: bytes = b""
-    """Digest of its consensus-critical settings."""
+    """Digest of this side's consensus-critical settings."""
     config: tuple[tuple[str, bytes], ...] = ()
-    """The result of `shown_settings` for these settings."""
+    """The consensus-critical settings, as returned by `shown_settings`."""
     certificate_digest: bytes = b""
-    """SHA-256 of its own certificate's signed part; empty on an insecure channel."""
+    """SHA-256 of the signed part of this side's certificate; empty on an insecure channel."""
     protocols: tuple[int, int] = (OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION)
-    """The oldest and the newest protocol version that it speaks."""
+    """The oldest and newest supported protocol versions."""
     newer_keys: tuple[PrivateKey, ...] = ()
-    """Keys by which members in a later epoch may know it, the newest first; a handshake uses only `key`."""
+    """Keys that later epochs may list for this member, newest first. A handshake uses only `key`."""
     revoked: tuple[Revocation, ...] = ()
-    """The certificates of clients and observers that it refuses."""
+    """Revoked client and observer certificates, which this side refuses."""
 
 
-# The codecs accept canonical encodings only, so a signature over the bytes of a hello is one over its content.
+# The codecs accept only canonical encodings, so signing a hello's bytes is equivalent to signing its content.
 _HELLO: Codec[HelloMessage] = Codec(HelloMessage)
 _PROOF: Codec[ProofMessage] = Codec(ProofMessage)
 _REFUSE: Codec[RefuseMessage] = Codec(RefuseMessage)
@@ -187,16 +187,16 @@ _VERSION_BYTES: Final = 2
 _FIRST_UPGRADABLE: Final = 3
 """The first protocol version from which a running cluster can be upgraded."""
 OTHER_GENESIS: Final = "another genesis"
-"""In the reason of a refusal, if the two sides belong to different groups or began differently."""
+"""Text that appears in a refusal's reason when the two sides have different genesis digests."""
 OTHER_ROLE: Final = "role"
-"""The `key` in the refusal of a client at the port for members, and the reverse."""
+"""Refusal `key` used when a client connects to the member port, or vice versa."""
 REVOKED: Final = "revoked"
-"""The `key` in the refusal of a revoked certificate."""
+"""Refusal `key` used for a revoked certificate."""
 _OTHER_KEY: Final = "the key of {!r} is not the registered one"
 
 
 def revocation_problem(local: LocalIdentity, name: str, certificate_digest: bytes) -> str | None:
-    """Return why a client is refused, or None. Without TLS there is no certificate, so the claimed name decides."""
+    """Return a reason if a client's certificate is revoked, or None. Without TLS, match on the claimed name."""
     for each in local.revoked:
         if each.certificate == certificate_digest or (not certificate_digest and each.name == name):
             return f"the operators have revoked the certificate of {name!r} in epoch {each.epoch}"
@@ -209,7 +209,7 @@ def refuse_frame(reason: str, key: str = "") -> bytes:
 
 
 class Handshake:
-    """One side of one handshake.
+    """The state machine for one side of a handshake.
 
     Send the frames that `start` and each `receive` return, in order, until `finished` is true. Then `result` is the
     identity of the other side, or raises `HandshakeRefused`. The last frame of a side that refuses holds the reason.
@@ -227,13 +227,21 @@ class Handshake:
         checks_members: bool = True,
         newest_runs: dict[bytes, int] | None = None,
     ) -> None:
-        """Prepare; `members` maps the names that may connect as peers to their public keys.
+        """Prepare a handshake.
 
-        These are the members of the current epoch and, during a reconfiguration, those of the next one. `channel` is
-        the identity in the other side's certificate, None on an insecure channel. `accepted_roles` are the roles that
-        the other side may have here. `expected_name` is the member that an initiator has dialled. Without
-        `checks_members`, a replica of this cluster may have any name and key: for a client that verifies all it gets.
-        `newest_runs` has the highest run number that each member's key has shown; the handshakes of a port share it.
+        Args:
+            local: This side's identity.
+            initiator: Whether this side opened the connection.
+            members: Public keys of the allowed peers, by name. During a reconfiguration, this includes the next epoch's
+                members.
+            channel: The identity in the other side's certificate, or None on an insecure channel.
+            accepted_roles: The roles in which the other side may connect.
+            expected_name: The member that an initiator dialled.
+            checks_members: Whether a peer must be in `members`. A client that verifies every reply may disable this.
+            newest_runs: The highest run number seen for each member key, shared by all handshakes on a port.
+
+        Raises:
+            ConfigurationError: If `local` does not produce a valid hello.
         """
         self._local = local
         self._initiator = initiator
@@ -251,7 +259,7 @@ class Handshake:
         self._protocol = 0
         self._result: PeerIdentity | None = None
         self.failure: WireError | None = None
-        """Why the handshake ended without an identity."""
+        """The error that ended the handshake, or None if it has not failed."""
 
     @property
     def finished(self) -> bool:
@@ -269,7 +277,7 @@ class Handshake:
 
     @property
     def is_key_refused(self) -> bool:
-        """Return whether the other side has refused this one because it knows it by another key."""
+        """Return whether the other side refused the connection because it expects a different key."""
         return _OTHER_KEY.format(self._local.name) in str(self.failure or "")
 
     def start(self) -> list[bytes]:
@@ -277,15 +285,15 @@ class Handshake:
         return [_frame(FrameType.HELLO, self._own_hello)] if self._initiator else []
 
     def receive(self, frame: Frame) -> list[bytes]:
-        """Handle one frame of the other side; return the frames to send."""
-        # This comes before `finished`: the initiator has finished when it sends its PROOF, and the responder may still
-        # refuse that.
+        """Handle a received frame and return the frames to send."""
+        # Check this before `finished`: the initiator finishes when it sends its PROOF, which the responder may still
+        # refuse.
         if frame.type is FrameType.REFUSE:
             self._result = None
             # If this side has refused before, its own reason is the cause and stays.
             self.failure = self.failure or _remote_refusal(frame)
             return []
-        # A frame that was under way when this side refused needs no second refusal.
+        # Ignore frames that were already in flight when this side refused.
         if self.finished:
             return []
         try:
@@ -313,13 +321,13 @@ class Handshake:
         self._transcript = b"".join(sha256(hello).digest() for hello in pair)
         if self._initiator:
             return []
-        # The responder can sign at once, since it has both nonces. This saves a round trip.
+        # The responder has both nonces and can sign immediately, which saves a round trip.
         return [_frame(FrameType.HELLO, self._own_hello), self._proof()]
 
     def _on_proof(self, remote: HelloMessage, payload: bytes) -> list[bytes]:
         proof = _PROOF.decode(payload)
         if not verify(remote.public_key, self._statement(initiator=not self._initiator), proof.signature):
-            raise HandshakeRefused(f"the proof of {remote.name!r} is not signed by its key")
+            raise HandshakeRefused(f"the handshake proof from {remote.name!r} is not signed by its key")
         self._check_run(remote, proof.signature)
         self._result = PeerIdentity(
             remote.role,
@@ -334,7 +342,7 @@ class Handshake:
         return [self._proof()] if self._initiator else []
 
     def _check_run(self, remote: HelloMessage, signature: bytes) -> None:
-        """Refuse a member's run key once a later one has connected: it may have been stolen."""
+        """Refuse a run key that a newer run has superseded, because the old key may have been stolen."""
         certificate = certificate_in(remote.public_key, signature)
         if certificate is None or self._members.get(remote.name) != remote.public_key:
             return
@@ -353,8 +361,8 @@ class Handshake:
     def _statement(self, *, initiator: bool) -> bytes:
         """Return what a side signs; it includes the side, so that a proof cannot be replayed to its author."""
         side = b"initiator" if initiator else b"responder"
-        # Each part is preceded by its length, so no other parts give the same bytes. The domain keeps this signature
-        # apart from votes, which the same key signs.
+        # Length prefixes make the encoding unambiguous. The domain separates this signature from votes, which are
+        # signed with the same key.
         parts = (_DOMAIN, self._protocol.to_bytes(_VERSION_BYTES), side, self._transcript)
         return b"".join(len(part).to_bytes(2) + part for part in parts)
 
@@ -362,7 +370,7 @@ class Handshake:
         """Raise `HandshakeRefused` with the first reason for refusing the sender of this hello."""
         local = self._local
         if remote.cluster != local.cluster:
-            raise HandshakeRefused(f"cluster {remote.cluster!r}; this is cluster {local.cluster!r}")
+            raise HandshakeRefused(f"the peer belongs to cluster {remote.cluster!r}; this is cluster {local.cluster!r}")
         self._check_genesis(remote)
         if remote.role not in self._accepted_roles:
             raise HandshakeRefused(f"role {remote.role!r} is not accepted on this connection", OTHER_ROLE)
@@ -408,7 +416,7 @@ class Handshake:
                 raise HandshakeRefused("a certificate is claimed on a connection without TLS")
             return
         if remote.certificate_digest != channel.certificate_digest:
-            raise HandshakeRefused("the certificate of the hello is not the certificate of the connection")
+            raise HandshakeRefused("the certificate in the hello is not the certificate of the connection")
         if channel.role != CERTIFICATE_ROLES[remote.role]:
             raise HandshakeRefused(f"a certificate for role {channel.role!r} cannot be used as {remote.role!r}")
         if channel.name != remote.name:
@@ -451,7 +459,7 @@ def _frame(frame_type: FrameType, payload: bytes) -> bytes:
 
 
 def _encode_hello(local: LocalIdentity) -> bytes:
-    """Return versions and hello; the versions come first, so that every other release can read them."""
+    """Encode a hello, prefixed with the protocol version range so that any release can read the range."""
     hello = HelloMessage(
         cluster=local.cluster,
         genesis=local.genesis,
@@ -479,7 +487,7 @@ def _decode_hello(payload: bytes) -> HelloMessage:
 
 
 def _common_protocol(local: LocalIdentity, hello: bytes) -> int:
-    """Return the highest version that this side and the sender of a hello speak; raises `HandshakeRefused`."""
+    """Return the highest common protocol version. Raise `HandshakeRefused` if there is none."""
     oldest, newest = (int.from_bytes(hello[start : start + _VERSION_BYTES]) for start in (0, _VERSION_BYTES))
     newest = max(oldest, newest)
     common = min(newest, local.protocols[1])
@@ -488,7 +496,7 @@ def _common_protocol(local: LocalIdentity, hello: bytes) -> int:
     age, behind = ("newer", local.name) if oldest > common else ("older", "the peer")
     advice = f"upgrade {behind}, one release of bftkit at a time"
     if common < _FIRST_UPGRADABLE:
-        advice = "no release speaks both, so use one release on both sides, with a new cluster for the newer one"
+        advice = "no release speaks both; use the same release on both sides (the newer release needs a new cluster)"
     raise HandshakeRefused(
         f"{local.name} speaks protocol version {_span(*local.protocols)}, and its peer the {age} "
         f"{_span(oldest, newest)}: {advice}"

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class SenderRole(StrEnum):
-    """What the other end of a connection has proved to be. Each connection has exactly one role."""
+    """The authenticated role of a connection's remote end. Each connection has exactly one role."""
 
     CLIENT = "client"
     READER = "reader"
@@ -21,18 +21,18 @@ class SenderRole(StrEnum):
 
 
 class Permission(NamedTuple):
-    """One row of the table."""
+    """A group of related requests and the roles that may send them."""
 
     purpose: str
-    """What the requests do, as it continues the words "may not"."""
+    """A verb phrase that describes the requests. It follows "may not" in error messages."""
     roles: tuple[SenderRole, ...]
     requests: tuple[str, ...]
     condition: str = ""
-    """What the node verifies next, for the reference page."""
+    """Additional checks that the node performs, as shown in the reference documentation."""
 
 
 ENGINE_MESSAGES = "engine messages"
-"""Stands in the table for all messages of the epoch's engine."""
+"""Placeholder request name that covers all messages of the current engine."""
 
 _READERS = (SenderRole.READER, SenderRole.OPERATOR)
 _CLIENTS = (SenderRole.CLIENT, *_READERS)
@@ -85,14 +85,14 @@ PERMISSIONS = (
         "the signatures in them",
     ),
 )
-"""The table."""
+"""The permission table. Any request that is not listed is denied."""
 
 ALLOWED = frozenset((role, request) for row in PERMISSIONS for role in row.roles for request in row.requests)
-"""Each pair of a role and the name of a request that it may send."""
+"""All permitted (role, request name) pairs."""
 
 
 def denial(role: SenderRole, request: str) -> str:
-    """Return the sentence for a pair that is not in `ALLOWED`."""
+    """Return the error message for a request that a role is not allowed to send."""
     row = next((row for row in PERMISSIONS if request in row.requests), None)
     if row is None:
         return f"no role may send {request}"

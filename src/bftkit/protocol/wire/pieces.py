@@ -1,15 +1,15 @@
-"""Messages to clients that are longer than a frame: PIECE frames, followed by one frame of the message's own type.
+"""Fragmentation of large messages into PIECE frames, followed by a final frame of the message's own type.
 
-The payloads of these frames together are the message. No frame of another message comes between them.
+The message is the concatenation of these payloads. Frames of different messages are never interleaved.
 """
 
 from collections.abc import Iterator
 
 from bftkit.errors import FrameTooLarge
-from bftkit.protocol.wire.framing import HEADER_BYTES, TYPE_PLACE, Frame, FrameType, frame_header
+from bftkit.protocol.wire.framing import HEADER_BYTES, TYPE_OFFSET, Frame, FrameType, frame_header
 
 PIECE_PAYLOAD_BYTES = 256 * 1024
-"""Length at which a sender cuts a message: encrypting and writing so much holds up an event loop for a moment only."""
+"""Fragment size, small enough that encrypting and writing one fragment barely blocks the event loop."""
 
 
 def pieces_of(message: bytes | memoryview) -> Iterator[tuple[bytes, memoryview]]:
@@ -18,15 +18,15 @@ def pieces_of(message: bytes | memoryview) -> Iterator[tuple[bytes, memoryview]]
     while len(payload) > PIECE_PAYLOAD_BYTES:
         yield frame_header(FrameType.PIECE, PIECE_PAYLOAD_BYTES), payload[:PIECE_PAYLOAD_BYTES]
         payload = payload[PIECE_PAYLOAD_BYTES:]
-    yield frame_header(FrameType(message[TYPE_PLACE]), len(payload)), payload
+    yield frame_header(FrameType(message[TYPE_OFFSET]), len(payload)), payload
 
 
 class PieceJoiner:
-    """Joins the pieces that arrive on one connection."""
+    """Reassembles fragmented messages on one connection."""
 
     def __init__(self) -> None:
         self.received: bytearray | None = None
-        """The beginning of a message whose last frame has not come yet."""
+        """The fragments received so far, or None if no message is incomplete."""
 
     def join(self, frames: list[Frame], longest: int) -> list[Frame]:
         """Return the messages that these frames complete; raise FrameTooLarge if one has more than `longest` bytes."""
@@ -38,7 +38,7 @@ class PieceJoiner:
             received, self.received = self.received or bytearray(), None
             size = len(received) + len(frame.payload)
             if size > longest:
-                raise FrameTooLarge(f"a reply has {size:,} bytes or more, and the group's limits allow {longest:,}")
+                raise FrameTooLarge(f"a reply has {size:,} bytes or more, but the group's limits allow {longest:,}")
             received += frame.payload
             if frame.type is FrameType.PIECE:
                 self.received = received

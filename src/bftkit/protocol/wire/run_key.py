@@ -1,11 +1,11 @@
-"""Run keys: what a node signs with while its member's key is with a signer (decision 0089).
+"""Run keys: temporary keys that a node uses while an external signer holds the member key (decision 0089).
 
-The member's key certifies a key that the node has made for one run. A signature by that key carries the certificate::
+The member key certifies a key that the node generates for one run. Each run key signature embeds that certificate::
 
     run key (32 bytes) | run number (8) | the member's signature of both (64) | the run key's signature (64)
 
-So its verdict depends on the member's public key alone, and is the same on every replica at any time. It is valid only
-for the bytes that `_PURPOSES` matches, which decide nothing in consensus.
+Verification therefore needs only the member's public key, and gives the same result on every replica at any time. A run
+key may sign only statements that match `_PURPOSES`, none of which is a consensus vote.
 """
 
 import re
@@ -35,11 +35,11 @@ class RunCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     """A member's statement that a run key signs for it, in all its groups and epochs."""
 
     member_key: PublicKey
-    """The public key that the configuration lists."""
+    """The member's public key, as listed in the configuration."""
     run_key: PublicKey
-    """The public key of the node's run."""
+    """The public key that the node generated for this run."""
     number: Number
-    """Greater than in the member's earlier certificates. The signer chooses it, never the node."""
+    """Run number, which increases with each certificate. It is chosen by the signer, never by the node."""
     signature: Signature = b""
     """The member's signature of `statement`."""
 
@@ -48,17 +48,17 @@ class RunCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
         return b"bftkit/run-key\x00" + canonical((self.member_key, self.run_key, self.number))
 
     def is_valid(self, verify: VerifySignature) -> bool:
-        """Return whether the member's key has signed this."""
+        """Return whether this certificate is signed by the member key."""
         return verify(self.member_key, self.statement(), self.signature)
 
 
 class RunKey:
-    """A `PrivateKey` that stands for the member's, for everything but votes."""
+    """A `PrivateKey` that signs on behalf of a member, for everything except votes."""
 
     def __init__(self, key: PrivateKey, certificate: RunCertificate) -> None:
-        """Raise ValueError if the certificate is for another key. The caller has verified it."""
+        """Combine a key with its verified certificate. Raise `ValueError` if the certificate is for another key."""
         if certificate.run_key != key.public_key:
-            raise ValueError("the certificate is that of another run key")
+            raise ValueError("the certificate was issued for another run key")
         self.certificate: RunCertificate = certificate
         self.public_key: bytes = certificate.member_key
         """The member's key, with which others verify the signatures."""
@@ -66,14 +66,17 @@ class RunKey:
         self._head = _CERTIFICATE.pack(certificate.run_key, certificate.number, certificate.signature)
 
     def sign(self, statement: bytes, /) -> bytes:
-        """Return a signature of `RUN_SIGNATURE_BYTES`; raise ValueError for bytes that need the member's own key."""
+        """Sign a statement with the run key. Raise `ValueError` if the statement requires the member's own key."""
         if not _PURPOSES.match(statement):
-            raise ValueError("a run key cannot sign this: it needs the member's own key")
+            raise ValueError("a run key cannot sign this statement; it requires the member's own key")
         return self._head + self._key.sign(_covered(self._head, statement))
 
 
 def is_signed_by_run_key(verify: VerifySignature, member_key: bytes, statement: bytes, signature: bytes) -> bool:
-    """Return whether a run key of the member has signed these bytes, and may do so. `verify` gets both signatures."""
+    """Return whether a certified run key signed this statement and was allowed to.
+
+    `verify` is called for both the certificate and the statement.
+    """
     certificate = certificate_in(member_key, signature)
     if certificate is None or not _PURPOSES.match(statement):
         return False
@@ -89,5 +92,5 @@ def certificate_in(member_key: bytes, signature: bytes) -> RunCertificate | None
 
 
 def _covered(head: bytes, statement: bytes) -> bytes:
-    # With the certificate: a peer that could exchange it for another one would give a batch a second digest.
+    # Sign the certificate too. Otherwise a peer could swap it for another and give the same batch a second digest.
     return b"bftkit/by-run-key\x00" + head + statement

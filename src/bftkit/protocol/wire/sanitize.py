@@ -2,5 +2,5 @@
 
 
 def printable(line: str) -> str:
-    """Replace control characters, which a terminal might execute: peers choose their own names."""
+    """Replace control characters in untrusted text so that a terminal does not interpret them."""
     return "".join(character if character.isprintable() else "?" for character in line)

@@ -1,4 +1,4 @@
-"""The settings that members must share: how a hello shows them, and which of them differ."""
+"""Encoding and comparison of the settings that all members must share."""
 
 from collections.abc import Mapping
 from hashlib import sha256
@@ -7,12 +7,14 @@ from typing import Final
 from bftkit.protocol.wire.sanitize import printable
 
 SHOWN_VALUE_BYTES: Final = 80
-"""Greatest length of a setting's value in a hello; a digest stands for a longer one. The values reveal mistakes of
-operators; `config_digest` is secure."""
+"""Maximum size of a setting's value in a hello. Longer values are replaced by a digest.
+
+The values only help to diagnose misconfiguration. Security relies on `config_digest`.
+"""
 PROGRAM_SETTING: Final = "application.schema"
-"""The class of the application, and its commands in the version that is in force."""
+"""Name of the setting that identifies the application class and the commands of its active version."""
 SKIP_SETTING: Final = "node.skip"
-"""The setting for commands that are not executed. It must be equal in all epochs."""
+"""Name of the setting that lists skipped commands. It must match even between peers in different epochs."""
 _KEYS_NAMED: Final = 4
 
 
@@ -26,13 +28,13 @@ def _shown(value: bytes) -> bytes:
 
 
 def differing_keys(*settings: Mapping[str, object]) -> list[str]:
-    """Return, sorted, the keys that do not have the same value in all of these mappings, or that one of them lacks."""
+    """Return the sorted keys that are missing from any mapping or whose values differ."""
     keys = sorted({key for values in settings for key in values})
     return [key for key in keys if any(values.get(key) != settings[0].get(key) for values in settings)]
 
 
 def differences(one: str, ones: Mapping[str, bytes], other: str, others: Mapping[str, bytes]) -> str:
-    """Return the first settings in which two members differ, with both values; `one` and `other` are their names."""
+    """Describe the first few settings that differ between the members named `one` and `other`."""
     keys, named = differing_keys(ones, others), []
     for key in keys[:_KEYS_NAMED]:
         here, there = (printable((of.get(key) or b"nothing").decode(errors="replace")) for of in (ones, others))

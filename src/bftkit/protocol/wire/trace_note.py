@@ -1,7 +1,7 @@
 """The payload of a TRACE frame: the W3C context of one sampled call, and the request or batch that holds the call.
 
-No signature or digest covers a note, and no member depends on one. Any client or member may have written it, so a
-malformed one is ignored, and costs neither the connection nor the command.
+Trace notes are not covered by any signature or digest, and consensus does not depend on them. Any client or member can
+write a note, so a malformed note is ignored without closing the connection or failing the command.
 """
 
 import re
@@ -14,9 +14,9 @@ from bftkit.core.ids import DECODE_ERRORS
 from bftkit.protocol.wire.framing import Buffer, FrameType, frame_header
 
 STATE_CHARACTERS: Final = 512
-"""Longest `tracestate` that is passed on: the length that W3C Trace Context §3.3.1.5 asks for."""
+"""Maximum length of a propagated `tracestate`, as recommended by W3C Trace Context §3.3.1.5."""
 STATE_ENTRIES: Final = 32
-"""Most entries of a `tracestate` (§3.3.1.1)."""
+"""Maximum number of entries in a `tracestate` (W3C Trace Context §3.3.1.1)."""
 
 _SAMPLED_PARENT = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f][13579bdf]")
 _STATE_ENTRY = re.compile(
@@ -25,20 +25,20 @@ _STATE_ENTRY = re.compile(
 
 
 class TraceContext(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The values of the two headers of W3C Trace Context."""
+    """The values of the two W3C Trace Context headers."""
 
     traceparent: Text
     tracestate: Text = ""
 
 
 class TraceNote(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Says that a request or a batch holds a sampled call."""
+    """Associates a request or batch with the trace context of a sampled call."""
 
     subject: Digest
     """From a client, the SHA-256 of an encoded request; from a member, the digest of a batch."""
     context: TraceContext
     client: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    """From a member, the public key of the caller."""
+    """The caller's public key. Set only in notes sent by members."""
 
 
 _decode = msgspec.msgpack.Decoder(TraceNote).decode
@@ -50,12 +50,12 @@ def encode_note(note: TraceNote) -> bytes:
 
 
 def note_frame(payload: bytes) -> bytes:
-    """Return an encoded note with its header."""
+    """Wrap an encoded note in a TRACE frame."""
     return frame_header(FrameType.TRACE, len(payload)) + payload
 
 
 def decode_note(payload: Buffer) -> TraceNote | None:
-    """Return a note; None if it is malformed or its call is not sampled. An invalid `tracestate` alone is removed."""
+    """Decode a note, or return None if it is malformed or not sampled. An invalid `tracestate` is dropped."""
     try:
         note = _decode(payload)
     except DECODE_ERRORS:
@@ -69,7 +69,7 @@ def decode_note(payload: Buffer) -> TraceNote | None:
 
 
 def is_valid_state(tracestate: str) -> bool:
-    """Return whether a `tracestate` may travel: it is short, and has valid entries with different keys."""
+    """Return whether a `tracestate` is within the size limits and has valid entries with unique keys."""
     entries = tracestate.split(",")
     if len(tracestate) > STATE_CHARACTERS or len(entries) > STATE_ENTRIES:
         return False

@@ -13,12 +13,12 @@ from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.protocol.reconfig.change import (
-    LEAST_PATIENCE_MS,
+    MIN_FALLBACK_MS,
     Change,
     ChangeRequest,
     cancel_statement,
     config_after,
-    present_engine,
+    current_engine_fallback,
 )
 from bftkit.protocol.reconfig.commands import AnyControl, CancelChange, ProposeChange
 from bftkit.replication.replica.inputs import OrderControlCommand
@@ -190,7 +190,7 @@ class SimulatedOperators:
             if self._survives(changed):
                 return changed
         spec = self._random.choice(self._possible(config))
-        fallback = present_engine(config, LEAST_PATIENCE_MS) if self._random.random() < FALLBACKS else None
+        fallback = current_engine_fallback(config, MIN_FALLBACK_MS) if self._random.random() < FALLBACKS else None
         options = with_distinct_timeouts(usual_options(spec), config.epoch + 1)
         version = min(config.application_version + 1, self._newest_version)
         after = msgspec.structs.replace(config_after(config, spec, options, fallback), application_version=version)
@@ -198,7 +198,7 @@ class SimulatedOperators:
             after = msgspec.structs.replace(after, limits=_raised(config.limits))
         if msgspec.structs.replace(after, epoch=config.epoch) == config:
             # The engine has no timeout to vary, and replicas refuse a change that changes nothing.
-            other = present_engine(config, LEAST_PATIENCE_MS) if fallback is None else None
+            other = current_engine_fallback(config, MIN_FALLBACK_MS) if fallback is None else None
             return msgspec.structs.replace(after, fallback=other)
         return after
 

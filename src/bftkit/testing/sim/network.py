@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from bftkit.core.batch import BatchBody
-from bftkit.protocol.wire.framing import TYPE_PLACE, FrameType
+from bftkit.protocol.wire.framing import TYPE_OFFSET, FrameType
 from bftkit.replication.replica.messages import BULK_MESSAGES
 from bftkit.testing.sim.run_context import RunContext
 
@@ -40,7 +40,7 @@ class EpochMessage(msgspec.Struct, frozen=True):
 def is_bulk(message: Any) -> bool:
     """Return whether a message is bulk traffic, which outboxes drop first: batch bodies and snapshots of any size."""
     if isinstance(message, bytes):
-        return message[TYPE_PLACE : TYPE_PLACE + 1] in _BULK_FRAMES
+        return message[TYPE_OFFSET : TYPE_OFFSET + 1] in _BULK_FRAMES
     return isinstance(message.message if type(message) is EpochMessage else message, (BatchBody, *BULK_MESSAGES))
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from bftkit.core.engine import EngineSpec
-from bftkit.protocol.reconfig.change import LEAST_PATIENCE_MS, Change, config_after, present_engine
+from bftkit.protocol.reconfig.change import MIN_FALLBACK_MS, Change, config_after, current_engine_fallback
 from bftkit.protocol.reconfig.commands import READY_KIND
 from bftkit.protocol.reconfig.epoch_chain import HANDOFF_KIND
 from bftkit.testing.checks.safety import Violation
@@ -47,7 +47,7 @@ class Course:
 
         world.checkers.signs = signs
         genesis, spec = world.settings.genesis, spec_of(after) if isinstance(after, str) else after
-        fallback = None if isinstance(after, str) else present_engine(genesis.config, LEAST_PATIENCE_MS)
+        fallback = None if isinstance(after, str) else current_engine_fallback(genesis.config, MIN_FALLBACK_MS)
         config = config_after(genesis.config, spec, with_distinct_timeouts(usual_options(spec), 1), fallback)
         change = Change(config, expires=1_000, allow_downgrade=True)
         world.start()

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from bftkit.core.engine import EngineStatus
 from bftkit.core.inputs import BatchesAvailable, EpochEnded
-from bftkit.protocol.reconfig.change import present_engine
+from bftkit.protocol.reconfig.change import current_engine_fallback
 from bftkit.replication.replica.messages import NoProgress, TransitionVote
 from tests.replication.replica.epochs.changes import Journey, bare, next_config
 from tests.replication.replica.parts import open_session
@@ -21,7 +21,7 @@ MEMBERS = range(4)
 def begin(net: Journey, *voters: int, by: Any = None) -> None:
     """Go on with an engine that may be given up; some members have voted for something in it."""
     genesis = net[0].replica.settings.genesis
-    config = next_config(genesis, fallback=present_engine(genesis.config, PATIENCE_MS))
+    config = next_config(genesis, fallback=current_engine_fallback(genesis.config, PATIENCE_MS))
     net.change(by, config=config, allow_missing=True)
     for own in MEMBERS if by is None else by:
         net[own].engine.status_now = EngineStatus(0, 0, 2, "normal", has_voted=own in voters)

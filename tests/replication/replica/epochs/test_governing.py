@@ -46,7 +46,7 @@ def test_only_a_quorum_of_a_governed_group_stands_for_the_operators():
     assert not problem_of(ProposeChange(0, request))
     assert problem_of(ProposeChange(0, request_of(GENESIS, range(3))))
     assert "may not govern" in problem_of(ProposeChange(0, request_of(plain, range(5))), plain)
-    assert "something else" in problem_of(ProposeChange(0, replace(request, change=change_of(GENESIS, expires=5))))
+    assert "different request" in problem_of(ProposeChange(0, replace(request, change=change_of(GENESIS, expires=5))))
     assert control_problem(GENESIS, CancelChange(0, request.change.digest(), request.authority))
     forged = replace(request.authority, signatures=request.authority.signatures[::-1])
     assert "invalid signature" in problem_of(ProposeChange(0, replace(request, authority=forged)))
@@ -75,7 +75,7 @@ def test_evidence_is_only_what_no_correct_member_signs():
     proof = report.evidence
     assert not problem_of(report)
     for kind in ("checkpoint", "ready", "requested", "batch", "clock"):
-        assert "not about a vote of the engine" in problem_of(evidence_of(GENESIS, 2, kind))
+        assert "does not concern an engine vote" in problem_of(evidence_of(GENESIS, 2, kind))
     later = evidence_of(GENESIS, 2, position=8).evidence
     for other in (replace(later, second=proof.first, second_signature=proof.first_signature), later):
         innocent = replace(proof, second=other.second, second_signature=other.second_signature)

@@ -132,7 +132,7 @@ def test_a_learner_that_becomes_a_member_must_be_ready_even_if_others_may_be_mis
     assert config.membership().index("a4") == 0
     assert unready_problem(learning, change, (1, 2, 3, 4)) == "a4 would get a vote before holding the state"
     assert unready_problem(learning, change, (0, 1, 2, 3)) is None
-    assert unready_problem(learning, change, (0, 1, 2)) == "3 members are ready where 4 must be"
+    assert unready_problem(learning, change, (0, 1, 2)) == "3 members are ready, but 4 are required"
 
 
 def test_learners_stand_behind_all_members_and_count_for_nothing():
@@ -151,8 +151,8 @@ def test_a_group_that_survives_no_fault_takes_members_that_have_learned():
     alone = governed(1)
     config = next_config(alone, members=(*alone.config.members, OTHER))
     assert change_problem(alone, Change(config, 1_000)) == (
-        "1 of 2 members would be new or have a new key, and be without the state at first: at most 0 can; "
-        "others must be learners before"
+        "1 of 2 members would be new or have a new key, but at most 0 can start without the state; "
+        "add the others as learners first"
     )
     learning = replace(alone, config=replace(alone.config, learners=(OTHER,)))
     assert change_problem(learning, Change(replace(config, learners=()), 1_000)) is None
