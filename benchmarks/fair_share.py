@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from random import Random
 
-from bftkit.core.batch import most_commands, price_us
+from bftkit.core.batch import cost_us, max_commands
 from bftkit.core.epoch import Limits
 from bftkit.testing import Profile, Workload, World
 from bftkit.testing.byzantine.attacks import ATTACKS, BACKLOGS, TACTICS, draw_attacks, idle_commands, keep_backlog
@@ -83,7 +83,7 @@ class Run:
             before = replica.commits.executed
             self.wait(100)
             refs = (ref for position, ref in replica.commits.batches() if before < position <= replica.commits.executed)
-            work_us += sum(price_us(0, most_commands(ref), ref.size) for ref in refs if ref.origin in origins)
+            work_us += sum(cost_us(0, max_commands(ref), ref.size) for ref in refs if ref.origin in origins)
         return work_us / (1_000 * ms)
 
     def lone_delays_ms(self, ms: int) -> list[float]:

@@ -61,7 +61,7 @@ def _checkpoint_problem(context: EngineContext, checkpoint: CheckpointCertificat
             if checkpoint.checkpoint == context.start
             else "a checkpoint other than the start of the epoch has no certificate"
         )
-    if not checkpoint.is_about_its_checkpoint():
+    if not checkpoint.matches_checkpoint():
         return "the certificate is for another checkpoint"
     if checkpoint.position <= context.start.position:
         return "a checkpoint at or before the start of an epoch must have no certificate"

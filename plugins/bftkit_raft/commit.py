@@ -1,7 +1,7 @@
 """The commit rule (Raft §3.5, §3.6.2), and which followers are notified of a commit immediately."""
 
 from bftkit.core.batch import BatchRef
-from bftkit.core.batch_queue import LITTLE_BYTES
+from bftkit.core.batch_queue import SMALL_PROPOSAL_BYTES
 from bftkit.core.outputs import Commit, EngineOutput
 from bftkit_raft.state import State
 from bftkit_raft.validation import proof_of_term
@@ -32,7 +32,7 @@ def note_committed(state: State, refs: tuple[BatchRef, ...]) -> None:
         size += ref.size
     state.uncommitted_bytes -= size
     # An extra message is cheap compared with large batches, which count against their origin's limit until it arrives.
-    if concerns_all or size >= LITTLE_BYTES:
+    if concerns_all or size >= SMALL_PROPOSAL_BYTES:
         for progress in state.progress:
             progress.commit_due = position
 

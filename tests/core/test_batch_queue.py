@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from bftkit.core.batch import BatchRef
-from bftkit.core.batch_queue import LITTLE_BYTES, PendingBatches
+from bftkit.core.batch_queue import SMALL_PROPOSAL_BYTES, PendingBatches
 
 
 def ref(origin: int, number: int) -> BatchRef:
@@ -68,14 +68,14 @@ def test_a_batch_is_added_once_and_discarded_from_anywhere():
     [
         (0, 0, 0, 16, False),
         (1, 0, 0, 16, True),  # the only one: at once
-        (1, 3, LITTLE_BYTES - 1, 16, True),  # little is under way
-        (1, 1, LITTLE_BYTES, 16, False),
-        (2, 1, LITTLE_BYTES, 16, True),
-        (5, 3, LITTLE_BYTES, 16, False),
-        (6, 3, LITTLE_BYTES, 16, True),
-        (15, 40, LITTLE_BYTES, 16, False),
-        (16, 40, LITTLE_BYTES, 16, True),  # it cannot order more
-        (1, 40, LITTLE_BYTES, 1, True),
+        (1, 3, SMALL_PROPOSAL_BYTES - 1, 16, True),  # little is under way
+        (1, 1, SMALL_PROPOSAL_BYTES, 16, False),
+        (2, 1, SMALL_PROPOSAL_BYTES, 16, True),
+        (5, 3, SMALL_PROPOSAL_BYTES, 16, False),
+        (6, 3, SMALL_PROPOSAL_BYTES, 16, True),
+        (15, 40, SMALL_PROPOSAL_BYTES, 16, False),
+        (16, 40, SMALL_PROPOSAL_BYTES, 16, True),  # it cannot order more
+        (1, 40, SMALL_PROPOSAL_BYTES, 1, True),
     ],
 )
 def test_a_decision_beside_large_ones_orders_twice_as_much_as_they_do(waiting, under_way, size, most, is_enough):

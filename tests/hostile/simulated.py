@@ -40,7 +40,7 @@ from bftkit.replication.member.gossip.messages import (
     TO_OBSERVER,
     TO_SOURCE,
     BeginVisit,
-    ClaimPlace,
+    ClaimSlot,
     PassOn,
     ToObserver,
     ToSource,
@@ -307,7 +307,7 @@ class Attack:
         if self._connections.get(server) not in server.visitors:
             self._connections[server] = _Connection(self.key, b"hostile observer", self.corpus)
             server.connect(self._connections[server], ())
-            server.receive(self._connections[server], map(canonical, (BeginVisit(b""), ClaimPlace())))
+            server.receive(self._connections[server], map(canonical, (BeginVisit(b""), ClaimSlot())))
         self.record.note(route, message)
         message = PassOn((canonical(message),)) if isinstance(message, AnyRequest) else message
         server.receive(self._connections[server], [canonical(message)])

@@ -273,7 +273,7 @@ async def test_frames_that_wait_for_a_debt_are_dropped_when_their_member_disconn
     async with node:
         runtime = node.runtime
         runtime.on_peer_up("n2")
-        runtime.member.accounts.charge("n2", 10_000_000)
+        runtime.member.rate_limiter.charge("n2", 10_000_000)
         with anyio.fail_after(10):
             runtime.on_frames("n2", [Frame(FrameType.PROPOSAL, b"nonsense")])
             while transport.paused != {"n2"}:

@@ -53,7 +53,7 @@ def test_an_example_is_one_run():
     assert schedule.run(Sum, **SOLO) == schedule.run(Sum, **SOLO)
 
 
-@given(schedules(st.just(b"7"), profiles=["disk", "clock"], most_commands=2))
+@given(schedules(st.just(b"7"), profiles=["disk", "clock"], max_commands=2))
 def test_profiles_and_commands_can_be_restricted(schedule):
     assert schedule.profile in ("disk", "clock")
     assert schedule.commands in ((b"7",), (b"7", b"7"))

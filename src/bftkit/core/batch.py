@@ -325,7 +325,7 @@ def request_count(blob: bytes | memoryview) -> int:
     return head[0] & 0x0F
 
 
-def most_commands(ref: BatchRef) -> int:
+def max_commands(ref: BatchRef) -> int:
     """Bound the number of commands in a batch, because a Byzantine origin can declare any count.
 
     Args:
@@ -337,7 +337,7 @@ def most_commands(ref: BatchRef) -> int:
     return min(ref.count, ref.size // _SHORTEST_COMMAND_BYTES)
 
 
-def price_us(requests: int, commands: int, size: int) -> int:
+def cost_us(requests: int, commands: int, size: int) -> int:
     """Estimate the CPU time that each member spends on a batch.
 
     Args:
@@ -360,7 +360,7 @@ def full_us(max_bytes: int) -> int:
     Returns:
         The cost in microseconds.
     """
-    return max(FULL_US, price_us(1, 0, max_bytes))
+    return max(FULL_US, cost_us(1, 0, max_bytes))
 
 
 def ref_problem(ref: BatchRef, members: int, max_bytes: int) -> str | None:

@@ -5,7 +5,7 @@ from collections.abc import Container, Iterator
 from bftkit.core.batch import BatchRef
 from bftkit.core.ids import ReplicaIndex
 
-LITTLE_BYTES = 8_192
+SMALL_PROPOSAL_BYTES = 8_192
 """A leader proposes immediately while the batches in flight total fewer bytes than this."""
 
 
@@ -82,7 +82,7 @@ class PendingBatches:
             Whether the leader should propose now.
         """
         # Decision 0041 has the measurements, and the rules that were rejected.
-        return len(self._by_digest) >= (1 if size < LITTLE_BYTES else min(2 * in_flight, max_batches))
+        return len(self._by_digest) >= (1 if size < SMALL_PROPOSAL_BYTES else min(2 * in_flight, max_batches))
 
     def discard(self, digest: bytes) -> BatchRef | None:
         """Remove a batch if it is queued.

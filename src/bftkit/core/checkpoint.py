@@ -95,7 +95,7 @@ class CheckpointCertificate(msgspec.Struct, frozen=True, array_like=True, forbid
         """Return the position of the checkpoint."""
         return self.checkpoint.position
 
-    def is_about_its_checkpoint(self) -> bool:
+    def matches_checkpoint(self) -> bool:
         """Check that the certificate belongs to the checkpoint, without verifying signatures.
 
         Returns:

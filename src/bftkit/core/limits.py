@@ -17,7 +17,7 @@ FIXED = {
 }
 """Limits that cannot be reconfigured, mapped to the reason."""
 
-_AROUND_BYTES = 2 << 20
+_REPLY_OVERHEAD_BYTES = 2 << 20
 """Allowance in a reply for encoding overhead and for the proof of a maximum-size batch."""
 
 
@@ -33,7 +33,7 @@ def longest_reply(limits: Limits) -> int:
     """Return an upper bound on the size of any message that a correct replica sends to a client, in bytes."""
     # A row proof contains a tree path for each piece of the row, and is less than twice the size of the row.
     results, proof = limits.session_reply_bytes + limits.max_result_bytes, 2 * limits.max_row_bytes
-    return max(results, proof, limits.max_answer_bytes) + _AROUND_BYTES
+    return max(results, proof, limits.max_answer_bytes) + _REPLY_OVERHEAD_BYTES
 
 
 def limits_problems(limits: Limits) -> list[tuple[str, str]]:

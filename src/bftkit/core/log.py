@@ -9,7 +9,7 @@ from bftkit.core.bounds import Payload, Positive
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import digest_of
 
-LEAST_LOG_BYTES = 16 << 20
+MIN_LOG_BYTES = 16 << 20
 """Lower bound for the log's size limit, whether that limit is configured or derived from free disk space."""
 
 

@@ -16,7 +16,7 @@ import anyio.to_thread
 
 from bftkit.app.execution.executor import Answer, Executor
 from bftkit.app.execution.user_code import has_stack_room, near_fixed_depth, shown
-from bftkit.core.batch import BatchBody, BatchRef, most_commands
+from bftkit.core.batch import BatchBody, BatchRef, max_commands
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.skip import BATCH, READS, format_entry, skip_advice
@@ -221,7 +221,7 @@ class ApplyLoop:
             for ref in job.refs[max(0, executed + 1 - job.first_height) :]:
                 if commands >= max(self.answered_at_once, self._quick_commands):
                     return commands
-                commands += most_commands(ref)
+                commands += max_commands(ref)
             # Queries run in the thread: the time of commands says nothing about theirs.
             if job.roots or job.snapshot or job.reads:
                 return 0
@@ -360,8 +360,8 @@ class ApplyLoop:
                 result.followed.append(Followed(height, command, before, after))
             self._hit("application.after_apply")
             if not self.is_replaying:
-                self.commands += most_commands(ref)
-            result.commands += most_commands(ref)
+                self.commands += max_commands(ref)
+            result.commands += max_commands(ref)
         if job.first_height + len(job.refs) - 1 < self.executor.height:
             # The state is past this position, so its roots can only be looked up.
             if self.executor.durable is not None or self.executor.rows is not None:

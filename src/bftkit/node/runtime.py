@@ -363,7 +363,7 @@ class NodeRuntime(NodeTasks):
         )
         self.on_frames: Callable[[str, list[Frame]], None] = driver.on_frames
         """Takes the frames of a member."""
-        self.member.observers.places = parts.max_observers
+        self.member.observers.slots = parts.max_observers
         driver.performers |= gossip_performers(disk.bodies, self._report_fault)
         driver.performers |= self.clients.performers() | {
             effects.RunQueries: self.reads.on_due,

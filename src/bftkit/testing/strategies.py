@@ -47,7 +47,7 @@ def schedules(
     commands: "SearchStrategy[bytes] | None" = None,
     *,
     profiles: Sequence[str] = PROFILES,
-    most_commands: int = MOST_COMMANDS,
+    max_commands: int = MOST_COMMANDS,
 ) -> "SearchStrategy[Schedule]":
     """Return a strategy of schedules; `commands` draws single commands, small numbers by default.
 
@@ -68,5 +68,5 @@ def schedules(
         Schedule,
         seed=strategies.integers(0, MOST_SEED),
         profile=strategies.sampled_from(list(profiles)),
-        commands=strategies.lists(single, min_size=1, max_size=most_commands).map(tuple),
+        commands=strategies.lists(single, min_size=1, max_size=max_commands).map(tuple),
     )

@@ -23,7 +23,7 @@ from tests.docs.pages import ROOT
 TWO_GROUPS = ["--engine", "raft", "--replicas", "1", "--groups", "2"]
 
 
-class LosesSecondLane(Tally):
+class LosesSecondStream(Tally):
     def apply(self, command):
         return b"" if command[3] == 1 else super().apply(command)
 
@@ -44,7 +44,7 @@ def measure(capsys, monkeypatch):
 @pytest.mark.processes
 @pytest.mark.network
 def test_one_caller_reaches_all_groups_and_a_loss_in_one_is_found(measure, monkeypatch):
-    monkeypatch.setattr(bench, "APPLICATION", "tests.cli.bench.test_groups:LosesSecondLane")
+    monkeypatch.setattr(bench, "APPLICATION", "tests.cli.bench.test_groups:LosesSecondStream")
     found = measure(*TWO_GROUPS, "--callers", "1", code=UNSAFE)
     good, bad = found["verdicts"]
     assert good == {"group": 0, "lost": 0, "duplicated": 0, "unknown": 0, "equal_state": True}

@@ -82,7 +82,7 @@ MUTANTS = (
         "tracks: an origin exceeds the highest price",
         "A correct origin makes no batch that the others refuse.",
         "bftkit.replication.replica.batching.mempool:Mempool._fits",
-        rewriting(" and price_us(requests, commands, size) <= full_us(max_bytes)", ""),
+        rewriting(" and cost_us(requests, commands, size) <= full_us(max_bytes)", ""),
         fails(test_mempool.test_no_batch_costs_more_than_its_receivers_accept, 1, 1),
     ),
     Mutant(
@@ -130,21 +130,21 @@ MUTANTS = (
     Mutant(
         "tracks: every batch is open",
         "The engine gets only those batches for which their track has a place.",
-        "bftkit.replication.replica.batching.tracks:Tracks.has_place",
+        "bftkit.replication.replica.batching.tracks:Tracks.has_slot",
         answering(True),
         fails(test_tracks.test_a_batch_keeps_its_place_until_it_is_executed),
     ),
     Mutant(
         "tracks: a decision frees the place",
         "A batch keeps its place until it is executed.",
-        "bftkit.replication.replica.batching.tracks:Tracks.has_place",
+        "bftkit.replication.replica.batching.tracks:Tracks.has_slot",
         rewriting("self._context.now - HOLD_MS", "self._context.now"),
         fails(test_tracks.test_a_batch_keeps_its_place_until_it_is_executed),
     ),
     Mutant(
         "tracks: a place is held without a limit",
         "A slow application keeps a replica from voting for no longer than `HOLD_MS`.",
-        "bftkit.replication.replica.batching.tracks:Tracks.has_place",
+        "bftkit.replication.replica.batching.tracks:Tracks.has_slot",
         rewriting("self._context.now - HOLD_MS", "-1"),
         (DirectCheck(_look_at_a_slow_application),),
     ),
@@ -187,7 +187,7 @@ MUTANTS = (
         "tracks: a leader has batches ordered beyond the window",
         "A batch of a new proposal gets a vote only when its track has a place for it.",
         "bftkit.replication.replica.batching.dissemination:Dissemination._answer_requests",
-        rewriting("not self._tracks.has_place(ref)", "False"),
+        rewriting("not self._tracks.has_slot(ref)", "False"),
         fails(test_tracks.test_a_proposal_gets_no_vote_and_no_fetch_before_its_batch_has_a_place, False),
     ),
     Mutant(
@@ -207,7 +207,7 @@ MUTANTS = (
     Mutant(
         "tracks: the window applies among trusting members",
         "A follower whose commit index lags takes all entries of its Raft leader.",
-        "bftkit.replication.replica.batching.tracks:Tracks.has_place",
+        "bftkit.replication.replica.batching.tracks:Tracks.has_slot",
         rewriting("not self._context.settings.distrusts", "False"),
         fails(test_tracks.test_where_members_trust_each_other_no_batch_waits_and_no_proposer_is_limited),
     ),

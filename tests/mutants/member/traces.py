@@ -30,7 +30,7 @@ MUTANTS = (
         "traces: a member's notes are free",
         "A member may keep another one busy with TRACE frames, and pays for none.",
         "bftkit.replication.member.ingress:Ingress._take_frame",
-        rewriting("self._accounts.charge(peer, processing_us(len(frame.payload)))", "pass"),
+        rewriting("self._rate_limiter.charge(peer, processing_us(len(frame.payload)))", "pass"),
         fails(test_ingress.test_a_trace_note_goes_to_the_driver_unread_and_is_charged),
     ),
 )

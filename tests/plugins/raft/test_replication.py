@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from bftkit.core.batch import REF_BYTES
-from bftkit.core.batch_queue import LITTLE_BYTES
+from bftkit.core.batch_queue import SMALL_PROPOSAL_BYTES
 from bftkit.core.inputs import EpochEnded
 from bftkit.core.outputs import Persist, Reject, Send
 from bftkit_raft.messages import (
@@ -259,7 +259,7 @@ def test_the_origin_of_a_batch_gets_the_commit_index_at_once():
 
 @pytest.mark.parametrize(
     ("ref", "interval"),
-    [(msgspec.structs.replace(A, control=True), 8), (batch("a", size=LITTLE_BYTES), 8), (A, 2)],
+    [(msgspec.structs.replace(A, control=True), 8), (batch("a", size=SMALL_PROPOSAL_BYTES), 8), (A, 2)],
     ids=["reconfiguration", "long batch", "checkpoint"],
 )
 def test_all_followers_get_the_commit_index_at_once_where_the_group_waits_for_them(ref, interval):

@@ -77,15 +77,15 @@ def frame_of(message: Any, codec: PeerCodec) -> Frame:
     return frame
 
 
-def record_charges(accounts: Any) -> list[tuple[str, int]]:
-    """Return a list that gets each later charge to an account."""
-    charges, charge = list[tuple[str, int]](), accounts.charge
+def record_charges(rate_limiter: Any) -> list[tuple[str, int]]:
+    """Return a list that gets each later charge to a peer's rate limit."""
+    charges, charge = list[tuple[str, int]](), rate_limiter.charge
 
     def note(peer: str, us: int) -> None:
         charges.append((peer, us))
         charge(peer, us)
 
-    accounts.charge = note
+    rate_limiter.charge = note
     return charges
 
 
@@ -119,7 +119,7 @@ class Driven:
         self.member = MemberMachine(self.replica, self.executor, world, self.now, 0, observer=self, **options)
         self.replica.dissemination._sign = self.member.egress.sign_batch  # most tests need no start
         self.counters = self.member.counters
-        self.charges = record_charges(self.member.accounts)
+        self.charges = record_charges(self.member.rate_limiter)
         self.inputs: list[Any] = []
         """All that the replica was given."""
         self.effects: list[Any] = []

@@ -86,7 +86,7 @@ def test_the_log_is_trimmed_with_a_sync_also_after_a_full_disk():
 
 
 def test_a_member_with_a_full_disk_drops_messages_and_recovers(monkeypatch):
-    monkeypatch.setattr(disk, "HELD_BACK", 20)
+    monkeypatch.setattr(disk, "MAX_HELD_OUTPUTS", 20)
     driven = Driven()
     driven.let(SetTimer("late", 10))
     vote(driven)

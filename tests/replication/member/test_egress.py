@@ -56,7 +56,7 @@ def test_old_bodies_leave_in_portions_each_once_and_members_take_turns():
 
 
 def test_a_body_that_a_vote_may_wait_for_overtakes_old_ones_of_which_only_some_wait(monkeypatch):
-    monkeypatch.setattr(egress, "MOST_BODIES", 3)
+    monkeypatch.setattr(egress, "MAX_QUEUED_BODIES", 3)
     refs, new = old_bodies(driven := Driven(), 9), make_batch(0, 2, [b"x"], 1).ref
     driven.put_out(*(SendBody(1, ref) for ref in (*refs, new)))
     driven.wait(1_000)

@@ -19,11 +19,18 @@ from bftkit.protocol.reconfig.commands import encode_control
 from bftkit.protocol.wire.auth import verify
 from bftkit.protocol.wire.envelope import decode_envelope, encode_envelope
 from bftkit.protocol.wire.framing import Frame, FrameType
-from bftkit.replication.member.accounts import SAVED_US, Accounts
 from bftkit.replication.member.codec import PeerCodec
 from bftkit.replication.member.context import MemberContext
 from bftkit.replication.member.effects import PausePeer, TraceReceived
-from bftkit.replication.member.ingress import PORTIONS_PER_TURN, TRUSTED_PORTION, Ingress
+from bftkit.replication.member.ingress import (
+    MAX_EARLY_BYTES,
+    MAX_EARLY_MESSAGES,
+    PORTIONS_PER_TURN,
+    TRUSTED_PORTION,
+    Ingress,
+    NextEpochBuffer,
+)
+from bftkit.replication.member.rate_limiter import BURST_US, RateLimiter
 from bftkit.replication.replica.message_cost import SIGNATURE_US
 from bftkit.replication.replica.messages import CheckpointVote, FetchBodies, PeerStatus, StableCheckpoint
 from bftkit.replication.replica.recovery import recover
@@ -81,11 +88,11 @@ class Stage:
         self.replica = recover(settings, None, (), 1)
         self.replica.is_redundant = is_redundant
         self.executor = Executor(Journal(), settings.genesis, verify)
-        self.accounts = Accounts(self.context, self.verifier)
-        self.charges = record_charges(self.accounts)
+        self.rate_limiter = RateLimiter(self.context, self.verifier)
+        self.charges = record_charges(self.rate_limiter)
         self._delivered: list[Received] = []
         self.ingress = Ingress(
-            self.context, self.replica, self.executor, self.verifier, self.accounts, None, self._delivered.append
+            self.context, self.replica, self.executor, self.verifier, self.rate_limiter, None, self._delivered.append
         )
 
     def through(self, sender: int, *frames: Frame) -> list[Received]:
@@ -333,7 +340,7 @@ def test_no_more_than_one_read_of_a_peer_waits_however_fast_it_sends(build):
 
 def test_a_peer_in_debt_is_paused_without_busy_turns_and_read_again_when_time_has_paid():
     driven = Driven()
-    driven.member.accounts.charge("n1", SAVED_US + SAVED_US // 10)
+    driven.member.rate_limiter.charge("n1", BURST_US + BURST_US // 10)
     assert only(PausePeer, driven.hear(1, Note("late"))) == [PausePeer("n1", True)]
     assert (driven.member.deadline() or 0) > driven.now
     assert only(PausePeer, driven.wait(400)) == [PausePeer("n1", False)]
@@ -392,3 +399,22 @@ def test_early_engine_messages_are_delivered_when_their_epoch_begins():
     stage.enter(AFTER)
     assert stage.through(2) == [Received(1000, 2, early, 1, 1)]
     assert stage.through(2) == []
+
+
+def test_messages_are_released_once_in_order():
+    early: NextEpochBuffer[str] = NextEpochBuffer()
+    said = [(1, "a"), (2, "b"), (1, "c")]
+    assert all(early.hold(sender, message, 1) for sender, message in said)
+    assert early.release() == said
+    assert early.release() == []
+
+
+def test_each_member_has_its_own_quota():
+    early: NextEpochBuffer[int] = NextEpochBuffer()
+    assert all(early.hold(1, number, 0) for number in range(MAX_EARLY_MESSAGES))
+    assert not early.hold(1, -1, 0)
+    assert early.hold(2, 0, MAX_EARLY_BYTES)
+    assert not early.hold(2, 1, 1)
+    assert early.hold(3, 0, 1)
+    assert len(early.release()) == MAX_EARLY_MESSAGES + 2
+    assert early.hold(1, 0, MAX_EARLY_BYTES), "the next epoch has a quota of its own"

@@ -8,7 +8,7 @@ from bftkit.core.outputs import Broadcast, CancelTimer, Send, SetTimer
 from bftkit.core.statement import statement_bytes
 from bftkit.protocol.wire.auth import verify
 from bftkit.replication.member import effects
-from bftkit.replication.member.disk import MOST_CHUNKS
+from bftkit.replication.member.disk import MAX_QUEUED_CHUNKS
 from bftkit.replication.replica.epochs.epoch_timer import EPOCH_TIMER
 from bftkit.replication.replica.inputs import ChunksLost, LinkDown, LinkUp
 from bftkit.replication.replica.messages import SnapshotChunk
@@ -103,8 +103,8 @@ def test_a_new_epoch_cancels_the_old_engines_timers_and_changes_what_is_signed()
 
 def test_requests_for_chunks_are_dropped_while_many_wait_for_the_disk():
     driven = Driven()
-    jobs = only(effects.ReadChunk, driven.put_out(*[SendSnapshotChunk(2, 4, 0)] * (MOST_CHUNKS + 5)))
-    assert len(jobs) == MOST_CHUNKS
+    jobs = only(effects.ReadChunk, driven.put_out(*[SendSnapshotChunk(2, 4, 0)] * (MAX_QUEUED_CHUNKS + 5)))
+    assert len(jobs) == MAX_QUEUED_CHUNKS
     driven.turn(effects.ChunkRead(jobs[0], CHUNKS.message(4, 0)), effects.ChunkRead(jobs[1], None))
     assert driven.to("n2", SnapshotChunk) == [CHUNKS.message(4, 0)]
     assert len(only(effects.ReadChunk, driven.put_out(*[SendSnapshotChunk(2, 4, 0)] * 5))) == 2
@@ -112,7 +112,7 @@ def test_requests_for_chunks_are_dropped_while_many_wait_for_the_disk():
 
 def test_arriving_chunks_are_dropped_while_many_wait_for_the_disk():
     driven = Driven()
-    driven.put_out(*[StoreChunk(9, CHUNKS.head, 0, CHUNKS.data[0])] * MOST_CHUNKS)
+    driven.put_out(*[StoreChunk(9, CHUNKS.head, 0, CHUNKS.data[0])] * MAX_QUEUED_CHUNKS)
     driven.hear(1, CHUNKS.message(4, 0), Note("a vote"))
     assert (driven.heard(SnapshotChunk), driven.heard(Note)) == ([], [Note("a vote")])
     driven.turn(effects.ChunkStored(lost := ChunksLost(driven.now, CHUNKS.head)))

@@ -7,11 +7,11 @@ from bftkit.core.outputs import Broadcast, Send
 from bftkit.replication.member.effects import Sampled, SignerConnection
 from bftkit.replication.member.signing import (
     EXPLAINED_MS,
+    EXTRA_CAPACITY,
     PROBE_MS,
     REFUSALS_IN_A_ROW,
     RETRY_MS,
     SILENT_MS,
-    SPARE_PLACES,
     SignerRefusedReport,
     SignerReport,
 )
@@ -149,9 +149,9 @@ def test_a_bad_answer_sends_nothing_and_loses_nothing(wrong):
 
 
 def test_the_queue_is_bounded_and_obsolete_votes_do_not_delay_the_return():
-    driven, last = WithSigner(), SPARE_PLACES + 10
+    driven, last = WithSigner(), EXTRA_CAPACITY + 10
     driven.vote(*range(1, last + 1))
-    assert (driven.queue.status().waiting, driven.queue.status().dropped) == (SPARE_PLACES, 10)
+    assert (driven.queue.status().waiting, driven.queue.status().dropped) == (EXTRA_CAPACITY, 10)
     driven.replica.guard.stable(last - 1)
     driven.turn(driven.answer())
     driven.turn(driven.answer())

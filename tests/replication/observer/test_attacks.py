@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from bftkit.core.ids import canonical
 from bftkit.core.log import CommitEntry, CommitProof
-from bftkit.replication.member.gossip.messages import CommitRun, Have, PassOn, PlaceState, Reached, Supply
+from bftkit.replication.member.gossip.messages import CommitRun, Have, PassOn, Reached, SlotState, Supply
 from bftkit.replication.member.gossip.server import ITEM_BYTES
 from bftkit.replication.observer.relay import SHARE_BYTES
 from bftkit.replication.replica.epochs.commit_gate import NO_LEASE
@@ -17,7 +17,7 @@ from tests.replication.observer.parts import expect_every_block, run, started
 from tests.replication.observer.test_chain import BYZANTINE, chain_of
 from tests.replication.observer.test_relay import OPENING
 
-BOAST = Have(Reached(position=10**9), PlaceState.TAKEN, 0)
+BOAST = Have(Reached(position=10**9), SlotState.TAKEN, 0)
 
 
 class Scripted(Line):
@@ -47,7 +47,7 @@ def test_it_takes_more_than_f_boasting_members_to_make_an_observer_unready():
 def test_a_boasting_source_is_believed_only_if_no_other_is_in_step(seed, problem):
     overlay = started("raft", think_ms=700)
     observer = overlay.add(seed, discovers=False)
-    haves = replace(BOAST, place=PlaceState.FREE), Have(Reached(), PlaceState.YOURS, 1)
+    haves = replace(BOAST, slot=SlotState.FREE), Have(Reached(), SlotState.YOURS, 1)
     announces(observer, Scripted(holder=b"liar"), *haves)
     run(overlay, 2_500)
     assert "liar" in observer.machine.sources.names
@@ -69,7 +69,7 @@ def test_members_that_never_give_a_place_do_not_keep_an_observer_from_the_one_th
     observer = overlay.add("nowhere", discovers=False)
     run(overlay, 2_000)
     for index in range(3):
-        overlay.world.nodes[index].member.observers.places = 0
+        overlay.world.nodes[index].member.observers.slots = 0
         overlay.dial(observer, f"n{index:02}")
     run(overlay, 3_000)
     overlay.dial(observer, "n03")

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from bftkit.core.ids import canonical
 from bftkit.core.log import CommitEntry
-from bftkit.replication.member.gossip.messages import CommitRun, FetchConfirmations, Have, PlaceState, Reached, Supply
+from bftkit.replication.member.gossip.messages import CommitRun, FetchConfirmations, Have, Reached, SlotState, Supply
 from bftkit.replication.replica.epochs.commit_gate import NO_LEASE
 from bftkit.replication.replica.messages import EpochConfirmation
 from bftkit.testing.sim.workload import Workload
@@ -44,7 +44,7 @@ def test_a_member_of_an_ended_epoch_cannot_feed_an_observer(signers):
     observer, line = overlay.add("nowhere", discovers=False), Scripted(first.membership.public_key(0), b"n00")
     sign = partial(overlay.world.signatures.sign, line.public_key)
     # The announcement of a later epoch makes the observer send a request although it has no lease.
-    announces(observer, line, *(Have(Reached(1, 1), place, 0) for place in (PlaceState.FREE, PlaceState.YOURS)))
+    announces(observer, line, *(Have(Reached(1, 1), place, 0) for place in (SlotState.FREE, SlotState.YOURS)))
     observer.turn()
     nonce = next(each.message.nonce for each in line.writes if isinstance(each.message, FetchConfirmations))
     confirmations = [EpochConfirmation(0, nonce, signer) for signer in signers]

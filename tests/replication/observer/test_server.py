@@ -3,7 +3,7 @@
 from bftkit.core.ids import canonical
 from bftkit.replication.member.gossip import server
 from bftkit.replication.member.gossip.effects import CloseGossip, SendGossip
-from bftkit.replication.member.gossip.messages import ClaimPlace, FetchSupply, PassOn, Reached, Supply
+from bftkit.replication.member.gossip.messages import ClaimSlot, FetchSupply, PassOn, Reached, Supply
 from bftkit.replication.member.requests import MAX_PASSED, PER_TURN
 from tests.replication.member.parts import Driven, Line, opening
 
@@ -23,7 +23,7 @@ def supplies(driven: Driven) -> list[SendGossip]:
 
 def test_a_member_serves_its_places_in_turn_and_keeps_a_bounded_line():
     driven = Driven()
-    lines = [visitor(driven, f"o{number}", ClaimPlace(), FETCH) for number in range(100)]
+    lines = [visitor(driven, f"o{number}", ClaimSlot(), FETCH) for number in range(100)]
     driven.turn()
     driven.wait(server.TENURE_MS // 2)
     assert [effect.connection for effect in supplies(driven)] == lines[:1]
@@ -34,7 +34,7 @@ def test_a_member_serves_its_places_in_turn_and_keeps_a_bounded_line():
 
 def test_an_observer_waits_for_the_own_work_of_a_member_but_not_for_ever():
     driven = Driven()
-    line = visitor(driven, "o", ClaimPlace())
+    line = visitor(driven, "o", ClaimSlot())
     driven.turn()
     driven.member.observers.receive(line, [canonical(FETCH)])
     driven.member.requests.receive(driven.connect(), [canonical(opening(b"", bytes(16)))] * 3 * PER_TURN)

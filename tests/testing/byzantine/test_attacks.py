@@ -10,7 +10,7 @@ from benchmarks.fair_share import PROFILE, Run, alone, combination, fair_share, 
 from bftkit.core.batch import FULL_US
 from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError
-from bftkit.replication.member.accounts import SAVED_US
+from bftkit.replication.member.rate_limiter import BURST_US
 from bftkit.replication.replica.batching.leader_watch import PROMPT_MS
 from bftkit.testing import World, finish
 from bftkit.testing.byzantine.attacks import ATTACKS, idle_commands, keep_backlog
@@ -67,7 +67,7 @@ def test_under_a_correct_leader_a_lone_caller_waits_for_a_window_and_the_savings
     run = Run("pbft", replicas, attacks)
     run.wait(300)
     delays = run.lone_delays_ms(1_500)
-    assert WINDOW_MS / 2 < max(delays) <= QUIET_MS + faults * (WINDOW_MS + SAVED_US / 1_000)
+    assert WINDOW_MS / 2 < max(delays) <= QUIET_MS + faults * (WINDOW_MS + BURST_US / 1_000)
 
 
 @pytest.mark.parametrize(("engine", "replicas", "name"), cases(ATTACKS))
@@ -75,7 +75,7 @@ def test_a_faulty_leader_costs_a_lone_caller_a_bounded_time_and_nothing_lasts(en
     attacks = alone(name, replicas)
     run, faults = Run(engine, replicas, attacks), len(attacks)
     run.wait(300)
-    usual_ms = QUIET_MS + faults * (2 * WINDOW_MS + SAVED_US / 1_000) + PROMPT_MS
+    usual_ms = QUIET_MS + faults * (2 * WINDOW_MS + BURST_US / 1_000) + PROMPT_MS
     long = [delay for delay in run.lone_delays_ms(4_000 * faults) if delay > usual_ms]
     # The timeout grows with each turn that fails in a row: HotStuff's by half, and PBFT's doubles.
     turns = 2**faults - 1

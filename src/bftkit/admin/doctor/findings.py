@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 from bftkit.client.status.machine_report import DiskUse
-from bftkit.core.log import LEAST_LOG_BYTES
+from bftkit.core.log import MIN_LOG_BYTES
 from bftkit.host.network.certificate_watch import WARNED_DAYS
 from bftkit.replication.replica.sync.log_budget import needed_bytes, wanted_log_bytes
 
@@ -52,7 +52,7 @@ def judge_space(groups: Sequence[DiskUse], max_log_bytes: int | None) -> Observa
     space = free + sum(each.used_bytes for each in groups)
     kept = "log and snapshots" if len(groups) == 1 else f"logs and snapshots of {len(groups)} groups"
     evidence = f"{size(free)} free; {kept} can take {size(needed)}"
-    if free < LEAST_LOG_BYTES or space < sum(needed_bytes(LEAST_LOG_BYTES, state) for state in states):
+    if free < MIN_LOG_BYTES or space < sum(needed_bytes(MIN_LOG_BYTES, state) for state in states):
         return Observation(
             "FAIL", evidence, "Free space or enlarge the disk now: a member with a full disk cannot vote."
         )

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from bftkit.core.log import LEAST_LOG_BYTES
+from bftkit.core.log import MIN_LOG_BYTES
 from bftkit.core.membership import name_problem
 from bftkit.core.skip import format_entry, parse_entry
 from bftkit.host.config.schema import RELOAD, RESTART, address_rule, key, optional_address_rule, reachable_address_rule
@@ -29,9 +29,9 @@ def _workers_rule(value: int | str) -> str | None:
 
 def log_limit_rule(value: int | str) -> str | None:
     """Return why a value is no limit for the log, or None."""
-    if isinstance(value, str) or LEAST_LOG_BYTES <= value <= 1 << 50:
+    if isinstance(value, str) or MIN_LOG_BYTES <= value <= 1 << 50:
         return None
-    return f'the log needs at least {LEAST_LOG_BYTES} bytes (16 MiB) and at most 1 PiB; or write "auto"'
+    return f'the log needs at least {MIN_LOG_BYTES} bytes (16 MiB) and at most 1 PiB; or write "auto"'
 
 
 def skip_rule(value: str) -> str | None:

@@ -107,7 +107,7 @@ class ObserverRuntime(NodeTasks):
             raise ConfigurationError(f"{CHAIN_FILE}: {problem}")
         world = environment_of(parts, verifier)
         machine = ObserverMachine(chain, executor, world, clock.now_ms(), disk.log.durable_index)
-        machine.observers.places = parts.file.observer.max_observers
+        machine.observers.slots = parts.file.observer.max_observers
         loop = ApplyLoop(executor, disk.bodies, disk.state, clock, self._on_applied, may_block=self._may_block)
         driver = MachineDriver(machine, clock, disk, loop, self._on_report, self._fail, may_block=self._may_block)
         self.machine: ObserverMachine = machine

@@ -94,7 +94,7 @@ def certification_problem(
     # The start is part of the genesis. The caller trusts that, or has verified the signed transition that leads to it.
     if certificate is None and checkpoint.checkpoint == genesis.start:
         return None
-    if certificate is None or not checkpoint.is_about_its_checkpoint():
+    if certificate is None or not checkpoint.matches_checkpoint():
         return "the checkpoint is not certified"
     membership = genesis.config.membership()
     problem = certificate_problem(certificate, membership, membership.quorum.quorum)

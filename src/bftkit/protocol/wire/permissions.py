@@ -60,7 +60,7 @@ PERMISSIONS = (
     Permission(
         "follow the group",
         (SenderRole.OBSERVER,),
-        ("BeginVisit", "ClaimPlace", "FetchSupply", "FetchConfirmations", "PassOn"),
+        ("BeginVisit", "ClaimSlot", "FetchSupply", "FetchConfirmations", "PassOn"),
     ),
     Permission("fetch a snapshot", (SenderRole.OBSERVER, *_REPLICAS), ("FetchSnapshot",)),
     Permission(

@@ -15,7 +15,7 @@ from bftkit.replication.member.context import TurnContext
 from bftkit.replication.member.effects import Checked, RunChecks
 from bftkit.replication.member.reads import Read, Readers
 
-AT_ONCE = 16
+CONNECTIONS_PER_JOB = 16
 """Maximum number of connections whose requests are checked in one call to the application thread."""
 
 
@@ -62,7 +62,7 @@ class Checks:
         if self._running or not self._due:
             return
         requests: list[bytes] = []
-        for connection in list(islice(self._due, AT_ONCE)):
+        for connection in list(islice(self._due, CONNECTIONS_PER_JOB)):
             del self._due[connection]
             requests += self._held[connection].requests
             self._running.append((connection, len(self._held[connection].requests)))

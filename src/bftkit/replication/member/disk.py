@@ -32,10 +32,10 @@ HIGH_BYTES = 32 * 1024 * 1024
 FULL_BYTES = 48 * 1024 * 1024
 """Unsynced log size above which all peer messages are dropped."""
 
-HELD_BACK = 16_384
+MAX_HELD_OUTPUTS = 16_384
 """Number of outputs held by the durability gate above which peer messages are dropped and timers are postponed."""
 
-MOST_CHUNKS = 32
+MAX_QUEUED_CHUNKS = 32
 """Maximum number of snapshot chunks queued for the disk. Additional chunks are dropped and requested again."""
 
 
@@ -120,12 +120,12 @@ class Disk:
     @property
     def stops_timers(self) -> bool:
         """Whether the replica's timers must be postponed because too many outputs are waiting for the disk."""
-        return self.gate.depth > HELD_BACK
+        return self.gate.depth > MAX_HELD_OUTPUTS
 
     def drops(self, message: Any) -> bool:
         """Return whether backpressure requires dropping this peer message."""
-        if self.unsynced_bytes > FULL_BYTES or self.gate.depth > HELD_BACK:
+        if self.unsynced_bytes > FULL_BYTES or self.gate.depth > MAX_HELD_OUTPUTS:
             return True
         if self.unsynced_bytes > HIGH_BYTES:
             return isinstance(message, BatchBody | SnapshotChunk)
-        return self.chunks >= MOST_CHUNKS and isinstance(message, SnapshotChunk)
+        return self.chunks >= MAX_QUEUED_CHUNKS and isinstance(message, SnapshotChunk)

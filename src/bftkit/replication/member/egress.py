@@ -15,10 +15,10 @@ from bftkit.core.inputs import Received
 from bftkit.core.outputs import Broadcast, Send
 from bftkit.core.statement import SignedMessage, statement_bytes
 from bftkit.errors import FrameTooLarge
-from bftkit.replication.member.accounts import Accounts
 from bftkit.replication.member.codec import Encoded
 from bftkit.replication.member.context import Environment, MemberContext
 from bftkit.replication.member.effects import TransmitBody, TransmitFrame
+from bftkit.replication.member.rate_limiter import RateLimiter
 from bftkit.replication.replica.batching.body_index import BodyIndex
 from bftkit.replication.replica.message_cost import LONE_MESSAGE_US, data_length, processing_us
 from bftkit.replication.replica.messages import PeerStatus
@@ -36,7 +36,7 @@ PORTION_BYTES = 524_288
 PORTION_PAUSE_MS = 5
 """Pause between bursts of old batch bodies."""
 
-MOST_BODIES = 8_192
+MAX_QUEUED_BODIES = 8_192
 """Maximum number of batch bodies queued for one peer. Additional requests are dropped, and the peer retries."""
 
 
@@ -58,11 +58,13 @@ def with_signature(message: Any, settings: ReplicaSettings, sign: Callable[[byte
 class Egress:
     """Turns the replica's messages into effects."""
 
-    def __init__(self, context: MemberContext, world: Environment, bodies: BodyIndex, accounts: Accounts) -> None:
+    def __init__(
+        self, context: MemberContext, world: Environment, bodies: BodyIndex, rate_limiter: RateLimiter
+    ) -> None:
         self._context = context
         self._world = world
         self._bodies = bodies
-        self._accounts = accounts
+        self._rate_limiter = rate_limiter
         self._delays_votes = False
         self._votes: deque[tuple[int, TransmitFrame]] = deque()
         """Delayed votes, each with its send time."""
@@ -104,7 +106,7 @@ class Egress:
         # Charge even if the driver later drops the message: encoding was most of the work.
         if encoded is not None and self._context.settings.distrusts:
             size, data = sum(map(len, encoded.buffers)), data_length(message)
-            self._accounts.charge(peer, LONE_MESSAGE_US + processing_us(size - data, signatures, data=data))
+            self._rate_limiter.charge(peer, LONE_MESSAGE_US + processing_us(size - data, signatures, data=data))
 
     def sign_batch(self, settings: ReplicaSettings, statement: bytes) -> bytes:
         """Sign a batch or a clock reading in the replica's epoch, which may be ahead of the context's epoch."""
@@ -163,12 +165,12 @@ class Egress:
             self._transmit_body(peer, output)
         else:
             waiting = self._old_bodies.setdefault(peer, {})
-            if len(waiting) < MOST_BODIES:
+            if len(waiting) < MAX_QUEUED_BODIES:
                 waiting.setdefault(digest, output)
             self._context.call_later(PORTION_PAUSE_MS, self._send_portion)
 
     def _may_send_old_body(self, peer: str) -> bool:
-        is_in_debt = self._context.settings.distrusts and self._accounts.is_in_debt(peer)
+        is_in_debt = self._context.settings.distrusts and self._rate_limiter.is_in_debt(peer)
         return self._sent_bytes < PORTION_BYTES and not is_in_debt
 
     def _send_portion(self) -> None:
@@ -184,5 +186,5 @@ class Egress:
             self._context.call_later(PORTION_PAUSE_MS, self._send_portion)
 
     def _transmit_body(self, peer: str, output: SendBody) -> None:
-        self._accounts.charge(peer, LONE_MESSAGE_US + processing_us(0, data=output.ref.size))
+        self._rate_limiter.charge(peer, LONE_MESSAGE_US + processing_us(0, data=output.ref.size))
         self._context.effects.append(TransmitBody(peer, output))

@@ -4,12 +4,11 @@ An unavailable member still accepts and broadcasts commands; clients merely pref
 therefore delay a reply, but never lose it.
 """
 
-from collections import defaultdict
+from collections import defaultdict, deque
 
 from bftkit.core.engine import EngineStatus
 from bftkit.core.inputs import SuspectLeader
 from bftkit.errors import Activity, ActivityCode
-from bftkit.replication.member.catching_up import CatchingUp
 from bftkit.replication.member.context import MemberContext
 from bftkit.replication.member.disk import DISK_IS_FULL, Disk
 from bftkit.replication.member.effects import Announce, Sampled
@@ -38,6 +37,19 @@ HEARS_TOO_FEW = "it hears too few members"
 
 _AWAITS_MARKS = "it waits for members to confirm that its log lacks none of its votes"
 
+IN_STEP_CHECKS = 5
+"""Number of consecutive checks that a lagging replica must pass to count as caught up.
+
+A check passes if the replica has the decisions that the group had at the previous check. Under load a replica is never
+exactly level, and a single check could pass merely because it ran just after a fetch.
+"""
+
+EXECUTION_CHECKS = 3
+"""Execution lag, in health checks, that a caught-up replica may have. A busy group has a similar backlog."""
+
+BEHIND_CHECKS = 10
+"""A replica counts as lagging once it is missing decisions that the group made this many checks ago."""
+
 
 class PeerSilentReport(Report, frozen=True, tag="peer silent"):
     """A connected peer has not sent its status or answered a ping for several seconds."""
@@ -47,6 +59,35 @@ class PeerSilentReport(Report, frozen=True, tag="peer silent"):
 
 class QuorumLostReport(Report, frozen=True, tag="quorum lost"):
     """The member can reach too few peers to decide or to lead."""
+
+
+class CatchingUp:
+    """Detects whether a replica lags behind its group. Call `check` at regular intervals."""
+
+    def __init__(self) -> None:
+        self.is_behind: bool = False
+        """Whether the replica is lagging, or has not yet kept up for long enough to count as caught up."""
+        self._targets: deque[int] = deque(maxlen=BEHIND_CHECKS)
+        """The group's position at each recent check, oldest first."""
+        self._in_step = 0
+
+    @property
+    def is_known(self) -> bool:
+        """Whether `check` has been called, so that `is_behind` is meaningful."""
+        return bool(self._targets)
+
+    def check(self, target: int, decided: int, executed: int) -> None:
+        """Compare the group's position, `target`, with the locally decided and executed positions."""
+        if not self._targets:
+            self.is_behind = executed < target
+        elif self.is_behind:
+            older = self._targets[max(0, len(self._targets) - EXECUTION_CHECKS)]
+            self._in_step = self._in_step + 1 if decided >= self._targets[-1] and executed >= older else 0
+            self.is_behind = self._in_step < IN_STEP_CHECKS
+        # Ignore slow execution: overload affects all members, so redirecting clients would not help.
+        elif len(self._targets) == BEHIND_CHECKS and decided < self._targets[0]:
+            self.is_behind, self._in_step = True, 0
+        self._targets.append(target)
 
 
 class Duration:

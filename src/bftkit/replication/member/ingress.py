@@ -9,9 +9,10 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from typing import Generic, TypeVar
 
 from bftkit.app.execution.executor import Executor
-from bftkit.core.batch import FULL_US, BatchBody, decode_header, price_us, request_count
+from bftkit.core.batch import FULL_US, BatchBody, cost_us, decode_header, request_count
 from bftkit.core.channel import PROPOSALS
 from bftkit.core.ids import DECODE_ERRORS, ReplicaIndex
 from bftkit.core.inputs import Received, SuspectLeader
@@ -20,11 +21,10 @@ from bftkit.core.pipeline import Ticket
 from bftkit.errors import WireError
 from bftkit.protocol.wire.envelope import decode_body, decode_envelope
 from bftkit.protocol.wire.framing import Frame, FrameType
-from bftkit.replication.member.accounts import PERIOD_MS, Accounts
 from bftkit.replication.member.codec import PRIORITIES, Opened
 from bftkit.replication.member.context import MemberContext, Verifier
 from bftkit.replication.member.effects import PausePeer, PeerFrame, TraceReceived
-from bftkit.replication.member.next_epoch_buffer import NextEpochBuffer
+from bftkit.replication.member.rate_limiter import PERIOD_MS, RateLimiter
 from bftkit.replication.member.signature_pipeline import Item, SignaturePipeline
 from bftkit.replication.replica.message_cost import LONE_MESSAGE_US, data_length, listed_us, processing_us, signing_us
 from bftkit.replication.replica.message_validation import REDUNDANT
@@ -46,6 +46,41 @@ SUSPECTED_PAUSES = 8
 
 LONG_BODY_BYTES = 1_024
 """Size above which a single batch may contain enough signatures to justify a round trip to a worker."""
+
+MAX_EARLY_BYTES = 8 * 1024 * 1024
+"""Maximum size of the next epoch's messages buffered per peer. Additional messages are dropped."""
+
+MAX_EARLY_MESSAGES = 4_096
+"""Maximum number of the next epoch's messages buffered per peer."""
+
+T = TypeVar("T")
+
+
+class NextEpochBuffer(Generic[T]):
+    """Buffers messages for the next epoch in arrival order, with a quota per peer.
+
+    Members enter an epoch within milliseconds of each other. Without this buffer, the last member to enter would miss
+    the first proposals and have to wait for a retransmission.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: list[tuple[ReplicaIndex, T]] = []
+        self._used: dict[ReplicaIndex, tuple[int, int]] = {}
+
+    def hold(self, sender: ReplicaIndex, message: T, size: int) -> bool:
+        """Buffer a message; return False and drop it if the sender has exhausted its quota."""
+        count, total = self._used.get(sender, (0, 0))
+        if count >= MAX_EARLY_MESSAGES or total + size > MAX_EARLY_BYTES:
+            return False
+        self._used[sender] = (count + 1, total + size)
+        self._waiting.append((sender, message))
+        return True
+
+    def release(self) -> list[tuple[ReplicaIndex, T]]:
+        """Remove and return all messages."""
+        waiting, self._waiting = self._waiting, []
+        self._used.clear()
+        return waiting
 
 
 class _Inbox:
@@ -74,7 +109,7 @@ class Ingress:
         replica: Replica,
         executor: Executor,
         verifier: Verifier,
-        accounts: Accounts,
+        rate_limiter: RateLimiter,
         pipeline: SignaturePipeline | None,
         deliver: Callable[[Received], None],
     ) -> None:
@@ -83,7 +118,7 @@ class Ingress:
         self._replica = replica
         self._executor = executor
         self._verifier = verifier
-        self._accounts = accounts
+        self._rate_limiter = rate_limiter
         self._pipeline = pipeline
         self._deliver = deliver
         self.waiting: dict[str, _Inbox] = {}
@@ -150,7 +185,7 @@ class Ingress:
             return
         if inbox.ticket is None and inbox.frames:
             distrusts = self._context.settings.distrusts
-            if distrusts and self._accounts.is_in_debt(peer):
+            if distrusts and self._rate_limiter.is_in_debt(peer):
                 self._pause(peer, inbox)
                 return
             count = _portion(inbox.frames) if distrusts else TRUSTED_PORTION
@@ -197,7 +232,7 @@ class Ingress:
         if frame.type is FrameType.TRACE:
             context.effects.append(TraceReceived(peer, frame.payload))
             if context.settings.distrusts:
-                self._accounts.charge(peer, processing_us(len(frame.payload)))
+                self._rate_limiter.charge(peer, processing_us(len(frame.payload)))
             return
         verified, misses, self._is_free = counters.verified, self._verifier.misses, False
         is_body, position, extra_us = frame.type is FrameType.BODY, self._replica.commits.position, 0
@@ -225,7 +260,7 @@ class Ingress:
             elif type(message) is Commits and message.entries:
                 # Do not charge for commits that help this member catch up; they carry hundreds of new signatures.
                 us -= us * min(len(message.entries), self._replica.commits.position - position) // len(message.entries)
-            self._accounts.charge(peer, us + extra_us)
+            self._rate_limiter.charge(peer, us + extra_us)
 
     def _is_redundant_body(self, settings: ReplicaSettings, sender: ReplicaIndex, body: BatchBody) -> bool:
         """Return whether a batch is not needed. The sender is charged only if it could have known that."""
@@ -275,7 +310,7 @@ class Ingress:
                     made = decode_header(header)
                     # Any other batch will be dropped, so verifying it would bypass the rate limit.
                     is_new = made.origin == sender and self._replica.tracks.takes(made.epoch, sender, made.number)
-                    if is_new and blob and price_us(request_count(blob), 0, 0) <= FULL_US:
+                    if is_new and blob and cost_us(request_count(blob), 0, 0) <= FULL_US:
                         yield from ((claim[2][:4], PROPOSALS, claim) for claim in self._executor.claims_in(blob))
                 elif frame.type in (FrameType.VOTE, FrameType.PROPOSAL) and sender is not None:
                     item = PeerFrame(sender, frame.type, bytes(frame.payload))

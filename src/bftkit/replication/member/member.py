@@ -23,20 +23,20 @@ from bftkit.app.execution.executor import Executor
 from bftkit.core.inputs import Received, TimerFired
 from bftkit.core.outputs import Broadcast, CancelTimer, ReadIndexReady, Send, SetTimer
 from bftkit.replication.member import effects
-from bftkit.replication.member.accounts import Accounts
 from bftkit.replication.member.checks import Checks
 from bftkit.replication.member.context import Counters, Environment, MemberContext
-from bftkit.replication.member.disk import FULL_DISK_RETRY_MS, MOST_CHUNKS, Disk
+from bftkit.replication.member.disk import FULL_DISK_RETRY_MS, MAX_QUEUED_CHUNKS, Disk
 from bftkit.replication.member.egress import Egress
 from bftkit.replication.member.gossip.effects import GossipChunkRead
 from bftkit.replication.member.gossip.member_log import MemberLog
 from bftkit.replication.member.gossip.messages import FetchConfirmations
-from bftkit.replication.member.gossip.server import MEMBER_PLACES, GossipServer
+from bftkit.replication.member.gossip.server import MEMBER_SLOTS, GossipServer
 from bftkit.replication.member.handover import Handover
 from bftkit.replication.member.health import Health
 from bftkit.replication.member.ingress import Ingress
 from bftkit.replication.member.leadership import Leadership
 from bftkit.replication.member.pauses import Pauses
+from bftkit.replication.member.rate_limiter import RateLimiter
 from bftkit.replication.member.reads import Read, Readers
 from bftkit.replication.member.requests import Requests
 from bftkit.replication.member.signature_pipeline import MIN_ITEMS, SignaturePipeline
@@ -49,7 +49,7 @@ from bftkit.replication.replica.messages import Ping
 from bftkit.replication.replica.replica import Replica
 from bftkit.replication.signer.messages import SignAnswer
 
-_ABOUT_THE_LEAD = (reports.ViewReport, reports.ChangeReport, reports.DivergedReport, reports.RollbackReport)
+_LEADER_REPORTS = (reports.ViewReport, reports.ChangeReport, reports.DivergedReport, reports.RollbackReport)
 """Reports that trigger an immediate leader update, without waiting for the next health check."""
 
 
@@ -98,11 +98,11 @@ class MemberMachine:
         self.pipeline: SignaturePipeline | None = (
             SignaturePipeline(context, world.verifier, workers, pipeline_min_items) if workers else None
         )
-        self.accounts: Accounts = Accounts(context, world.verifier)
+        self.rate_limiter: RateLimiter = RateLimiter(context, world.verifier)
         self.ingress: Ingress = Ingress(
-            context, replica, executor, world.verifier, self.accounts, self.pipeline, self._take
+            context, replica, executor, world.verifier, self.rate_limiter, self.pipeline, self._take
         )
-        self.egress: Egress = Egress(context, world, replica.bodies, self.accounts)
+        self.egress: Egress = Egress(context, world, replica.bodies, self.rate_limiter)
         self.signing: SigningQueue | None = (
             SigningQueue(context, replica, self.egress, world.verifier) if world.has_signer else None
         )
@@ -128,7 +128,7 @@ class MemberMachine:
         self.pauses: Pauses = Pauses(context, replica, self.leadership)
         served = MemberLog(context, replica, self.egress)
         self.observers: GossipServer = GossipServer(
-            context, served, MEMBER_PLACES, self.requests.on_passed, self._on_nonce
+            context, served, MEMBER_SLOTS, self.requests.on_passed, self._on_nonce
         )
         self._performers = self._output_handlers()
         self._results = self._result_handlers()
@@ -153,7 +153,7 @@ class MemberMachine:
             outputs.SendSnapshotChunk: self._read_chunk,
             outputs.StoreChunk: self._store_chunk,
             outputs.EnterEpoch: self._enter_epoch,
-            **dict.fromkeys(_ABOUT_THE_LEAD, self._report_lead),
+            **dict.fromkeys(_LEADER_REPORTS, self._report_lead),
         }
 
     def _result_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
@@ -349,7 +349,7 @@ class MemberMachine:
     # -- snapshots and epochs ---------------------------------------------------------------------
 
     def _read_chunk(self, output: outputs.SendSnapshotChunk) -> None:
-        if self.disk.chunks < MOST_CHUNKS:  # otherwise the peer retries, possibly with another member
+        if self.disk.chunks < MAX_QUEUED_CHUNKS:  # otherwise the peer retries, possibly with another member
             self.disk.chunks += 1
             snapshot = self.replica.serving.snapshot_at(output.position)
             self.context.effects.append(effects.ReadChunk(self.context.settings.epoch, output, snapshot))

@@ -84,7 +84,7 @@ MAX_PASSED = 512
 MAX_PASSED_BYTES = 2 << 20
 """Limits on the number and total size of the queued requests from one observer. Additional requests are dropped."""
 
-LITTLE_BYTES = 16_384
+MAX_OFFLOADED_BYTES = 16_384
 """Maximum size of a request that workers verify. For larger requests, hashing costs more than verification."""
 
 
@@ -473,7 +473,7 @@ class Requests(ClientRequests):
         """Yield pipeline items for a client's requests, except those that are large or will be refused for overload."""
         for data in client.requests:
             with suppress(*DECODE_ERRORS):  # `_check_some` reports the error
-                request = decode_request(data) if len(data) <= LITTLE_BYTES else None
+                request = decode_request(data) if len(data) <= MAX_OFFLOADED_BYTES else None
                 if request is not None and not self._overload_ms(client, request_key(request), 0):
                     for claim in request_claims((request,), self.domain, self._executor.sessions.owner_of):
                         yield claim[2][:4], CLIENTS, claim

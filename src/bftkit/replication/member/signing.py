@@ -42,7 +42,7 @@ EXPLAINED_MS = 60_000
 REFUSALS_IN_A_ROW = 4
 """Number of consecutive refused votes that marks the signer as refusing. A few are normal after a restart."""
 
-SPARE_PLACES = 1_024
+EXTRA_CAPACITY = 1_024
 """Queue capacity beyond four statements per position of the engine's window. On overflow, the oldest is dropped."""
 
 
@@ -88,7 +88,7 @@ class SigningQueue:
         self._waiting.clear()
         self._signatures.clear()
         self._refused_in_a_row = 0
-        self._places = 4 * self._context.settings.window + SPARE_PLACES
+        self._capacity = 4 * self._context.settings.window + EXTRA_CAPACITY
         self._genesis = self._context.settings.genesis.digest()
         self._must_ask = True
 
@@ -102,9 +102,9 @@ class SigningQueue:
         else:
             receiver = output.to if isinstance(output, Send) else None
             self._waiting.setdefault(statement, {})[type(message), receiver] = output
-            if len(self._waiting) > self._places:
+            if len(self._waiting) > self._capacity:
                 self._drop_obsolete()
-            if len(self._waiting) > self._places:
+            if len(self._waiting) > self._capacity:
                 self._dropped += 1
                 del self._waiting[next(iter(self._waiting))]
 
@@ -220,7 +220,7 @@ class SigningQueue:
             for output in outputs.values():
                 self._send(output, result)
             self._signatures[statement] = result
-            if len(self._signatures) > self._places:
+            if len(self._signatures) > self._capacity:
                 self._signatures.popitem(last=False)
 
     # -- the state of the signer ------------------------------------------------------------------

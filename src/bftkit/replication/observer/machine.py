@@ -18,10 +18,10 @@ from bftkit.replication.member import effects
 from bftkit.replication.member.checks import Checks
 from bftkit.replication.member.codec import PeerCodec
 from bftkit.replication.member.context import Counters, MemberContext
-from bftkit.replication.member.disk import HIGH_BYTES, MOST_CHUNKS, Disk
+from bftkit.replication.member.disk import HIGH_BYTES, MAX_QUEUED_CHUNKS, Disk
 from bftkit.replication.member.gossip.effects import GossipChunkRead
 from bftkit.replication.member.gossip.messages import MAX_HOPS
-from bftkit.replication.member.gossip.server import OBSERVER_PLACES, SUPPLY_POSITIONS, GossipServer
+from bftkit.replication.member.gossip.server import OBSERVER_SLOTS, SUPPLY_POSITIONS, GossipServer
 from bftkit.replication.observer.chain import ObservedChain
 from bftkit.replication.observer.fetching import Fetcher
 from bftkit.replication.observer.lease import ObserverLease
@@ -55,7 +55,7 @@ class ObserverMachine:
             context, executor, world.verifier, self._checks, chain, self.sources
         )
         self.observers: GossipServer = GossipServer(
-            context, chain, OBSERVER_PLACES, self.requests.on_passed, self.lease.relay
+            context, chain, OBSERVER_SLOTS, self.requests.on_passed, self.lease.relay
         )
         self._done: deque[Any] = deque()
         context.call_later(0, self._tick)
@@ -86,7 +86,7 @@ class ObserverMachine:
     def _is_busy(self) -> bool:
         """Return whether the application or the disk must catch up before more is fetched."""
         commits, disk = self.chain.commits, self.disk
-        lags = disk.is_full or disk.unsynced_bytes > HIGH_BYTES or disk.chunks >= MOST_CHUNKS
+        lags = disk.is_full or disk.unsynced_bytes > HIGH_BYTES or disk.chunks >= MAX_QUEUED_CHUNKS
         is_executing = commits.executing - commits.executed >= SUPPLY_POSITIONS and not commits.lacks_state
         return lags or is_executing or self._fetcher.installing is not None
 

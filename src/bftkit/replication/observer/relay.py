@@ -104,7 +104,7 @@ class RelayedRequests(ClientRequests):
                 sources.hurry()
 
         def rank(each: Neighbour) -> tuple[int, bool, int]:
-            return max(now, each.suspected_until), not each.has_place, sources.distance(each)
+            return max(now, each.suspected_until), not each.has_slot, sources.distance(each)
 
         route = min(sources.neighbours.values(), key=rank, default=None)
         if route is None:

@@ -24,13 +24,13 @@ from bftkit.replication.member.gossip.messages import (
     MAX_HOPS,
     TO_OBSERVER,
     BeginVisit,
-    ClaimPlace,
+    ClaimSlot,
     FetchConfirmations,
     FetchSupply,
     Have,
-    PlaceState,
     Reached,
     Referral,
+    SlotState,
     Supply,
 )
 from bftkit.replication.observer.chain import ObservedChain
@@ -110,7 +110,7 @@ class Neighbour:
     heard_at: int | None = None
     """Time of the neighbour's last message; None if a message has arrived since the last tick."""
     have: Have | None = None
-    has_place: bool = False
+    has_slot: bool = False
     has_claimed: bool = False
     owes_referral: bool = True
     promised: Reached = field(default_factory=Reached)
@@ -176,7 +176,7 @@ class Sources:
     @property
     def placed(self) -> list[Neighbour]:
         """Return the neighbours that serve this observer."""
-        return [each for each in self.neighbours.values() if each.has_place]
+        return [each for each in self.neighbours.values() if each.has_slot]
 
     @property
     def names(self) -> list[str]:
@@ -235,7 +235,7 @@ class Sources:
         if is_banned or connection.public_key == self._world.public_key or who in map(self.identity, self.neighbours):
             self._context.effects.append(CloseGossip(connection, "the connection is not needed"))
             return
-        guests = [each for each in self.neighbours.values() if not each.has_place]
+        guests = [each for each in self.neighbours.values() if not each.has_slot]
         # A pending claim at a member does not count as a visit, because that member may never grant a slot.
         visited = [each for each in guests if not (each.has_claimed and self.is_member(each))]
         self.neighbours[connection] = added = Neighbour(connection, address)
@@ -246,7 +246,7 @@ class Sources:
     def disconnect(self, connection: Connection) -> None:
         """Forget a connection that has ended."""
         neighbour = self.neighbours.pop(connection, None)
-        if neighbour is not None and neighbour.has_place:
+        if neighbour is not None and neighbour.has_slot:
             self.hurry()
 
     def drop(self, neighbour: Neighbour, reason: str, *, is_fault: bool = False) -> None:
@@ -324,17 +324,17 @@ class Sources:
         if neighbour.have is None:
             neighbour.promised, neighbour.promised_at = have.reached, self._context.now
         neighbour.have = have
-        if neighbour.has_place:
+        if neighbour.has_slot:
             return
         others = self.placed
         # A new member replaces the current member source; a new observer replaces the least useful source.
         rivals = list(filter(self.is_member, others)) if self.is_member(neighbour) else None
-        if have.place is PlaceState.YOURS and neighbour.has_claimed:
-            neighbour.has_place, neighbour.useful_at = True, self._context.now
+        if have.slot is SlotState.YOURS and neighbour.has_claimed:
+            neighbour.has_slot, neighbour.useful_at = True, self._context.now
             if rivals or len(others) >= SOURCES:
                 worst = min(rivals or others, key=lambda each: (self.is_member(each), each.useful_at))
                 self.drop(worst, "replaced by another source")
-        elif have.place is PlaceState.FREE and have.reached.position >= self._settled:
+        elif have.slot is SlotState.FREE and have.reached.position >= self._settled:
             has_room = len(others) < SOURCES if rivals is None else not rivals
             if has_room:
                 self._claim(neighbour)
@@ -342,7 +342,7 @@ class Sources:
     def _claim(self, neighbour: Neighbour) -> None:
         if not neighbour.has_claimed:
             neighbour.has_claimed, neighbour.needed_until = True, self._context.now + BACKOFF_MS
-            self.send(neighbour, ClaimPlace())
+            self.send(neighbour, ClaimSlot())
 
     def tick(self, *, is_busy: bool) -> None:
         """Evaluate all neighbours and start a visit if one is due. Lag triggers no new claim while `is_busy`."""
@@ -371,14 +371,14 @@ class Sources:
             self.drop(neighbour, "the neighbour is not responding", is_fault=True)
         elif have is None:
             return
-        elif neighbour.has_place and have.reached.position < self._settled and not have.reached.exceeds(reached):
+        elif neighbour.has_slot and have.reached.position < self._settled and not have.reached.exceeds(reached):
             self.drop(neighbour, "the source is lagging or withholding blocks")
         elif not neighbour.promised.exceeds(reached):
             neighbour.is_ahead = now - neighbour.promised_at > DELIVERY_TIMEOUT_MS
             self.was_in_sync |= neighbour.promised.position > 0 or self.distance(neighbour) < MAX_HOPS
             neighbour.promised, neighbour.promised_at = have.reached, now
             is_needed = now < max(neighbour.needed_until, self._keeps_guests_until) or not self.placed
-            if not (neighbour.has_place or neighbour.is_ahead or is_needed):
+            if not (neighbour.has_slot or neighbour.is_ahead or is_needed):
                 self.drop(neighbour, "the visit is over")
         elif now - neighbour.promised_at > DELIVERY_TIMEOUT_MS:
             neighbour.is_ahead = True

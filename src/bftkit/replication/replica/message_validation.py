@@ -13,9 +13,9 @@ import msgspec
 from bftkit.core.batch import (
     BatchBody,
     batch_statement,
+    cost_us,
     decode_header,
     full_us,
-    price_us,
     reading_statement,
     ref_problem,
     request_count,
@@ -233,7 +233,7 @@ def validate_body(
 
 def _origin_problem(settings: ReplicaSettings, verify: VerifySignature, body: BatchBody) -> str | None:
     ref, header = body.ref, decode_header(body.header)
-    if price_us(request_count(body.blob), ref.count, ref.size) > full_us(settings.limits.max_batch_bytes):
+    if cost_us(request_count(body.blob), ref.count, ref.size) > full_us(settings.limits.max_batch_bytes):
         return "batch exceeds the maximum processing cost"
     # Verify the signature even if the sender is the origin. Otherwise the origin could make a correct leader propose a
     # batch that no other member accepts.

@@ -382,7 +382,7 @@ def checkpoint_problem(membership: Membership, proof: CheckpointCertificate) -> 
 
     The caller verifies signatures.
     """
-    if proof.certificate is None or not proof.is_about_its_checkpoint():
+    if proof.certificate is None or not proof.matches_checkpoint():
         return "checkpoint lacks a matching certificate"
     return certificate_problem(proof.certificate, membership, membership.quorum.quorum)
 

@@ -320,7 +320,7 @@ class Checkers:
         """Check a stable checkpoint that a member relies on to trim its log or to install a snapshot."""
         checkpoint = proof.checkpoint
         what = f"a checkpoint at position {checkpoint.position}"
-        if proof.certificate is not None and proof.is_about_its_checkpoint():
+        if proof.certificate is not None and proof.matches_checkpoint():
             self._prove(member, proof.certificate, what, checkpoint.position)
         elif not self._watch.starts_from(checkpoint):
             raise Violation(f"n{member} accepts {what} without its certificate")

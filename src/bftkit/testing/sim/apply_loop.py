@@ -4,7 +4,7 @@ from collections import deque
 from typing import Any
 
 from bftkit.app.execution.requests import Refusal, Result
-from bftkit.core.batch import CommittedBatch, most_commands, price_us
+from bftkit.core.batch import CommittedBatch, cost_us, max_commands
 from bftkit.core.ids import ReplicaIndex
 from bftkit.node.apply_loop import FULL_DISK_RETRY_S, MAX_TAKEN, ApplyLoop
 from bftkit.node.apply_result import ApplyResult
@@ -82,7 +82,7 @@ class SimulatedApplyLoop:
         heights = range(before + 1, self._stage.executor.height + 1)
         refs = (pair for job in outcome.executed + outcome.begun for pair in enumerate(job.refs, job.first_height))
         # The processor has been charged for the signatures of the requests.
-        owed_us = sum(price_us(0, most_commands(ref), ref.size) for height, ref in refs if height in heights)
+        owed_us = sum(cost_us(0, max_commands(ref), ref.size) for height, ref in refs if height in heights)
         self._pay(outcome, 0 if member.has_unlimited_cpu else owed_us, member.processor.worked_us)
 
     def _pay(self, outcome: ApplyResult, owed_us: int, worked_us: int) -> None:

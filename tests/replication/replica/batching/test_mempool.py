@@ -10,7 +10,7 @@ from hypothesis import given, strategies as st
 
 from bftkit.app.execution.requests import OVERLOADED
 from bftkit.client.retry_policy import SessionPolicy
-from bftkit.core.batch import BatchBody, BatchRef, full_us, make_batch, price_us, request_count
+from bftkit.core.batch import BatchBody, BatchRef, cost_us, full_us, make_batch, request_count
 from bftkit.core.epoch import Limits, Revocation
 from bftkit.core.ids import canonical
 from bftkit.replication.replica.batching.mempool import MAX_REPEATS, MIN_FULL_COMMANDS, Mempool
@@ -213,7 +213,7 @@ def test_no_batch_costs_more_than_its_receivers_accept(size, count):
     mempool = Mempool(settings_of(limits=Limits()))
     for number in range(400):
         mempool.admit(Submission(number, b"%d" % number, bytes(size), count))
-    prices = [price_us(request_count(body.blob), body.ref.count, body.ref.size) for body in close(mempool, 1)]
+    prices = [cost_us(request_count(body.blob), body.ref.count, body.ref.size) for body in close(mempool, 1)]
     assert full_us(Limits().max_batch_bytes) // 2 < prices[0] <= full_us(Limits().max_batch_bytes)
 
 

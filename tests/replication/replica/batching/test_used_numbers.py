@@ -84,7 +84,7 @@ def test_a_log_that_begins_at_a_checkpoint_has_the_numbers_of_that_position():
 def test_the_signatures_of_a_checkpoint_cover_the_used_numbers():
     certificate = certified(checkpoint_at(4))
     forged = replace(certificate.checkpoint, tracks=log_of((ONE.ref,)).used.encode())
-    assert not replace(certificate, checkpoint=forged).is_about_its_checkpoint()
+    assert not replace(certificate, checkpoint=forged).matches_checkpoint()
 
 
 def with_a_snapshot() -> Host:

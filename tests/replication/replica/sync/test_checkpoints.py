@@ -30,7 +30,7 @@ def test_a_quorum_of_equal_votes_makes_a_certificate_in_any_order():
         assert [made[0], made[1]] == [None, None]
         assert certificate is not None
         assert certificate.checkpoint == vote(0).checkpoint
-        assert certificate.is_about_its_checkpoint()
+        assert certificate.matches_checkpoint()
         assert certificate.certificate is not None
         assert set(certificate.certificate.signers) == set(order[:3])
 

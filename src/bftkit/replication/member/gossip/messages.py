@@ -76,7 +76,7 @@ class BeginVisit(GossipMessage, frozen=True, tag="visit"):
     """The observer's encoded address record; empty if it does not accept connections from other observers."""
 
 
-class ClaimPlace(GossipMessage, frozen=True, tag="claim"):
+class ClaimSlot(GossipMessage, frozen=True, tag="claim"):
     """Claim a free serving slot at the source, or join the queue for a slot."""
 
 
@@ -116,7 +116,7 @@ class Referral(GossipMessage, frozen=True, tag="referral"):
     records: Annotated[tuple[_Record, ...], Meta(max_length=MAX_RECORDS)]
 
 
-class PlaceState(IntEnum):
+class SlotState(IntEnum):
     """Whether the observer holds a serving slot at the source and, if not, whether a slot is free."""
 
     TAKEN = 0
@@ -128,7 +128,7 @@ class Have(GossipMessage, frozen=True, tag="have"):
     """Announces what the source can supply. It also serves as a heartbeat."""
 
     reached: Reached
-    place: PlaceState
+    slot: SlotState
     hops: _Hops
     """The source's distance from the members; 0 for a member."""
 
@@ -147,7 +147,7 @@ class Supply(GossipMessage, frozen=True, tag="supply"):
     """In the answer to a request with `through`, the commit hash before the run."""
 
 
-ToSource = BeginVisit | ClaimPlace | FetchSupply | FetchSnapshot | FetchConfirmations | PassOn
+ToSource = BeginVisit | ClaimSlot | FetchSupply | FetchSnapshot | FetchConfirmations | PassOn
 ToObserver = Referral | Have | Supply | SnapshotChunk | EpochConfirmation
 
 TO_SOURCE: Codec[Any] = Codec(ToSource)

@@ -23,15 +23,15 @@ from bftkit.replication.member.gossip.messages import (
     MAX_RECORDS,
     TO_SOURCE,
     BeginVisit,
-    ClaimPlace,
+    ClaimSlot,
     CommitRun,
     FetchConfirmations,
     FetchSupply,
     Have,
     PassOn,
-    PlaceState,
     Reached,
     Referral,
+    SlotState,
     Supply,
 )
 from bftkit.replication.replica.messages import MAX_LISTED, EpochConfirmation, FetchSnapshot, first_links
@@ -39,8 +39,8 @@ from bftkit.replication.replica.outputs import SendSnapshotChunk
 from bftkit.replication.replica.sync.commit_log import CommitLog
 from bftkit.replication.replica.sync.serving import page_through
 
-MEMBER_PLACES = 1
-OBSERVER_PLACES = 8
+MEMBER_SLOTS = 1
+OBSERVER_SLOTS = 8
 """Default number of serving slots at a member and at an observer, respectively."""
 
 MAX_GUESTS = 32
@@ -117,7 +117,7 @@ class GossipServer:
         self,
         context: MemberContext,
         log: ServedLog,
-        places: int,
+        slots: int,
         pass_on: Callable[[Connection, PassOn], None],
         relay_nonce: Callable[[bytes, FetchConfirmations], None],
     ) -> None:
@@ -125,7 +125,7 @@ class GossipServer:
         self._context = context
         self._log = log
         self._pass_on = pass_on
-        self.places = places
+        self.slots = slots
         self.visitors: dict[Connection, _Visitor] = {}
         self._holders: dict[_Visitor, int] = {}
         """The time at which each holder received its slot, oldest first."""
@@ -184,7 +184,7 @@ class GossipServer:
                     self._records[visitor.connection.holder] = record
                 if len(self._records) > REFERRED:
                     del self._records[next(iter(self._records))]
-            case ClaimPlace() if visitor not in self._holders and visitor not in self._claims:
+            case ClaimSlot() if visitor not in self._holders and visitor not in self._claims:
                 self._claims[visitor] = visitor.announced = None
             case FetchSupply() | FetchSnapshot():
                 visitor.request = message
@@ -211,21 +211,21 @@ class GossipServer:
             self._heartbeat_at = context.now
         context.call_later(self._heartbeat_at + HEARTBEAT_MS - context.now, self._heartbeat_is_due)
         before, reached = len(context.effects), self._reached()
-        self._give_places()
-        others = PlaceState.FREE if len(self._holders) < self.places else PlaceState.TAKEN
+        self._grant_slots()
+        others = SlotState.FREE if len(self._holders) < self.slots else SlotState.TAKEN
         for visitor in self.visitors.values():
-            has_place, is_due = visitor in self._holders, is_heartbeat or visitor.announced is None
+            has_slot, is_due = visitor in self._holders, is_heartbeat or visitor.announced is None
             if is_heartbeat:
                 visitor.received_bytes = 0
             if is_due and visitor.wants_records:
                 visitor.wants_records = False
                 known = (*self._records.values(), *visitor.records, *records)
                 context.effects.append(SendGossip(visitor.connection, Referral(known[:MAX_RECORDS])))
-            have = Have(reached, PlaceState.YOURS if has_place else others, hops)
-            if is_due or (has_place and have != visitor.announced):
+            have = Have(reached, SlotState.YOURS if has_slot else others, hops)
+            if is_due or (has_slot and have != visitor.announced):
                 visitor.announced = have
                 context.effects.append(SendGossip(visitor.connection, have))
-            if has_place and visitor.request is not None:
+            if has_slot and visitor.request is not None:
                 self._answer(visitor, visitor.request, reached)
         if len(context.effects) > before:
             self._round_at = context.now
@@ -236,9 +236,9 @@ class GossipServer:
     def _heartbeat_is_due(self) -> None:
         """Do nothing. The timer only triggers a turn, and `end_turn` sends the heartbeat."""
 
-    def _give_places(self) -> None:
-        for visitor in list(self._claims) if self.places else ():
-            if len(self._holders) >= self.places:
+    def _grant_slots(self) -> None:
+        for visitor in list(self._claims) if self.slots else ():
+            if len(self._holders) >= self.slots:
                 longest, since = next(iter(self._holders.items()))
                 if self._context.now < since + TENURE_MS:
                     return

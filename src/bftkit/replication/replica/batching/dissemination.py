@@ -317,7 +317,7 @@ class Dissemination:
                 del self.requested[ref]
                 # Engines know batches by their digests: with a used number, a leader could make them forget a real one.
                 answered += [ref] * matches_digest(ref)
-            elif request.proposer is not None and not request.is_fetched and not self._tracks.has_place(ref):
+            elif request.proposer is not None and not request.is_fetched and not self._tracks.has_slot(ref):
                 continue
             elif self._bodies.holds(ref):
                 del self.requested[ref]

@@ -12,7 +12,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from bftkit.app.execution.requests import OVERLOADED, Reason
-from bftkit.core.batch import BatchRef, full_us, price_us
+from bftkit.core.batch import BatchRef, cost_us, full_us
 from bftkit.replication.replica.batching.client_queue import RequestQueue
 from bftkit.replication.replica.inputs import Submission
 from bftkit.replication.replica.settings import ReplicaSettings
@@ -84,7 +84,7 @@ class Mempool:
     def _fits(self, requests: int, commands: int, size: int) -> bool:
         """Return whether one batch can hold requests of `size` bytes."""
         max_bytes, size = self._settings.limits.max_batch_bytes, size + _ARRAY_HEADER_BYTES
-        return size <= max_bytes and price_us(requests, commands, size) <= full_us(max_bytes)
+        return size <= max_bytes and cost_us(requests, commands, size) <= full_us(max_bytes)
 
     def adapt_to_execution(self, quick_commands: int | None) -> None:
         """Adapt the batch size limits to the measured execution speed; see `Executed.quick_commands`."""

@@ -78,7 +78,7 @@ class Tracks:
 
     # -- open -----------------------------------------------------------------------------------------------------
 
-    def has_place(self, ref: BatchRef) -> bool:
+    def has_slot(self, ref: BatchRef) -> bool:
         """Return whether the batch's track has a free window slot for it."""
         if not self._context.settings.distrusts:
             return True
@@ -91,7 +91,7 @@ class Tracks:
 
     def open(self) -> list[BatchRef]:
         """Open and return the batches that now fit in their track's window, sorted by number."""
-        opened = sorted(filter(self.has_place, self.closed.values()), key=attrgetter("number"))
+        opened = sorted(filter(self.has_slot, self.closed.values()), key=attrgetter("number"))
         for ref in opened:
             del self.closed[ref.origin, ref.number]
         return opened

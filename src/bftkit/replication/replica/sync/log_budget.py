@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from bftkit.core.batch import BatchRef
-from bftkit.core.log import LEAST_LOG_BYTES
+from bftkit.core.log import MIN_LOG_BYTES
 from bftkit.replication.replica.context import ReplicaContext
 from bftkit.replication.replica.inputs import DiskMeasured
 from bftkit.replication.replica.reports import (
@@ -85,7 +85,7 @@ class LogBudget:
             return wanted
         own = int(affordable * self._share())
         if affordable < wanted:
-            return min(wanted, max(LEAST_LOG_BYTES, own))
+            return min(wanted, max(MIN_LOG_BYTES, own))
         return wanted if self._context.settings.tuning.max_log_bytes else max(wanted, min(ROOMY_LOG_BYTES, own // 2))
 
     def _wanted(self) -> int:

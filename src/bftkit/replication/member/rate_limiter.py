@@ -21,33 +21,33 @@ PERIOD_MS = 50
 SHARE_US_PER_MS = 100
 """Base refill rate for f peers combined: a tenth of a core, which is enough to fetch 30 MB per second."""
 
-SAVED_US = 100_000
+BURST_US = 100_000
 """Capacity of a token bucket in microseconds, which is also the maximum debt."""
 
 
-class Accounts:
+class RateLimiter:
     """Tracks a token bucket of CPU time for each peer."""
 
     def __init__(self, context: MemberContext, verifier: Verifier) -> None:
         self._context = context
         self._verifier = verifier
-        self._left_us = defaultdict[str, float](lambda: SAVED_US)
+        self._left_us = defaultdict[str, float](lambda: BURST_US)
         self._charged_us = defaultdict[str, int](int)
         """Each peer's usage in the current period."""
         self._period_since = context.now
 
     def charge(self, peer: str, us: int) -> None:
         """Deduct `us` microseconds of work from a peer's balance."""
-        self._left_us[peer] = max(-SAVED_US, self._left_us[peer] - us)
+        self._left_us[peer] = max(-BURST_US, self._left_us[peer] - us)
         self._charged_us[peer] += us
 
     def is_in_debt(self, peer: str) -> bool:
         """Return whether a peer has exceeded its rate limit, after refilling the buckets if that is due."""
         if self._context.now >= self._period_since + PERIOD_MS:
-            self._earn()
+            self._refill()
         return self._left_us[peer] < 0
 
-    def _earn(self) -> None:
+    def _refill(self) -> None:
         now, settings = self._context.now, self._context.settings
         membership = settings.membership
         charged = sorted((self._charged_us[membership.name(peer)] for peer in settings.other_members), reverse=True)
@@ -56,6 +56,6 @@ class Accounts:
         faults = membership.quorum.faults
         earned_us = share_us / max(1, faults) + 2 * charged[faults]
         for peer, left_us in self._left_us.items():
-            self._left_us[peer] = min(SAVED_US, left_us + earned_us)
+            self._left_us[peer] = min(BURST_US, left_us + earned_us)
         self._charged_us.clear()
         self._period_since = now

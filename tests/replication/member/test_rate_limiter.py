@@ -1,4 +1,4 @@
-"""Accounts: what a member earns, what it pays for, and what waits while it is in debt."""
+"""RateLimiter: what a member earns, what it pays for, and what waits while it is in debt."""
 
 import msgspec
 import pytest
@@ -10,9 +10,9 @@ from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.outputs import FetchBatches, Send
 from bftkit.core.statement import Statement
 from bftkit.protocol.wire.framing import Frame, FrameType
-from bftkit.replication.member.accounts import PERIOD_MS, SAVED_US, SHARE_US_PER_MS
 from bftkit.replication.member.effects import TransmitBody
 from bftkit.replication.member.ingress import PORTION_BYTES, PORTION_FRAMES
+from bftkit.replication.member.rate_limiter import BURST_US, PERIOD_MS, SHARE_US_PER_MS
 from bftkit.replication.replica.batching.tracks import STORED_WINDOWS
 from bftkit.replication.replica.message_cost import DATA_BYTES_PER_US, MESSAGE_US, SIGNATURE_US
 from bftkit.replication.replica.messages import CheckpointVote, Commits, FetchBodies
@@ -33,7 +33,7 @@ from tests.replication.member.test_ingress import (
 )
 from tests.replication.replica.parts import Note, checkpoint_at, settings_of
 
-PAYBACK_MS = SAVED_US // SHARE_US_PER_MS
+PAYBACK_MS = BURST_US // SHARE_US_PER_MS
 """Time in which the greatest debt is paid."""
 
 TOO_FAR = STORED_WINDOWS * PBFT.limits.open_batches + 1
@@ -49,46 +49,46 @@ def flood_us(stage: Stage, ms: int, flooding: tuple[str, ...] = ("n3",), **stead
     for _ in range(ms):
         stage.context.now += 1
         for peer, us in steady_us_per_ms.items():
-            assert not stage.accounts.is_in_debt(peer), "a correct member waits"
-            stage.accounts.charge(peer, us)
+            assert not stage.rate_limiter.is_in_debt(peer), "a correct member waits"
+            stage.rate_limiter.charge(peer, us)
         for peer in flooding:
-            while not stage.accounts.is_in_debt(peer):
-                stage.accounts.charge(peer, 100)
+            while not stage.rate_limiter.is_in_debt(peer):
+                stage.rate_limiter.charge(peer, 100)
                 caused += 100 * (peer == flooding[-1])
-                assert caused < 1_000 * ms + 2 * SAVED_US, "the flood is not limited"
+                assert caused < 1_000 * ms + 2 * BURST_US, "the flood is not limited"
     return caused
 
 
 def test_a_lone_flood_gets_its_share_and_what_was_saved_however_long_it_was_quiet():
     stage = Stage()
-    stage.accounts.charge("n3", 1)
+    stage.rate_limiter.charge("n3", 1)
     stage.context.now += 3_600_000
-    assert flood_us(stage, 10_000) == pytest.approx(SAVED_US + 10_000 * SHARE_US_PER_MS, rel=0.01)
+    assert flood_us(stage, 10_000) == pytest.approx(BURST_US + 10_000 * SHARE_US_PER_MS, rel=0.01)
 
 
 def test_a_debt_is_bounded_and_time_pays_it_back():
     stage = Stage()
-    stage.accounts.charge("n3", 1_000 * SAVED_US)
+    stage.rate_limiter.charge("n3", 1_000 * BURST_US)
     stage.context.now += PAYBACK_MS - PERIOD_MS
-    assert [stage.accounts.is_in_debt(peer) for peer in ("n1", "n2", "n3")] == [False, False, True]
+    assert [stage.rate_limiter.is_in_debt(peer) for peer in ("n1", "n2", "n3")] == [False, False, True]
     stage.context.now += PERIOD_MS
-    assert not stage.accounts.is_in_debt("n3")
+    assert not stage.rate_limiter.is_in_debt("n3")
 
 
 def test_busy_correct_members_never_wait_and_a_flood_gets_at_most_twice_their_work():
     busy = 3 * SHARE_US_PER_MS
     caused = flood_us(Stage(), 10_000, n1=busy, n2=busy * 2 // 3)
-    assert caused <= SAVED_US + 10_000 * (SHARE_US_PER_MS + 2 * busy)
+    assert caused <= BURST_US + 10_000 * (SHARE_US_PER_MS + 2 * busy)
 
 
 def test_as_many_floods_as_are_tolerated_divide_one_share_and_earn_nothing_for_each_other():
     caused = flood_us(Stage(settings_of(members=7)), 10_000, ("n5", "n6"))
-    assert caused == pytest.approx(SAVED_US + 10_000 * SHARE_US_PER_MS / 2, rel=0.01)
+    assert caused == pytest.approx(BURST_US + 10_000 * SHARE_US_PER_MS / 2, rel=0.01)
 
 
 def test_on_a_slow_machine_a_flood_gets_the_same_share_of_the_time(monkeypatch):
     monkeypatch.setattr(SteadyVerifier, "average_us", property(lambda self: 5 * SIGNATURE_US, lambda self, us: None))
-    assert flood_us(Stage(), 10_000) == pytest.approx(SAVED_US + 10_000 * SHARE_US_PER_MS / 5, rel=0.01)
+    assert flood_us(Stage(), 10_000) == pytest.approx(BURST_US + 10_000 * SHARE_US_PER_MS / 5, rel=0.01)
 
 
 @pytest.mark.full
@@ -204,14 +204,14 @@ def test_commits_are_free_as_far_as_they_are_new():
 def test_one_read_is_charged_as_it_passes(frame, most):
     """In one piece it could cost far more than the greatest debt."""
     stage = Stage()
-    stage.accounts.charge("n3", SAVED_US)
+    stage.rate_limiter.charge("n3", BURST_US)
     stage.through(3, *[frame] * 100)
     assert (stage.counters.received, stage.counters.throttled) == (most, 1)
 
 
 def test_a_member_in_debt_delays_no_other_and_its_frames_stay_in_order():
     driven, sent = Driven(), [Note(str(number)) for number in range(100)]
-    driven.member.accounts.charge("n1", 2 * SAVED_US)
+    driven.member.rate_limiter.charge("n1", 2 * BURST_US)
     driven.hear(1, *sent)
     driven.hear(2, Note("vote"))
     assert driven.heard(Note) == [Note("vote")]
@@ -219,10 +219,10 @@ def test_a_member_in_debt_delays_no_other_and_its_frames_stay_in_order():
     assert driven.heard(Note)[1:] == sent
 
 
-@pytest.mark.parametrize(("owed_us", "suspected"), [(SAVED_US // 20, set()), (SAVED_US, {1})])
+@pytest.mark.parametrize(("owed_us", "suspected"), [(BURST_US // 20, set()), (BURST_US, {1})])
 def test_a_member_that_waits_for_long_is_suspected_as_a_leader(owed_us, suspected):
     driven = Driven(PBFT)
-    driven.member.accounts.charge("n1", SAVED_US + owed_us)
+    driven.member.rate_limiter.charge("n1", BURST_US + owed_us)
     driven.hear(1, engine_vote(1, signer=1))
     driven.wait(2 * PAYBACK_MS)
     assert {event.member for event in only(SuspectLeader, driven.inputs)} == suspected
@@ -231,7 +231,7 @@ def test_a_member_that_waits_for_long_is_suspected_as_a_leader(owed_us, suspecte
 @pytest.mark.parametrize("build", [trusting, lambda: Driven(settings_of(members=3))], ids=["crash", "no fault"])
 def test_members_that_trust_each_other_never_wait(build):
     driven = build()
-    driven.member.accounts.charge("n1", 2 * SAVED_US)
+    driven.member.rate_limiter.charge("n1", 2 * BURST_US)
     driven.hear(1, Note("at once"))
     driven.put_out(SendBody(1, *old_bodies(driven, 1)))
     assert (driven.heard(Note), len(driven.of(TransmitBody))) == ([Note("at once")], 1)
@@ -257,7 +257,7 @@ def test_a_member_pays_for_a_short_answer_and_for_its_signature():
 
 def test_a_member_in_debt_gets_old_bodies_later_and_undecided_ones_at_once():
     (old,), new = old_bodies(driven := Driven(), 1), make_batch(0, 2, [b"x"], 1).ref
-    driven.member.accounts.charge("n1", 2 * SAVED_US)
+    driven.member.rate_limiter.charge("n1", 2 * BURST_US)
     at_first = driven.put_out(SendBody(1, old), SendBody(1, new), SendBody(2, old)) + driven.wait(PAYBACK_MS // 2)
     sent = [
         [(one.peer, one.body.ref) for one in only(TransmitBody, part)] for part in (at_first, driven.wait(PAYBACK_MS))
