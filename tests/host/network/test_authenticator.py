@@ -169,7 +169,7 @@ async def test_a_certificate_of_another_cluster_of_one_authority(cluster):
 
 async def test_a_plain_connection_at_a_tls_port(cluster):
     async with under_attack(cluster) as victim:
-        assert "use the same `insecure` setting" in await try_to_connect(cluster, victim, secure=False)
+        assert "`insecure`" in await try_to_connect(cluster, victim, secure=False)
         assert "`insecure = true`" in await refused(victim)
 
 

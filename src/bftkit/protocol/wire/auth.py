@@ -24,7 +24,14 @@ SEED_BYTES: Final = 32
 
 
 class SigningKey:
-    """A private Ed25519 key; its repr, errors and pickles never contain the secret."""
+    """A private Ed25519 key. It cannot be pickled, and its repr and errors never contain the secret.
+
+    Args:
+        seed: The 32-byte secret seed.
+
+    Raises:
+        ConfigurationError: If the seed has the wrong length.
+    """
 
     __slots__ = ("_key", "public_key", "sign")
 
@@ -40,18 +47,26 @@ class SigningKey:
 
     @classmethod
     def generate(cls) -> "SigningKey":
-        """Return a new key from the operating system's random source."""
+        """Generate a key from the operating system's random source.
+
+        Returns:
+            The new key.
+        """
         return cls(Ed25519PrivateKey.generate().private_bytes_raw())
 
     def seed(self) -> bytes:
-        """Return the secret seed, to write it to a file."""
+        """Export the key for storage.
+
+        Returns:
+            The 32-byte secret seed.
+        """
         return self._key.private_bytes_raw()
 
     def __repr__(self) -> str:
         return f"<SigningKey of {self.public_key.hex()[:16]}>"
 
     def __reduce__(self) -> NoReturn:
-        raise ConfigurationError("a signing key is not pickled or copied")
+        raise ConfigurationError("a signing key cannot be pickled or copied")
 
 
 def verify(public_key: bytes, statement: bytes, signature: bytes) -> bool:
@@ -64,10 +79,13 @@ def verify(public_key: bytes, statement: bytes, signature: bytes) -> bool:
 
 
 class SignatureVerifier:
-    """Verifies signatures and caches the valid ones, so that a certificate costs only the votes not seen before.
+    """Verifies signatures and caches valid ones, so that known votes in a certificate are not verified again.
 
-    Invalid signatures are not cached, as a Byzantine member could fill the cache with them. The cache holds at most
-    `capacity` signatures in two generations; when the younger is full, the older is dropped.
+    Invalid signatures are not cached, because a Byzantine member could flood the cache with them. The cache has two
+    generations. When the younger generation is full, the older one is dropped.
+
+    Args:
+        capacity: Maximum number of cached signatures.
     """
 
     __slots__ = ("_old", "_young", "_young_limit", "average_us", "hits", "misses")
@@ -81,22 +99,29 @@ class SignatureVerifier:
         self.misses: int = 0
         """Number of claims that had to be verified."""
         self.average_us: float = 50.0
-        """How long the last few hundred valid ones took on average, in microseconds. It grows if other threads or
-        processes take the processor."""
+        """Moving average of the time per successful verification, in microseconds. It grows under CPU contention."""
 
     def __len__(self) -> int:
         return len(self._young) + len(self._old)
 
     def verify(self, public_key: bytes, statement: bytes, signature: bytes) -> bool:
-        """Return whether the signature is valid."""
-        # The digest stands for the statement, so every entry of the cache has the same size, however long the
-        # statements are.
+        """Verify a signature, using the cache if possible.
+
+        Args:
+            public_key: The signer's public key.
+            statement: The signed bytes.
+            signature: A signature by that key or by one of its run keys.
+
+        Returns:
+            Whether the signature is valid.
+        """
+        # Cache the statement's digest so that the size of an entry does not depend on the statement.
         claim = (public_key, sha256(statement).digest(), signature)
         if self._is_cached(claim):
             self.hits += 1
             return True
         if signature[SIGNATURE_BYTES:]:
-            # The two parts are counted and cached singly, so a run's certificate is verified once.
+            # Count and cache the two parts separately, so that a run certificate is verified only once.
             return is_signed_by_run_key(self.verify, public_key, statement, signature)
         self.misses += 1
         began_ns = perf_counter_ns()
@@ -107,18 +132,33 @@ class SignatureVerifier:
         return True
 
     def unknown(self, claims: Iterable[SignedBytes]) -> list[SignedBytes]:
-        """Return the claims that are not in the cache."""
+        """Find the signatures that still need verification.
+
+        Args:
+            claims: Tuples of public key, signed bytes and signature.
+
+        Returns:
+            The claims that are not in the cache.
+        """
         return [claim for claim in claims if not self._is_cached((claim[0], sha256(claim[1]).digest(), claim[2]))]
 
     def add(self, public_key: bytes, statement: bytes, signature: bytes) -> None:
-        """Cache a signature that another process has verified, or that this node has made."""
+        """Cache a signature as valid without verifying it.
+
+        Use this only for signatures that this node created or that another process has verified.
+
+        Args:
+            public_key: The signer's public key.
+            statement: The signed bytes.
+            signature: The signature to cache.
+        """
         self._cache((public_key, sha256(statement).digest(), signature))
 
     def _is_cached(self, claim: SignedBytes) -> bool:
         return claim in self._young or claim in self._old
 
     def _cache(self, claim: SignedBytes) -> None:
-        # Dropping a whole generation needs no order of use for each entry, as a least-recently-used cache would.
+        # Unlike an LRU cache, dropping a whole generation needs no per-entry bookkeeping.
         if len(self._young) >= self._young_limit:
             self._old, self._young = self._young, set()
         self._young.add(claim)
