@@ -74,7 +74,7 @@ def test_an_adapter_can_carry_the_name():
 
 @pytest.mark.parametrize("name", ["", 7])
 def test_a_declared_name_is_a_text(name):
-    with pytest.raises(TypeError, match="the name of Odd must be a text"):
+    with pytest.raises(TypeError, match="the name of Odd must be a non-empty string"):
 
         class Odd(Replicated, name=name):
             pass

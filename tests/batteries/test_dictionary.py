@@ -94,7 +94,7 @@ def test_a_key_is_missing_at_its_end_although_its_timer_is_late():
 
 @pytest.mark.parametrize("ttl", [0, -1, float("nan"), float("inf"), 1e300])
 def test_a_time_to_live_that_makes_no_sense_is_refused(ttl):
-    with pytest.raises(Rejected, match="a time to live is above 0"):
+    with pytest.raises(Rejected, match="time to live must be above 0"):
         Timed(Dict).call(Dict.put_for, "a", "", ttl)
 
 

@@ -60,8 +60,8 @@ def test_a_transfer_to_the_same_account_changes_no_balance(ledger):
 @pytest.mark.parametrize(
     ("changes", "signatures", "reason"),
     [
-        ({"nonce": 1}, None, "the next order of eve has the nonce 0"),
-        ({"nonce": -1}, None, "the next order of eve has the nonce 0"),
+        ({"nonce": 1}, None, "the next order of eve must have the nonce 0"),
+        ({"nonce": -1}, None, "the next order of eve must have the nonce 0"),
         ({"issuer": OTHER_BANK.public_key}, None, "the order is for another ledger"),
         ({"amount": 11}, None, "eve can spend 1 to 10"),
         ({"amount": 0}, None, "eve can spend 1 to 10"),
@@ -84,7 +84,7 @@ def test_wrong_orders_are_refused_and_change_nothing(ledger, changes, signatures
 
 def test_an_order_is_executed_once(ledger):
     ledger.transfer(order(), sign(order()))
-    with pytest.raises(Rejected, match="the next order of eve has the nonce 1"):
+    with pytest.raises(Rejected, match="the next order of eve must have the nonce 1"):
         ledger.transfer(order(), sign(order()))
 
 
@@ -108,7 +108,7 @@ def test_an_account_needs_different_valid_keys_and_a_threshold_that_they_can_rea
 
 
 def test_an_account_is_opened_once(ledger):
-    with pytest.raises(Rejected, match="there is an account eve"):
+    with pytest.raises(Rejected, match="account eve already exists"):
         ledger.open("eve", PUBLIC[2:])
 
 
@@ -116,7 +116,7 @@ def test_only_the_first_issuer_creates_money(ledger):
     with executing(OTHER_BANK.public_key), pytest.raises(Rejected, match="only the issuer"):
         ledger.issue("bob", 1)
     for amount in (0, -1, MAX_SUPPLY - 9):
-        with executing(BANK.public_key), pytest.raises(Rejected, match="an amount is positive"):
+        with executing(BANK.public_key), pytest.raises(Rejected, match="the amount must be positive"):
             ledger.issue("bob", amount)
     assert (ledger.total, balances(ledger)) == (10, {"eve": 10, "bob": 0})
 

@@ -70,7 +70,7 @@ def test_a_program_is_compared_with_a_running_cluster(tmp_path, capsys):
     arguments = ["check-app", "--cluster", str(net)]
     with blocking.Node.open(net / "n0", Rooms()):
         assert run([*arguments, "bftkit.batteries.locks:Locks"]) == CHECK_FAILED
-        assert "rows is missing" in capsys.readouterr().out
+        assert "rows exists in the deployed schema" in capsys.readouterr().out
         assert run([*arguments, "bftkit.batteries.locks:Locks", "--json"]) == CHECK_FAILED
         assert json.loads(capsys.readouterr().out)["schema"]["differences"]
         # The verb would now start the check for determinism, which takes seconds.

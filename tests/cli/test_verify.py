@@ -70,7 +70,7 @@ def test_a_proof_is_verified(tmp_path, capsys):
     assert GENESIS.digest().hex() in shown
     write_proof(path, proof_of(b"a"))
     assert run(["verify", str(path)]) == CHECK_FAILED
-    assert "not proved: another command stands at this place of the session" in capsys.readouterr().out
+    assert "not proved: the batch has another command with this session and sequence number" in capsys.readouterr().out
 
 
 def test_a_proof_of_another_cluster_is_invalid(tmp_path, capsys):

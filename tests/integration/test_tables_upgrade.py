@@ -83,7 +83,7 @@ async def test_a_mixed_cluster_has_equal_roots_until_the_upgrade(tmp_path, engin
         await net.until_equal()
         await until(lambda: net.nodes["n3"].runtime.settings.epoch)
         await net.stop("n3")
-        with pytest.raises(ConfigurationError, match="the command freeze is missing"):
+        with pytest.raises(ConfigurationError, match="the command freeze exists in the deployed schema"):
             await Node.open(net.folder / "n3", Bank(), adapt=net.adapt)
         await net.start("n3")
         await net.until_equal()

@@ -126,7 +126,7 @@ class Dict(Replicated):
             Rejected: `limit` is out of range.
         """
         if not 0 <= limit <= MAX_SCAN:
-            raise Rejected(f"the limit of a scan is 0 to {MAX_SCAN}")
+            raise Rejected(f"the limit of a scan must be 0 to {MAX_SCAN}, not {limit}")
         rows = self.entries.items(prefix=prefix, start=None if after is None else after + "\0")
         return dict(islice(((key, value) for key, row in rows if (value := _value_in(row)) is not None), limit))
 

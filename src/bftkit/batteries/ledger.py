@@ -84,9 +84,9 @@ class Ledger(Replicated):
             Rejected: The account already exists, or the owners or threshold are invalid.
         """
         if name in self.accounts:
-            raise Rejected(f"there is an account {name}")
+            raise Rejected(f"account {name} already exists")
         if len(set(owners)) < len(owners) or not 1 <= threshold <= len(owners) <= MAX_OWNERS:
-            raise Rejected(f"an account has up to {MAX_OWNERS} different owners, and a threshold of 1 to all of them")
+            raise Rejected(f"an account needs 1 to {MAX_OWNERS} distinct owners and a threshold from 1 to their number")
         for owner in owners:
             if problem := public_key_problem(owner):
                 raise Rejected(problem)
@@ -110,7 +110,7 @@ class Ledger(Replicated):
         if self.issuer not in (b"", caller()):
             raise Rejected("only the issuer may create money")
         if not 0 < amount <= MAX_SUPPLY - self.total:
-            raise Rejected(f"an amount is positive, and the total at most {MAX_SUPPLY}")
+            raise Rejected(f"the amount must be positive, and the total must not exceed {MAX_SUPPLY}")
         self.issuer = caller()
         self.total += amount
         account.balance += amount
@@ -134,9 +134,9 @@ class Ledger(Replicated):
         if order.issuer != self.issuer:
             raise Rejected("the order is for another ledger")
         if order.nonce != source.nonce:
-            raise Rejected(f"the next order of {order.source} has the nonce {source.nonce}")
+            raise Rejected(f"the next order of {order.source} must have the nonce {source.nonce}")
         if not 0 < order.amount <= source.balance:
-            raise Rejected(f"{order.source} can spend 1 to {source.balance}")
+            raise Rejected(f"{order.source} can spend 1 to {source.balance}, not {order.amount}")
         statement = order.statement()
         signed = sum(verify(owner, statement, signatures.get(owner, b"")) for owner in source.owners)
         if signed < source.threshold:

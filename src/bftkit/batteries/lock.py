@@ -74,7 +74,7 @@ class Lock:
         Raises Rejected if the application has no `Locks` or no agreed time, and NotReady if the client is closed.
         """
         if self._entered is not None:
-            raise RuntimeError("this Lock is in use: make one for each `async with`")
+            raise RuntimeError("this Lock is in use: create a new one for each `async with`")
         self._entered = self._hold()
         try:
             return await self._entered.__aenter__()
@@ -135,7 +135,7 @@ class Lock:
             except _TRANSIENT_ERRORS as error:
                 if isinstance(error, NotReady) and error.is_final:
                     raise
-                _log.log(level, "the lock %r is not acquired yet: %s", self._name, error)
+                _log.log(level, "could not acquire the lock %r, retrying: %s", self._name, error)
                 level = logging.DEBUG
             await anyio.sleep(pause)
             pause = min(2 * pause, LONGEST_PAUSE_S)
@@ -170,7 +170,7 @@ class Lock:
             try:
                 lease = await self._client.call(Locks.renew, self._name, token, self._ttl)
             except _TRANSIENT_ERRORS as error:
-                _log.debug("the lock %r is not renewed yet: %s", self._name, error)
+                _log.debug("could not renew the lock %r, retrying: %s", self._name, error)
                 continue
             if lease is None:
                 block.cancel()
@@ -189,4 +189,4 @@ class Lock:
             try:
                 await self._client.call(Locks.release, self._name, token)
             except _TRANSIENT_ERRORS as error:
-                _log.debug("the lock %r is not released, and ends with its lease: %s", self._name, error)
+                _log.debug("could not release the lock %r, so its lease will expire instead: %s", self._name, error)

@@ -189,7 +189,7 @@ async def pop(client: "bftkit.Client | bftkit.Node | bftkit.Cluster", queue: str
             if (job := await client.call(Queue.take, queue, ttl)) is not None:
                 return job
         except (NotReady, OutcomeUnknown, Overloaded) as error:  # the next watch raises if the client is closed
-            logging.getLogger("bftkit").debug("no job of %r is taken yet: %s", queue, error)
+            logging.getLogger("bftkit").debug("could not take a job from %r, retrying: %s", queue, error)
             await anyio.sleep(RETRY_S)
 
 

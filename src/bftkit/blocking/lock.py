@@ -62,7 +62,7 @@ class BlockingLock:
     def __enter__(self) -> Lease:
         """Wait for the lock and return its lease. Ctrl-C cancels the wait. See the async `Lock` for the errors."""
         if self._held is not None:
-            raise RuntimeError("this Lock is in use: make one for each `with`")
+            raise RuntimeError("this Lock is in use: create a new one for each `with`")
         self.lost.clear()
         granted, left = Future[Lease](), self._client._call(_new_event)
         task = self._client._start(partial(self._hold, granted, left))

@@ -138,7 +138,7 @@ class BlockingNode(LoopThread[Node]):
             with anyio.move_on_after(timeout):
                 return await self._opened.ready()
             activity = (await self._opened.status()).activity
-            raise NotReady(f"the node is not ready: {activity.text if activity else 'a read has no answer'}", activity)
+            raise NotReady(f"the node is not ready: {activity.text if activity else 'a test read timed out'}", activity)
 
         self._call(wait)
 

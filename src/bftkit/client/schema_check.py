@@ -8,7 +8,7 @@ import anyio
 from bftkit.app.execution.state_machine import SCHEMA_QUERY
 from bftkit.app.typed.encoding import decoder_for
 from bftkit.app.typed.procedures import Procedure
-from bftkit.app.typed.schema import Schema, decode_schema, method_differences
+from bftkit.app.typed.schema import Schema, decode_schema, method_differences, undeployed_arguments
 from bftkit.app.typed.shapes import wire_type
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import NotReady, Rejected
@@ -84,7 +84,7 @@ class SchemaCheck:
         name, own, theirs = procedure.name, procedure.schema, self._schema.methods.get(procedure.name)
         if theirs is None:
             return f"the cluster has no such {own.kind}: {name} is retired, or needs `bftkit cluster upgrade`"
-        if not (lacking := method_differences(name, own, theirs)):
+        if not method_differences(name, own, theirs):
             self._matching.add(procedure)
             return ""
         if found := method_differences(name, theirs, own):
@@ -92,6 +92,6 @@ class SchemaCheck:
         try:
             decoder_for(wire_type(theirs.arguments, True))(call)
         except DECODE_ERRORS:
-            named = "; ".join(each.partition(" (")[0] for each in lacking)
-            return f"this call needs `bftkit cluster upgrade`: it uses what the cluster does not have yet ({named})"
+            named = "; ".join(undeployed_arguments(name, theirs, own))
+            return f"this call needs `bftkit cluster upgrade`, because the client is newer than the cluster: {named}"
         return ""

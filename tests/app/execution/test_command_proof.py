@@ -65,9 +65,9 @@ def test_each_command_has_its_place_in_the_batch():
 
 
 def test_a_proof_that_misstates_its_command_is_refused():
-    assert problem_of(proof_of(b"a")) == "another command stands at this place of the session"
-    assert problem_of(proof_of(sequence=8)) == "the batch does not hold the command"
-    assert problem_of(proof_of(session=(1, 2))) == "the batch does not hold the command"
+    assert problem_of(proof_of(b"a")) == "the batch has another command with this session and sequence number"
+    assert problem_of(proof_of(sequence=8)) == "the batch does not contain the command"
+    assert problem_of(proof_of(session=(1, 2))) == "the batch does not contain the command"
     assert problem_of(proof_of(key=OTHER)) == "the command is not signed by this client"
 
 
@@ -93,8 +93,8 @@ def test_nothing_else_in_the_proof_can_be_changed():
 
 def test_a_batch_that_executes_nothing_proves_nothing():
     miscounted = batch_of(envelope(SESSION, 5, [b"a", b"b", b"c"]), count=4)
-    assert problem_of(proof_of(body=miscounted)) == "the batch does not hold the command"
+    assert problem_of(proof_of(body=miscounted)) == "the batch does not contain the command"
     order = make_batch(0, 0, [canonical(b"order")], 1, control=True)
-    assert problem_of(proof_of(body=order)) == "the batch holds a reconfiguration command, and no commands of clients"
+    assert problem_of(proof_of(body=order)) == "the batch contains a reconfiguration command instead of client commands"
     mute = msgspec.structs.replace(envelope(SESSION, 5, [b"a", b"b"]), count=3)
-    assert problem_of(proof_of(body=batch_of(mute))) == "the batch does not hold the command"
+    assert problem_of(proof_of(body=batch_of(mute))) == "the batch does not contain the command"

@@ -364,7 +364,7 @@ def test_a_state_of_a_later_version_is_refused_before_the_application_sees_it():
     snapshot = Executor(Journal(), upgraded, verify).snapshot()
     application = Journal()
     application.restore = failing  # type: ignore[method-assign]
-    with pytest.raises(ConfigurationError, match="the state is of version 2 of Journal, and version 1 runs here"):
+    with pytest.raises(ConfigurationError, match=r"the state requires version 2 of Journal, .* only version 1"):
         Executor(application, GENESIS, verify).restore(snapshot)
 
 

@@ -135,7 +135,7 @@ def test_a_request_is_checked_against_those_that_wait_and_only_so_many_wait():
     assert "cannot tolerate a byzantine fault" in str(group.call(Council.change, [], ["n3"]))
     results = [group.call(Council.swap, replace(RAFT, version=str(number)), True) for number in range(MAX_REQUESTS)]
     assert results[:-1] == [None] * (MAX_REQUESTS - 1)
-    assert "wait already" in str(results[-1])
+    assert "already pending" in str(results[-1])
 
 
 def test_the_order_of_the_members_in_a_genesis_file_changes_no_request():
@@ -169,14 +169,15 @@ def test_a_request_lapses_with_its_change_and_the_next_one_is_checked_again():
     while group.executor.height < expires:
         assert group.outcomes == []
         group.block()
-    assert [outcome[:13] for outcome in group.outcomes] == ["it has lapsed", "3 members can"]
+    assert [outcome[:11] for outcome in group.outcomes] == ["the request", "3 members c"]
+    assert "expired" in group.outcomes[0]
 
 
 def test_operators_can_cancel_a_request():
     group = Group()
     group.call(Council.change, [], ["n4"])
     group.order(CancelChange(0, group.change.digest(), UNSIGNED))
-    assert (group.outcomes, group.change) == (["the operators have cancelled it"], None)
+    assert (group.outcomes, group.change) == (["the operators cancelled the request"], None)
 
 
 def test_a_request_for_exactly_the_cancelled_change_does_not_hold_up_others():
@@ -187,7 +188,7 @@ def test_a_request_for_exactly_the_cancelled_change_does_not_hold_up_others():
     group.call(Council.change, [], ["n4"], cancelled.expires - group.executor.height - 1)
     assert group.change == cancelled
     group.block()
-    assert (group.outcomes, group.change) == (["the operators have cancelled it"] * 2, None)
+    assert (group.outcomes, group.change) == (["the operators cancelled the request"] * 2, None)
 
 
 def test_a_request_outlasts_a_change_of_the_operators_and_an_abandoned_epoch():

@@ -80,7 +80,7 @@ def test_a_check_that_does_not_fit_its_command_is_refused(check, problem):
 def test_a_check_cannot_take_the_name_of_its_command():
     def pay(self: Any, amount: int) -> None: ...
 
-    with pytest.raises(ConfigurationError, match="a check needs a name of its own"):
+    with pytest.raises(ConfigurationError, match="a check must not have the same name as its command"):
         interface_of(type("Wrong", (Purse,), {"pay": Purse.pay.check(pay)}))
 
 
@@ -153,7 +153,7 @@ async def test_a_check_has_the_caller_and_its_exceptions_refuse_the_call_alone(c
         with pytest.raises(Rejected, match=f"{key.hex()} 3"):
             await cluster.call(Moody.act, "tell", times=3)
         for how, kind in (("key", "KeyError"), ("memory", "MemoryError"), ("exit", "SystemExit")):
-            with pytest.raises(Rejected, match=f"its check has raised {kind}"):
+            with pytest.raises(Rejected, match=f"its check raised {kind}"):
                 await cluster.call(Moody.act, how)
             assert f"a check has raised {kind}" in caplog.text
         with pytest.raises(Rejected, match="Moody has no such command"):

@@ -66,7 +66,7 @@ def test_arguments_get_their_types_and_each_method_those_that_it_names():
         ({"supply": 1, "founder": "eve="}, "argument founder of Mint.start: write bytes in hexadecimal digits"),
         ({"supply": 1, "surplus": 1}, "Mint takes no genesis argument surplus; it takes supply, founder"),
         ({"supply": -1}, "the genesis of Mint refuses to start: a supply is not negative"),
-        ({"supply": 0}, "the genesis of Mint has raised ZeroDivisionError"),
+        ({"supply": 0}, "the genesis of Mint raised ZeroDivisionError"),
         ({"supply": 1 << 70}, "as a string of digits"),
         ({"supply": 1, "founder": bytes(70_000)}, "may have 65,536"),
     ],
@@ -114,7 +114,7 @@ def test_a_genesis_names_its_parameters():
         @genesis
         def anything(self, **arguments: int) -> None: ...
 
-    with pytest.raises(ConfigurationError, match="by the name of a parameter"):
+    with pytest.raises(ConfigurationError, match="require named parameters"):
         state_machine_of(Vague())
 
 

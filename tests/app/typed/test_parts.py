@@ -138,8 +138,8 @@ class Reserved(Replicated):
 
 REFUSED = {
     Reserved: "a part named bftkit",
-    Twice: r"Twice\.one\.note and Twice\.other\.note have one name",
-    Hiding: r"Hiding\.read and Hiding\.desk\.notes\.read have one name",
+    Twice: r"Twice\.one\.note and Twice\.other\.note share a name",
+    Hiding: r"Hiding\.read and Hiding\.desk\.notes\.read share a name",
     Loop: r"Knot\.loop makes Loop a part of itself",
     WithDefault: "takes no default",
     WithPrepared: r"Prepared\.__init__ would never run",
@@ -164,8 +164,8 @@ def test_the_program_has_the_fields_and_commands_of_its_parts():
 
     old, new = program(Notes), program(Longer)
     field, gone = differences(new.schema, old.schema)
-    assert field.startswith("the field notes.pages is missing")
-    assert gone.startswith("the command tear is missing")
+    assert field.startswith("the field notes.pages exists in the deployed schema")
+    assert gone.startswith("the command tear exists in the deployed schema")
 
 
 def test_the_hooks_and_scheduled_commands_of_a_part_run_on_its_rows():

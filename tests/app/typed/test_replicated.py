@@ -153,7 +153,7 @@ class Own:
         (lambda: broken({"look": look}), "has no @command"),
         (lambda: broken({"touch": touch}, names=set[str]), r"Broken\.names has a set.*use a dict"),
         (lambda: broken({"touch": touch}, names=dict[str, list[frozenset[int]]]), r"Broken\.names has a set"),
-        (lambda: broken({"touch": touch}, own=Own), r"Broken\.own has the type Own, which msgpack cannot hold"),
+        (lambda: broken({"touch": touch}, own=Own), r"Broken\.own has the type Own, which msgpack cannot encode"),
         (lambda: broken({"many": many}), r"many takes `\*names: str`"),
         (lambda: broken({"named": named}), "named: name has a set"),
         (lambda: broken({"gives": gives}), "gives: its result has a set"),

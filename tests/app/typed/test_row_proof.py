@@ -81,7 +81,7 @@ async def test_checkpoints_for_proofs_have_a_bounded_rate(tmp_path, monkeypatch)
 
 async def test_only_a_table_has_rows():
     async with Cluster.in_memory(1, Bank, engine="raft") as cluster:
-        with pytest.raises(TypeError, match="is no Table"):
+        with pytest.raises(TypeError, match="is not a Table"):
             await cluster.prove(Bank.deposits, 0)
         with pytest.raises(TypeError):
             await cluster.prove(Bank.accounts, "eve")  # type: ignore[misc]

@@ -188,34 +188,49 @@ def test_until_the_upgrade_a_new_program_accepts_refuses_and_encodes_as_the_old_
 
 
 INCOMPATIBLE = {
-    "renamed field": (("total", "sum_of_all"), "field total is missing"),
-    "removed empty field": (("    unused: Table[int, int]\n", ""), "field unused is missing"),
-    "type of a field": (("total: int = 0", "total: float = 0"), "field total was int, and is float"),
-    "default of a field": (("total: int = 0", "total: int = 1"), "total had the default 0, and has the default 1"),
-    "a field becomes a table": (("total: int = 0", "total: Table[str, int]"), "field total was no table"),
+    "renamed field": (("total", "sum_of_all"), "field total exists in the deployed schema"),
+    "removed empty field": (("    unused: Table[int, int]\n", ""), "field unused exists in the deployed schema"),
+    "type of a field": (("total: int = 0", "total: float = 0"), "field total is int in the deployed schema but float"),
+    "default of a field": (
+        ("total: int = 0", "total: int = 1"),
+        "total has the default 0 in the deployed schema but the default 1",
+    ),
+    "a field becomes a table": (("total: int = 0", "total: Table[str, int]"), "field total is plain"),
     "type of keys": (("Table[str, Account]", "Table[bytes, Account]"), "bytes keys"),
     "integers where they became floats": (("rate: float", "rate: int | float"), "field rate"),
-    "renamed attribute": (("balance", "funds"), "accounts.balance is missing"),
-    "removed attribute": ((LAST_ATTRIBUTE, ""), "accounts.kind is missing"),
-    "attribute without default": (("city: str", "city: str\n    street: str"), "accounts.address.street is new"),
-    "attribute with a factory": (with_attribute("made: int = field(default_factory=int)"), "accounts.made is new"),
-    "default of an attribute": (("= Kind.PRIVATE", "= Kind.FIRM"), "accounts.kind had the default"),
-    "an attribute gets a default": (("city: str", "city: str = 'Bern'"), "city had no constant default"),
-    "narrower union": (("Address | None", "Address"), "accounts.address was"),
-    "value of an enum": (('"firm"', '"company"'), "FIRM had the value 'firm', and has 'company'"),
-    "name in an enum": (("FIRM", "CLUB"), "FIRM is missing"),
-    "removed literal": ((', "closed"]', "]"), "'closed' is missing"),
+    "renamed attribute": (("balance", "funds"), "balance of the field accounts exists in the deployed schema"),
+    "removed attribute": ((LAST_ATTRIBUTE, ""), "kind of the field accounts exists in the deployed schema"),
+    "attribute without default": (
+        ("city: str", "city: str\n    street: str"),
+        "address.street of the field accounts is new",
+    ),
+    "attribute with a factory": (
+        with_attribute("made: int = field(default_factory=int)"),
+        "made of the field accounts is new",
+    ),
+    "default of an attribute": (("= Kind.PRIVATE", "= Kind.FIRM"), "kind of the field accounts has the default"),
+    "an attribute gets a default": (
+        ("city: str", "city: str = 'Bern'"),
+        "city of the field accounts has no constant default",
+    ),
+    "narrower union": (("Address | None", "Address"), "address of the field accounts is"),
+    "value of an enum": (('"firm"', '"company"'), "is 'firm' in the deployed schema but 'company'"),
+    "name in an enum": (("FIRM", "CLUB"), "the member FIRM of"),
+    "removed literal": ((', "closed"]', "]"), "the member 'closed' of"),
     "tag": (("Struct, forbid", "Struct, tag='a', forbid"), "type='a'"),
     "as a list": (("Struct, forbid", "Struct, array_like=True, forbid"), "array"),
-    "renamed event": (("Changed", "Edited"), "event Changed is missing"),
-    "default in an event": (("= 50", "= 0"), "event Changed.fee had the default 50"),
-    "renamed command": (("def deposit", "def pay"), "command deposit is missing"),
-    "type of an argument": (("amount: int", "amount: float"), "deposit.amount was int, and is float"),
-    "order of arguments": (("name: str, amount: int", "amount: int, name: str"), "deposit.name was at position 1"),
-    "required argument": (("amount: int", "amount: int, note: str"), "deposit.note is new"),
-    "type of a result": (("sum(self) -> int", "sum(self) -> str"), "result of sum was int"),
-    "since of an old command": (("@command\n", "@command(since=2)\n"), "had since=1"),
-    "a query becomes a command": (("@query", "@command"), "sum was a query"),
+    "renamed event": (("Changed", "Edited"), "event Changed exists in the deployed schema"),
+    "default in an event": (("= 50", "= 0"), "fee of the event Changed has the default 50"),
+    "renamed command": (("def deposit", "def pay"), "command deposit exists in the deployed schema"),
+    "type of an argument": (
+        ("amount: int", "amount: float"),
+        "amount of deposit is int in the deployed schema but float",
+    ),
+    "order of arguments": (("name: str, amount: int", "amount: int, name: str"), "name of deposit is at position 1"),
+    "required argument": (("amount: int", "amount: int, note: str"), "note of deposit is new"),
+    "type of a result": (("sum(self) -> int", "sum(self) -> str"), "result of sum is int"),
+    "since of an old command": (("@command\n", "@command(since=2)\n"), "has since=1"),
+    "a query becomes a command": (("@query", "@command"), "sum is a query"),
 }
 
 
@@ -237,7 +252,7 @@ def test_a_new_attribute_is_stored_only_after_the_upgrade():
             "after": 5,
         }
         assert sandbox._machine.schema.proposal() == b""
-        with pytest.raises(ConfigurationError, match=r"accounts\.limit is missing"):
+        with pytest.raises(ConfigurationError, match=r"limit of the field accounts exists in the deployed schema"):
             running(old)._machine.schema.upgrade(sandbox._machine.schema.encoded())
 
 
@@ -309,7 +324,7 @@ def test_a_subscriber_reads_the_events_of_a_compatible_class_only(load):
     sandbox._run_block(0, [dump(CALLS[0])] * 2)
     newer, other = (load(*edits).__bftkit_events__[0] for edits in (COMPATIBLE["renamed attribute"], ("= 50", "= 0")))
     assert [(each.row.funds, each.fee) for each in sandbox.emitted(newer)] == [(5, 50), (10, 50)]
-    with pytest.raises(ApplicationError, match=r"Changed\.fee had the default 50"):
+    with pytest.raises(ApplicationError, match=r"fee of the event Changed has the default 50"):
         sandbox.emitted(other)
     sandbox = running(new := load(*COMPATIBLE["new attribute of an event"]))
     sandbox.call(new.deposit, "eve", 5)

@@ -132,7 +132,7 @@ def meeting(old, new, values, *, may_lack=False):
     except (BftkitError, NotProved) as error:
         changed = [name for name in old | present if old.get(name) != present.get(name)]
         only_adds_defaults = all(name not in old and present[name][1] is not REQUIRED for name in changed)
-        if only_adds_defaults or not any(f".{name}" in str(error) for name in changed):
+        if only_adds_defaults or not any(f"attribute {name}" in str(error) for name in changed):
             raise
 
 
@@ -260,7 +260,7 @@ async def upgrade_with_latecomers(directory: Path):
                 for file in (net.folder / name).glob("data/state/*.sqlite*"):
                     file.unlink()  # it builds the first state again, with the new program
             await net.start(name)
-        with pytest.raises(Rejected, match=r"cluster upgrade.*book\.note is missing"):
+        with pytest.raises(Rejected, match=r"cluster upgrade.*argument note of book exists in this client but not"):
             await calls.call(LockedRooms.book, 0, "early")
         async with ObserverNode.open(directory / "o1", LockedRooms()) as observer:
             with anyio.fail_after(WAIT_S):
@@ -274,7 +274,7 @@ async def upgrade_with_latecomers(directory: Path):
         assert await calls.call(Locks.acquire, "door", "ann", 60)
         for kind, place in 2 * [(ObserverNode, directory / "o1"), (Node, net.folder / "n3")]:
             assert await read_from(kind.open(place, rooms := LockedRooms()), rooms) == "late"
-        with pytest.raises(BftkitError, match=r"locks\.leases is missing"):
+        with pytest.raises(BftkitError, match=r"locks\.leases exists in the deployed schema"):
             await read_from(Node.open(net.folder / "n3", old := Rooms()), old)
 
 

@@ -173,7 +173,7 @@ def test_the_environment_does_not_choose_a_cluster_to_write_to(monkeypatch, caps
     [
         (["--cluster", "net", "--engine", "raft"], "--engine describes a new cluster"),
         ([*BANK, "--payload", "64"], "--payload does not apply"),
-        ([*BANK, "--command", "deposit eve"], "--command: write: deposit NAME AMOUNT"),
+        ([*BANK, "--command", "deposit eve"], "--command: usage: deposit NAME AMOUNT"),
         ([*BANK, "--command", "balance eve"], "balance is a query"),
         (["--application", "own_bank:Deaf", "--command", " "], "at least one command"),
         (["--keys", "5"], "--keys needs"),

@@ -85,7 +85,10 @@ def test_only_members_of_a_sharded_cluster_compare_shard_by():
     old, new = (TypedMachine(notes_by(name)()) for name in ("author", "title"))
     old.schema.begin()
     new.schema.check(old.rows.get)
-    with in_shard(Shard(0, (b"0", b"1"))), pytest.raises(ConfigurationError, match="had shard_by='author'"):
+    with (
+        in_shard(Shard(0, (b"0", b"1"))),
+        pytest.raises(ConfigurationError, match="has shard_by='author' in the deployed"),
+    ):
         new.schema.check(old.rows.get)
 
 
@@ -95,7 +98,7 @@ async def test_a_node_does_not_start_with_another_shard_by(tmp_path):
     folder = write_two_groups(tmp_path / "net")
     async with running(folder, 1, application=notes_by("author")):
         pass
-    with pytest.raises(ConfigurationError, match="had shard_by='author'"):
+    with pytest.raises(ConfigurationError, match="has shard_by='author' in the deployed"):
         async with running(folder, 1, application=notes_by("title")):
             pass
 
@@ -126,7 +129,7 @@ async def test_a_group_rejects_the_keys_of_another():
             (Copier.put_both, own, other),
             (Copier.put_later, own, other),
         ):
-            with pytest.raises(Rejected, match="belongs to group 1, and this is group 0"):
+            with pytest.raises(Rejected, match="belongs to group 1, but this is group 0"):
                 await cluster.group(0).call(*call)
         assert await cluster.query_all(Dict.size) == [0, 0]
         await cluster.signed_by(SigningKey.generate()).call(Copier.put_both, other, other)

@@ -70,13 +70,13 @@ class OtherDefault(Bank):
 
 
 REFUSED = {
-    Renamed: "the command deposit is missing",
-    OtherArgument: "the argument deposit.number was int, and is str",
-    RenamedField: "the field accounts is missing",
-    OtherKeys: "the field accounts was a table with int keys, and is a table with str keys",
-    OtherRows: "the field accounts.balance had the default 0, and has the default 100",
-    OtherType: "the field deposits was int, and is float",
-    OtherDefault: "the field deposits had the default 0, and has the default 1",
+    Renamed: "the command deposit exists in the deployed schema",
+    OtherArgument: "the argument number of deposit is int in the deployed schema but str",
+    RenamedField: "the field accounts exists in the deployed schema",
+    OtherKeys: "the field accounts is a table with int keys in the deployed schema but a table with str keys",
+    OtherRows: "balance of the field accounts has the default 0 in the deployed schema but the default 100",
+    OtherType: "the field deposits is int in the deployed schema but float",
+    OtherDefault: "the field deposits has the default 0 in the deployed schema but the default 1",
 }
 
 

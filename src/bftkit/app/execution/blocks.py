@@ -195,7 +195,7 @@ def note_block_use() -> None:
 def _current() -> tuple[BlockHeader, Any, Limits]:
     current = current_block.get()
     if current is None:
-        raise RuntimeError("there is no block: only code that a node calls has one, so test it in a Sandbox")
+        raise RuntimeError("there is no block outside a node: use a Sandbox to test this code")
     note_block_use()
     return current
 

@@ -40,7 +40,7 @@ def _refusal(executor: Executor, data: bytes) -> Reason | None:
         outcome = executor.runner.query(request.commands, executor.height, partial(_check_all, check, context))
     if not isinstance(outcome, CommandFailure):
         return None
-    return Reason(RefusalCode.CHECKED, f"its check has raised {outcome.kind}" if outcome.kind else outcome.reason)
+    return Reason(RefusalCode.CHECKED, f"its check raised {outcome.kind}" if outcome.kind else outcome.reason)
 
 
 def _check_all(check: Callable[[bytes], None], context: CommandContext, commands: bytes) -> bytes:

@@ -85,7 +85,7 @@ def index_in_batch(batch: InclusionProof, wanted: ClientCommand, domain: bytes, 
 
     `domain` is the result of `client_domain`.
     """
-    problem = "the batch does not hold the command"
+    problem = "the batch does not contain the command"
     for place, envelope, commands in _envelopes_in(batch):
         offset = wanted.sequence - envelope.first
         if envelope.session != wanted.session or not 0 <= offset < len(commands):
@@ -93,7 +93,7 @@ def index_in_batch(batch: InclusionProof, wanted: ClientCommand, domain: bytes, 
         # The search continues after a mismatch. A batch may hold several envelopes for the same sequence number, for
         # example a forged one before the genuine one.
         if commands[offset] != wanted.command:
-            problem = "another command stands at this place of the session"
+            problem = "the batch has another command with this session and sequence number"
         elif not verify(wanted.client, request_statement(domain, envelope), envelope.signature):
             problem = "the command is not signed by this client"
         else:
@@ -120,7 +120,7 @@ def _envelopes_in(batch: InclusionProof) -> Iterator[tuple[int, SignedCommands, 
     except ValueError as error:
         raise NotProved(str(error)) from error
     if ref.control:
-        raise NotProved("the batch holds a reconfiguration command, and no commands of clients")
+        raise NotProved("the batch contains a reconfiguration command instead of client commands")
     place = 0
     for request, commands in open_batch(batch.blob, ref.count):
         if isinstance(request, SignedCommands) and len(commands) == request.count:

@@ -219,7 +219,9 @@ class Executor:
         needed, supported = changes.application_version, supported_version(self.application)
         if supported < needed:
             name = application_name(self.application)
-            raise ConfigurationError(f"the state is of version {needed} of {name}, and version {supported} runs here")
+            raise ConfigurationError(
+                f"the state requires version {needed} of {name}, but this program supports only version {supported}"
+            )
 
     def enter_epoch(self, epoch: int) -> None:
         """Continue in a later epoch, after epochs that decided nothing."""
@@ -245,7 +247,7 @@ class Executor:
         """
         # Skipping or repeating a batch would make this replica diverge silently.
         if height != self.height + 1:
-            raise ApplicationError(f"height {height} does not follow {self.height}")
+            raise ApplicationError(f"cannot execute the batch: height {height} does not follow {self.height}")
         # The batch comes before the reconfiguration state: if the epoch ends with this height, the batch still belongs
         # to it.
         command, governed = self.control_command(blob, height) if ref.control else None, None
@@ -374,7 +376,7 @@ class Executor:
 
     def _commands_problem(self, envelope: SignedCommands, commands: list[bytes]) -> Reason | None:
         if len(commands) != envelope.count:
-            return Reason.invalid("the envelope does not hold as many commands as it says")
+            return Reason.invalid("the envelope's command count does not match its contents")
         return length_problem(envelope, commands, self._limits)
 
     def _apply(
@@ -504,7 +506,7 @@ class Executor:
         try:
             self.sessions.load(header.sessions)
         except DECODE_ERRORS as error:
-            raise StorageError(f"the sessions of the state cannot be decoded: {error}") from error
+            raise StorageError(f"the sessions in the snapshot cannot be decoded: {error}") from error
         application, unreadable = self.application, list[BaseException]()
         try:
             if isinstance(application, LargeStateMachine):
@@ -550,7 +552,7 @@ def state_root_of(application: StateMachine, height: int) -> bytes:
     # The snapshot has all of the state, so its digest identifies the state as well, only more slowly.
     if own_root is None:
         return _digest_of(application, checked_parts(_parts_of(application, height)))
-    root = call(f"state_root() has failed at height {height}", own_root)
+    root = call(f"state_root() failed at height {height}", own_root)
     if not isinstance(root, bytes) or len(root) != DIGEST_BYTES:
         raise ApplicationError("state_root() must return 32 bytes")
     return root
@@ -567,12 +569,12 @@ def _digest_of(application: StateMachine, parts: Iterable[bytes]) -> bytes:
 
 def _parts_of(application: StateMachine, height: int) -> Iterable[bytes]:
     """Return the state machine's snapshot, in one part or many."""
-    what = f"the state machine cannot give its state at height {height}"
+    what = f"the state machine failed to take a snapshot at height {height}"
     if isinstance(application, LargeStateMachine):
         parts = call(what, application.snapshot_parts)
         if isinstance(parts, Iterator):
             raise ApplicationError(
-                "snapshot_parts() must return what can be read twice, such as a list, not an iterator"
+                "snapshot_parts() must return an iterable that can be read twice, such as a list, not an iterator"
             )
         return parts
     data = call(what, application.snapshot)

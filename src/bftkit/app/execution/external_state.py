@@ -97,7 +97,7 @@ class DurableState:
             raise ApplicationError(f"the notes of the last commit are damaged: {error!r}") from error
         # With the height of another cluster, this replica would skip the first batches of its own.
         if self._last_commit is not None and self._last_commit.genesis != self._genesis:
-            raise ConfigurationError("the database of the state machine belongs to another cluster")
+            raise ConfigurationError("the state machine's database belongs to another cluster")
         if self._last_commit is not None:
             self._executor.require_version(self._last_commit.changes)
         # If the executor restores another state instead, the next commit deletes all these notes; `resume` keeps them.
@@ -131,8 +131,8 @@ class DurableState:
             # The log is synced before each commit, so a database made by this node is never ahead of its log.
             if commit.height > logged:
                 raise ConfigurationError(
-                    f"the database of the state machine is at height {commit.height}, but the log ends at {logged}; "
-                    "remove the database, and the node builds the state again from its snapshot and the log"
+                    f"the state machine's database is at height {commit.height}, but the log ends at {logged}; "
+                    "remove the database, so that the node rebuilds the state from its snapshot and the log"
                 )
             executor = self._executor
             executor.height, executor.changes = commit.height, ChangeStateMachine(commit.changes)

@@ -48,5 +48,5 @@ def run_genesis(
     except ConfigurationError:
         raise
     except (Exception, SystemExit) as error:
-        problem = f"refuses to start: {error}" if isinstance(error, Rejected) else f"has raised {shown(error)}"
+        problem = f"refuses to start: {error}" if isinstance(error, Rejected) else f"raised {shown(error)}"
         raise ConfigurationError(f"the genesis of {name} {problem}") from error

@@ -33,7 +33,7 @@ MAX_LASTS = 10**12
 """Maximum value of a request's `lasts`."""
 
 NOT_GOVERNED = (
-    "the application may not govern this group: that takes application_governs = true in the section [cluster] of the "
+    "the application may not govern this group: set application_governs = true in the [cluster] section of the "
     "genesis file"
 )
 
@@ -81,7 +81,7 @@ class GroupCalls:
         """Queue a request; raise Rejected if the queue is full or the request is invalid after the pending ones."""
         waiting = self.view.requests + self.requests
         if len(waiting) >= MAX_REQUESTS:
-            raise Rejected(f"{MAX_REQUESTS} changes of the group wait already")
+            raise Rejected(f"{MAX_REQUESTS} reconfiguration requests are already pending: try again later")
         for earlier in waiting:
             config = config_with(config, earlier)
         next_step(config, request, self.height)
@@ -188,16 +188,16 @@ def _config() -> EpochConfig:
 def _request(request: RequestedChange) -> None:
     config, runner = _config(), current_runner.get()
     if runner is None or runner.group_calls is None or runner.running is None:
-        raise RuntimeError("only a command or a hook can request a change of the group")
+        raise RuntimeError("only a command or a hook can request a reconfiguration")
     if problem := bounds_problem(request):
         raise Rejected(problem)
     try:
         # Struct constructors do not validate types, and an ill-typed value would make snapshots undecodable.
         request = msgspec.msgpack.decode(canonical(request), type=RequestedChange)
     except (msgspec.MsgspecError, OverflowError, UnicodeError) as error:
-        raise TypeError(f"a request to change the group is malformed: {error}") from error
+        raise TypeError(f"the reconfiguration request is malformed: {error}") from error
     if not 1 <= request.lasts <= MAX_LASTS:
-        raise Rejected(f"a request lasts for 1 to {MAX_LASTS:,} heights, not {request.lasts}")
+        raise Rejected(f"`lasts` must be 1 to {MAX_LASTS:,} heights, not {request.lasts}")
     height, index = runner.running
     runner.group_calls.add(index, config, replace(request, height=height))
 
@@ -242,12 +242,12 @@ class GovernedBlock:
         if log.open is not None and log.open.change == change:
             return
         if self._height >= change.expires:
-            self._finish("it has lapsed before enough members were ready")
+            self._finish("the request expired before enough members were ready")
         elif log.state.over and log.is_closed(change.digest()):
             if isinstance(command, ProposeChange) and before.open is not None:
                 self._change = None  # a change of the operators came first; the next attempt has another digest
             else:
-                self._finish("the operators have cancelled it")
+                self._finish("the operators cancelled the request")
 
     def _finish(self, problem: str | None) -> None:
         self._outcomes.append(ChangeOutcome(self._requests[0], problem))

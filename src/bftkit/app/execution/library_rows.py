@@ -50,7 +50,7 @@ class LibraryRows(NamedTuple):
             height, changes = msgspec.msgpack.decode(rows.pop(_PLACE, b""), type=tuple[Number, ChangeState])
             last_block = msgspec.msgpack.decode(rows.pop(_BLOCK, b""), type=LastBlock)
         except DECODE_ERRORS as error:
-            raise StateDamaged(f"the state has no height: {error}") from error
+            raise StateDamaged(f"cannot decode the state's height and last block: {error}") from error
         return cls(height, changes, rows, last_block)
 
     @classmethod

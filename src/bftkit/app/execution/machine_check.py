@@ -16,7 +16,7 @@ def require_machine(machine: Any) -> None:
     """Raise ConfigurationError if `machine` cannot be replicated."""
     if isinstance(machine, type):
         name = machine.__name__
-        raise ConfigurationError(f"a node needs an object of {name}, not the class itself: write {name}()")
+        raise ConfigurationError(f"a node needs an instance of {name}, not the class itself: write {name}()")
     if sys.getrecursionlimit() > HIGHEST_LIMIT:
         raise ConfigurationError(
             f"sys.getrecursionlimit() is {sys.getrecursionlimit():,}; in a program with a node it must be at most "
@@ -26,12 +26,12 @@ def require_machine(machine: Any) -> None:
     missing = [method for method in _REQUIRED if not callable(getattr(machine, method, None))]
     if missing:
         raise ConfigurationError(
-            f"{name} has no {' and no '.join(missing)}: a state machine has apply, snapshot and restore, or is a class "
+            f"{name} has no {' and no '.join(missing)}: a state machine must define apply, snapshot and restore, or be "
             "derived from bftkit.Replicated"
         )
     for method in _SYNCHRONOUS:
         if inspect.iscoroutinefunction(getattr(machine, method, None)):
-            raise ConfigurationError(f"{name}.{method} must not be `async def`: all replicas have to execute it alike")
+            raise ConfigurationError(f"{name}.{method} must not be `async def`: execution must be deterministic")
     batch = getattr(machine, "apply_batch", None)
     if batch is not None and not inspect.isgeneratorfunction(batch):
         raise ConfigurationError(f"{name}.apply_batch must be a generator: yield the result of each command")

@@ -19,7 +19,7 @@ MAX_ANSWERS_BYTES = 4 * 1024 * 1024
 RECENT_READS, RECENT_BYTES = 16_384, 32 * 1024 * 1024
 """Maximum entry count and total answer size of the cache for retried reads."""
 
-CROWDED = Reason(RefusalCode.OVERLOADED, "the other reads of this batch took all the room for answers")
+CROWDED = Reason(RefusalCode.OVERLOADED, "other reads used up this batch's answer budget; try again")
 """Refusal of a read that exceeds the batch's answer budget. The client may retry with a new nonce."""
 
 

@@ -263,7 +263,7 @@ class SessionTable:
             return Refusal(session.id, first, count, Reason(code, text))
 
         if count > self._limits.session_window:
-            return refuse("the sequences are out of range")
+            return refuse("the envelope has more commands than session_window allows")
         # This comes before the check of `low`: an envelope is kept until all of its sequences are acknowledged, so its
         # first one may be at or below `low` already.
         kept = session.kept.get(first)
@@ -276,7 +276,7 @@ class SessionTable:
             ahead, window = first + count - 1 - min(acknowledged, first - 1), self._limits.session_window
             return refuse(f"the sequences are beyond the session's window: {ahead:,}, and session_window is {window:,}")
         if session.executed >> (first - session.low - 1) & ((1 << count) - 1):
-            return refuse("some of the sequences were executed in another envelope")
+            return refuse("some of the sequence numbers were executed in another envelope")
         return None
 
     def begin(self, session: Session, first: int, acknowledged: int, height: int) -> None:
@@ -404,7 +404,7 @@ class SessionTable:
         by_id = {session.id: session for session in stored}
         for id, first, kept in (item for row in rows if isinstance(row, dict) for item in row.values()):
             if id not in by_id:
-                raise msgspec.ValidationError("stored results belong to no session")
+                raise msgspec.ValidationError("stored results refer to an unknown session")
             by_id[id].kept.append((first, kept))
         self._load(stored)
 

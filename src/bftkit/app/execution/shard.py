@@ -87,7 +87,7 @@ class Shard:
             Rejected: Another group owns the key.
         """
         if not self.owns(key):
-            raise Rejected(f"the key belongs to group {self.group_of(key)}, and this is group {self.group}")
+            raise Rejected(f"the key belongs to group {self.group_of(key)}, but this is group {self.group}")
 
 
 current_shard: ContextVar[Shard | None] = ContextVar("bftkit_shard", default=None)

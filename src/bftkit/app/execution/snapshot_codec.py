@@ -53,12 +53,12 @@ def checked_parts(parts: Iterable[bytes]) -> Iterator[bytes]:
     try:
         for part in parts:
             if not isinstance(part, bytes):
-                raise ApplicationError("the parts of a state must be bytes")
+                raise ApplicationError("snapshot parts must be bytes")
             yield part
     except ApplicationError:
         raise
     except Exception as error:
-        raise ApplicationError(f"the state machine cannot give a part of its state: {error!r}") from error
+        raise ApplicationError(f"the state machine failed to produce a snapshot part: {error!r}") from error
 
 
 def open_snapshot_stream(stream: Iterable[bytes | memoryview]) -> tuple[SnapshotHeader, Iterator[bytes]]:
@@ -70,10 +70,10 @@ def open_snapshot_stream(stream: Iterable[bytes | memoryview]) -> tuple[Snapshot
     try:
         header = reader.part()
         if header is None:
-            raise StorageError("the state is empty")
+            raise StorageError("the snapshot is empty")
         return msgspec.msgpack.decode(header, type=SnapshotHeader), iter(reader.part, None)
     except DECODE_ERRORS as error:
-        raise StorageError(f"the state cannot be decoded: {error}") from error
+        raise StorageError(f"the snapshot header cannot be decoded: {error}") from error
 
 
 class _Reader:
@@ -87,11 +87,11 @@ class _Reader:
         """Return the next part; None at the end."""
         if not self._fill(_LENGTH_BYTES):
             if self._buffer:
-                raise StorageError("the state ends within a length")
+                raise StorageError("the snapshot is truncated within a length prefix")
             return None
         length = int.from_bytes(self._take(_LENGTH_BYTES), "big")
         if not self._fill(length):
-            raise StorageError("the state ends within a part")
+            raise StorageError("the snapshot is truncated within a part")
         return self._take(length)
 
     def _fill(self, length: int) -> bool:

@@ -197,7 +197,7 @@ def supported_version(application: StateMachine) -> int:
     """Return the newest version that an application can run: its attribute `application_version`, or else 1."""
     version = getattr(application, "application_version", 1)
     if type(version) is not int or version < 1:
-        raise ConfigurationError(f"{type(application).__name__}.application_version must be a whole number from 1 on")
+        raise ConfigurationError(f"{type(application).__name__}.application_version must be a positive integer")
     return version
 
 

@@ -42,7 +42,7 @@ MAX_REASON_CHARACTERS = 1_000
 MAX_APPLY_BATCH = 256
 """Maximum number of commands per `apply_batch` call. This bounds the cost of copying the remainder after a failure."""
 
-NO_QUERIES = "the state machine answers no queries"
+NO_QUERIES = "the state machine does not support queries"
 
 HEADROOM = 850
 """Number of stack frames available to the state machine before Python raises RecursionError."""
@@ -277,11 +277,11 @@ class CommandRunner:
             try:
                 for result in apply_batch(commands[begin - first : until - first]):
                     if len(results) == until:
-                        raise ValueError("apply_batch() has yielded more results than there are commands")
+                        raise ValueError("apply_batch() yielded more results than there are commands")
                     is_usual = type(result) is bytes and len(result) <= limits.max_result_bytes
                     results.append(result if is_usual else self._unusual(result, height, limits, len(results)))
                 if len(results) < until:
-                    raise ValueError("apply_batch() has yielded fewer results than there are commands")
+                    raise ValueError("apply_batch() yielded fewer results than there are commands")
             except BaseException as error:
                 # If the generator raises after its last result, the last command counts as failed.
                 del results[until - 1 :]
@@ -302,7 +302,7 @@ class CommandRunner:
             raise error.error
         if is_local(error):
             raise ApplicationError(
-                f"the state machine has raised {shown(error)} at command {height}/{index}. {skip_advice(height, index)}"
+                f"the state machine raised {shown(error)} at command {height}/{index}. {skip_advice(height, index)}"
             ) from error
         self.emitted.undo(index)
         if self.group_calls is not None:
@@ -410,7 +410,7 @@ def padding_frames() -> int:
     except RecursionError as error:
         depth = int(str(error).partition("depth ")[2].partition(":")[0])
         return sys.getrecursionlimit() - HEADROOM - depth
-    raise RuntimeError("Python has accepted a recursion limit of 1")
+    raise RuntimeError("cannot measure the stack depth: Python accepted a recursion limit of 1")
 
 
 def has_stack_room() -> bool:

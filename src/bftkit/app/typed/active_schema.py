@@ -116,7 +116,7 @@ class Program:
         )
         if len(self.encoded) > MAX_SCHEMA_BYTES:
             raise ConfigurationError(
-                f"the schema of {name} has {len(self.encoded):,} bytes, and may have {MAX_SCHEMA_BYTES:,}"
+                f"the schema of {name} has {len(self.encoded):,} bytes, but the limit is {MAX_SCHEMA_BYTES:,}"
             )
         self.schema: Schema = decode_schema(self.encoded)
         self.own: Binding = self.bind(self.schema)

@@ -114,7 +114,7 @@ class TypedCalls(Routed, ABC):
         if not procedure.is_query or procedure.shard_by:
             raise TypeError(f"only a query without shard_by goes to all groups: use `call` for {procedure.name}")
         if self._count > 1 and not self._groups:
-            raise ConfigurationError(f"this is one of {self._count} groups, and cannot ask the others: use `call`")
+            raise ConfigurationError(f"this is one of {self._count} groups and cannot query the others: use `call`")
         groups: Sequence[TypedCalls] = self._groups or (self,)
         return await in_all(groups, lambda group: group.call(method, *args, **kwargs))
 
@@ -177,4 +177,4 @@ def value_in(procedure: Procedure, result: bytes) -> Any:
     try:
         return procedure.decode_result(result)
     except DECODE_ERRORS as error:
-        raise ApplicationError(f"{procedure.method.__qualname__} has returned another type: {error}") from None
+        raise ApplicationError(f"{procedure.method.__qualname__} returned an unexpected type: {error}") from None

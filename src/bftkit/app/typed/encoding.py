@@ -95,7 +95,7 @@ def _map_header(size: int) -> bytes:
 
 def _big_integer(code: int, data: memoryview) -> int:
     if code != _BIG_INTEGER:
-        raise msgspec.ValidationError(f"there is no extension {code}")
+        raise msgspec.ValidationError(f"unknown msgpack extension {code}")
     return int.from_bytes(data, "big", signed=True)
 
 

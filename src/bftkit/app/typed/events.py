@@ -74,7 +74,7 @@ def require_event_class(kind: type) -> None:
 def event_codec(kind: Any) -> ValueCodec:
     """Return the codec for an event class; raise TypeError if the class cannot be used for events."""
     if not (isinstance(kind, type) and (issubclass(kind, msgspec.Struct) or is_dataclass(kind))):
-        raise TypeError(f"an event class is a msgspec.Struct or a dataclass, not {kind!r}")
+        raise TypeError(f"an event class must be a msgspec.Struct or a dataclass, not {kind!r}")
     try:
         return ValueCodec(kind, f"the event {kind.__name__}")
     except ConfigurationError as error:
@@ -92,7 +92,7 @@ def events_of(kind: type[E], events: Iterable[BlockEvent]) -> list[E]:
     try:
         return [_decoder(cls, event.shape)(event.data) for event in events if event.kind == name]
     except DECODE_ERRORS as error:
-        raise ApplicationError(f"the application has emitted a {name} of another form: {error}") from None
+        raise ApplicationError(f"cannot decode an emitted {name} event: {error}") from None
 
 
 @lru_cache(maxsize=1_024)

@@ -49,7 +49,7 @@ class GenesisMethod:
         """The method's parameters by name, with resolved annotations."""
         for each in list(inspect.signature(method).parameters.values())[1:]:
             if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
-                raise ConfigurationError(f"{title} takes `{each}`: it gets each argument by the name of a parameter")
+                raise ConfigurationError(f"{title} takes `{each}`: genesis arguments require named parameters")
             require_encodable(hints.get(each.name, Any), f"{title}: {each.name}")
             self.parameters[each.name] = each.replace(annotation=hints.get(each.name, Any))
 
@@ -62,7 +62,7 @@ class GenesisMethod:
                 try:
                     arguments[name] = value_from_json(values[name], layout, in_hex=True)
                 except (TypeError, *DECODE_ERRORS) as error:
-                    raise ConfigurationError(f"the genesis argument {name} of {self._title}: {error}") from None
+                    raise ConfigurationError(f"invalid genesis argument {name} of {self._title}: {error}") from None
             elif parameter.default is parameter.empty:
                 raise ConfigurationError(f"{self._title} needs the genesis argument `{parameter}`")
         return arguments

@@ -125,7 +125,7 @@ def _plain(value: Any, shape: Shape, path: str, in_hex: bool) -> Any:
             if "float" in kinds and not takes_text(shape, value) and re.fullmatch(NOT_FINITE_PATTERN, value):
                 return float(value)
             if kinds & {"datetime", "time", "timedelta"} and BELOW_A_MICROSECOND.search(value):
-                raise ValueError("A time has at most microseconds")
+                raise ValueError("Time precision is limited to microseconds")
             return _bytes(value, in_hex) if "bytes" in kinds else value
         return _number(value, kinds) if type(value) in (int, Decimal) else value
     except ValueError as error:

@@ -55,7 +55,7 @@ class KeyCodec:
         if prefix is not None:
             data = self._partial(prefix)
             if not isinstance(prefix, str | bytes | tuple):
-                raise TypeError(f"{self._title}: only texts, bytes and tuples have a prefix")
+                raise TypeError(f"{self._title}: a prefix must be str, bytes or a tuple")
             low += data.removesuffix(_END_OF_TUPLE if isinstance(prefix, tuple) else _END_OF_TEXT)
         shortened = low.rstrip(b"\xff")
         high = shortened[:-1] + bytes([shortened[-1] + 1])
@@ -105,7 +105,7 @@ def _encoder(kind: types.Type, title: str, *, is_partial: bool) -> Encode:
             return encode
     if isinstance(kind, types.TupleType | types.VarTupleType):
         return _tuple_encoder(kind, title, is_partial=is_partial)
-    raise ConfigurationError(f"{title}: the keys of a Table are str, bytes, int, UUID, or tuples of them")
+    raise ConfigurationError(f"{title}: the keys of a Table must be str, bytes, int, UUID, or tuples of them")
 
 
 def _tuple_encoder(kind: types.TupleType | types.VarTupleType, title: str, *, is_partial: bool) -> Encode:
@@ -117,7 +117,7 @@ def _tuple_encoder(kind: types.TupleType | types.VarTupleType, title: str, *, is
         if not isinstance(key, tuple):
             raise TypeError(f"{title} needs a tuple in its key, not {type(key).__name__}")
         if is_fixed and (len(key) > len(parts) or (len(key) < len(parts) and not is_partial)):
-            raise TypeError(f"{title} needs a tuple of {len(parts)} in its key, not of {len(key)}")
+            raise TypeError(f"{title} needs a tuple of {len(parts)} items in its key, not {len(key)}")
         encoded = [parts[place if is_fixed else 0](item) for place, item in enumerate(key)]
         return _TUPLE + b"".join(encoded) + _END_OF_TUPLE
 

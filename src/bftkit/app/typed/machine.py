@@ -49,7 +49,7 @@ class Interface:
             )
         self.fields: dict[str, StateField] = {field.name: field for field in fields if field.part is None}
         if any(name.startswith(LIBRARY_FIELDS) for name in self.fields):
-            raise ConfigurationError(f"{owner.__name__} has a part named bftkit, where the library has rows: rename it")
+            raise ConfigurationError(f"{owner.__name__} has a part named bftkit, which is reserved: rename it")
         for field in self.fields.values():
             _ = field.values, field.default  # accessing these properties validates the field
         self.part_of: dict[Procedure, Part] = _place_procedures(self.parts)
@@ -125,7 +125,7 @@ def _place_procedures(parts: list[Part]) -> dict[Procedure, Part]:
             if first is not part or any(each.name == procedure.name and each is not procedure for each in placed):
                 application, name = parts[0].owner.__name__, procedure.name
                 raise ConfigurationError(
-                    f"{application}.{first.prefix}{name} and {application}.{part.prefix}{name} have one name, so a "
+                    f"{application}.{first.prefix}{name} and {application}.{part.prefix}{name} share a name, so a "
                     "call could mean either: rename one, and use each class as a part only once"
                 )
             placed[procedure] = part
@@ -295,7 +295,7 @@ class TypedMachine:
     def _run(self, procedure: Procedure, arguments: msgspec.Struct) -> bytes:
         state: ObjectState = self.application.__dict__[STATE]
         if state is not self._state:
-            raise StateFailure(ApplicationError("another node has got the same object: each needs one of its own"))
+            raise StateFailure(ApplicationError("another node uses the same application instance: create one per node"))
         target = self._objects[procedure.name]
         return state.run(procedure.execute, target, arguments, state.limits, may_write=not procedure.is_query)
 

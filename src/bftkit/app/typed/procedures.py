@@ -245,7 +245,7 @@ class Procedure:
         fields: list[Any] = []
         for parameter in parameters:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-                raise ConfigurationError(f"{self._title} takes `{parameter}`: give it a parameter for each argument")
+                raise ConfigurationError(f"{self._title} takes `{parameter}`: use a named parameter for each argument")
             field = parameter.name, hints.get(parameter.name, Any)
             fields.append(field if parameter.default is parameter.empty else (*field, parameter.default))
         self.result: Any = hints.get("return", Any)
@@ -449,8 +449,8 @@ def checks_of(owner: type, procedures: Mapping[str, Procedure]) -> Iterator[tupl
         command = procedures.get(getattr(method, CHECKS))
         if command is None or command.is_query:
             raise ConfigurationError(
-                f"{method.__qualname__} checks {getattr(method, CHECKS)}, which is no command of {owner.__name__}: "
-                "a check needs a name of its own"
+                f"{method.__qualname__} checks {getattr(method, CHECKS)}, which is not a command of {owner.__name__}: "
+                "a check must not have the same name as its command"
             )
         _validate_check(method, command)
         yield command.name, method

@@ -79,7 +79,7 @@ class Replicated:
         cls.__bftkit_events__ = (*inherited, *events)
         if name is not None:
             if type(name) is not str or not name:
-                raise TypeError(f'the name of {cls.__name__} must be a text that is not empty, such as name="bank"')
+                raise TypeError(f'the name of {cls.__name__} must be a non-empty string, such as name="bank"')
             cls.__bftkit_name__ = name
         annotations = _own_annotations(cls)
         for attribute, value in cls.__dict__.items():
@@ -236,7 +236,7 @@ class StateField:
     def row_of(self, key: Any) -> bytes:
         """Encode a table key; raise TypeError if the field is not a table or the key has the wrong type."""
         if self.keys is None:
-            raise TypeError(f"{self._title} is no Table")
+            raise TypeError(f"{self._title} is not a Table")
         return self.keys.encode(key)
 
     def __get__(self, application: Replicated | None, owner: type | None = None) -> Any:

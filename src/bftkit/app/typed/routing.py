@@ -110,6 +110,6 @@ async def in_all(groups: Sequence[T], function: Callable[[T], Awaitable[R]]) -> 
             tasks.start_soon(run, number)
     if errors:
         if len(groups) > 1:
-            errors[min(errors)].add_note(f"groups that have failed: {sorted(errors)}")
+            errors[min(errors)].add_note(f"failed groups: {sorted(errors)}")
         raise errors[min(errors)]
     return [results[number] for number in range(len(groups))]

@@ -101,7 +101,7 @@ def table_field(table: Table[Any, Any]) -> StateField:
     """Return the descriptor for an expression such as `Bank.accounts`; raise TypeError if it is not a table."""
     field: Any = table
     if not isinstance(field, StateField) or field.keys is None:
-        raise TypeError(f"{field!r} is no Table of a class: write `prove(Bank.accounts, key)`")
+        raise TypeError(f"{field!r} is not a Table of a class: write `prove(Bank.accounts, key)`")
     return field
 
 
@@ -151,10 +151,10 @@ class RowProof(Generic[V]):
         if isinstance(anchor, Genesis) and anchor.groups:
             anchor = Shard.of(anchor)
         if isinstance(anchor, Shard):
-            problem = None if anchor.has_group(evidence.genesis) else "the proof is of another cluster"
+            problem = None if anchor.has_group(evidence.genesis) else "the proof is from another cluster"
             trusted = stored.get(self.group)
         elif isinstance(anchor, Genesis):
-            problem = None if anchor.digest() == evidence.genesis.digest() else "the proof is of another cluster"
+            problem = None if anchor.digest() == evidence.genesis.digest() else "the proof is from another cluster"
         else:
             trusted, problem = read_anchor(Path(anchor), evidence.genesis)
         if problem is not None:
@@ -162,7 +162,7 @@ class RowProof(Generic[V]):
         # Every other group can prove that it lacks the row.
         expected = Shard.of(evidence.genesis).group_of(self.key) if group is None else group
         if self.group != expected:
-            raise NotProved(f"the proof is of group {self.group}, and the row belongs to group {expected}")
+            raise NotProved(f"the proof is from group {self.group}, but the row belongs to group {expected}")
         data = evidence.value(trusted)
         if self._field is not None and (problem := evidence.schema_problem(self._field)):
             raise NotProved(problem)
@@ -175,7 +175,7 @@ class RowProof(Generic[V]):
             decode = decode_plain if self._field is None else self._field.values.decode_newer
             return None if data is None else cast(V, decode(data))
         except (TypeError, *DECODE_ERRORS) as error:
-            raise NotProved(f"the key or the row has another type: {error}") from error
+            raise NotProved(f"the key or the row has the wrong type: {error}") from error
 
     def encode(self) -> bytes:
         """Serialize the proof, for example to pass it to a command.
@@ -202,11 +202,18 @@ class RowProof(Generic[V]):
         try:
             evidence = _decode_evidence(data)
         except _MALFORMED as error:  # its text depends on the versions of libraries, and replicas must agree
-            raise NotProved("this is no proof of a row") from error
+            raise NotProved("the data is not a valid row proof") from error
         return cls._about(evidence, table)
 
     def save(self, path: str | Path) -> None:
-        """Write the proof to a file, for `load` and `bftkit verify`; ConfigurationError if that fails."""
+        """Write the proof to a file, for `load` and `bftkit verify`.
+
+        Args:
+            path: The file to create or overwrite.
+
+        Raises:
+            ConfigurationError: The file cannot be written.
+        """
         try:
             Path(path).write_bytes(msgspec.json.format(self.encode(), indent=1) + b"\n")
         except OSError as error:
@@ -255,12 +262,12 @@ def read_row_evidence(path: Path) -> RowEvidence:
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
     except _MALFORMED as error:
-        raise ConfigurationError(f"{path} holds no proof of a row: {error}") from error
+        raise ConfigurationError(f"{path} is not a valid row proof: {error}") from error
 
 
 def _decode_evidence(data: bytes) -> RowEvidence:
     evidence = msgspec.json.decode(data, type=RowEvidence)
     # A non-canonical encoding never has a row, so it could be used to prove the absence of any key.
     if encode_key(*decode_key(evidence.row)) != evidence.row:
-        raise ValueError("its key is malformed")
+        raise ValueError("the row key is malformed")
     return evidence

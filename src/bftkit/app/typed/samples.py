@@ -95,19 +95,19 @@ def call_from_words(procedures: Mapping[str, Procedure], words: Sequence[str]) -
         else None
     )
     if procedure is None:
-        raise Rejected(f"write one of: {', '.join(map(usage, procedures.values()))}")
+        raise Rejected(f"expected one of: {', '.join(map(usage, procedures.values()))}")
     parameters = list(procedure.signature.parameters.values())[1:]
     if len(words) - 1 > len(parameters):
-        raise Rejected(f"write: {usage(procedure)}")
+        raise Rejected(f"usage: {usage(procedure)}")
     if any(each.default is each.empty for each in parameters[len(words) - 1 :]):
-        raise Rejected(f"write: {usage(procedure)}")
+        raise Rejected(f"usage: {usage(procedure)}")
     attributes = dict(zip(procedure.arguments.__struct_fields__, procedure.schema.arguments.attributes, strict=True))
     given = zip((attributes[each.name] for each in parameters), words[1:], strict=False)
     try:
         arguments = {each.name: _argument(word, each) for each, word in given}
         return procedure, call_from_json(procedure, arguments, in_hex=True)
     except ValueError as error:
-        raise Rejected(f"{error}; write: {usage(procedure)}") from None
+        raise Rejected(f"{error}; usage: {usage(procedure)}") from None
 
 
 def _argument(word: str, parameter: Attribute) -> Any:
@@ -127,7 +127,7 @@ def key_from_words(annotation: Any, words: Sequence[str]) -> Any:
     is_tuple, parts = get_origin(annotation) is tuple, get_args(annotation)
     kinds = (annotation,) if not is_tuple else parts[:1] * len(words) if Ellipsis in parts else parts
     if len(words) != len(kinds):
-        raise Rejected(f"write {len(kinds)} word{'s' * (len(kinds) != 1)} for a key of this table")
+        raise Rejected(f"expected {len(kinds)} word{'s' * (len(kinds) != 1)} for a key of this table")
     values = tuple(_value(word, kind, "key") for word, kind in zip(words, kinds, strict=True))
     return values if is_tuple else values[0]
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from bftkit.app.typed.encoding import decode_plain
 from bftkit.app.typed.keys import field_key
@@ -17,7 +18,7 @@ from bftkit.app.typed.shapes import Attribute, Shape, normalized
 SCHEMA_ROW = field_key("bftkit.schema")
 """Key of the row that stores the active schema."""
 
-_WAY_OUT = "retire it first, or declare `renamed_from`"
+_REMOVAL_ADVICE = "retire it first, or declare `renamed_from`"
 
 
 class FieldSchema(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -69,6 +70,33 @@ def schema_row_of(row: bytes) -> bytes:
     return SCHEMA_ROW + b"." + row.partition(b"\x00")[0]
 
 
+class _Subject(msgspec.Struct, frozen=True):
+    """Names a definition, and the two sides of a comparison, in error messages."""
+
+    title: str
+    path: tuple[str, ...] = ()
+    """The attribute names that lead from the definition to the compared value."""
+    old: str = "the deployed schema"
+    new: str = "this program"
+
+    def __str__(self) -> str:
+        return f"the attribute {'.'.join(self.path)} of {self.title}" if self.path else self.title
+
+    def child(self, name: str, is_argument: bool) -> "_Subject":
+        """Return the subject for an argument or attribute of this definition."""
+        if is_argument:
+            return replace(self, title=f"the argument {name} of {self.title}")
+        return replace(self, path=(*self.path, name))
+
+    def missing(self, advice: str) -> str:
+        """Report that only the old side has the definition."""
+        return f"{self} exists in {self.old} but not in {self.new} ({advice})"
+
+    def differs(self, verb: str, before: object, after: object) -> str:
+        """Report a property with its value on each side."""
+        return f"{self} {verb} {before} in {self.old} but {after} in {self.new}"
+
+
 def differences(old: Schema, new: Schema, *, is_sharded: bool = False) -> Iterator[str]:
     """Yield each reason why a schema does not extend an old one.
 
@@ -81,52 +109,62 @@ def differences(old: Schema, new: Schema, *, is_sharded: bool = False) -> Iterat
         if name in new.fields:
             yield from field_differences(name, field, new.fields[name])
         else:
-            advice = "it still held data at the last upgrade" if field.is_retired else _WAY_OUT
-            yield f"the field {name} is missing ({advice})"
+            advice = "it still held data at the last upgrade" if field.is_retired else _REMOVAL_ADVICE
+            yield _Subject(f"the field {name}").missing(advice)
     for name, method in old.methods.items():
-        title, present = f"the {method.kind} {name}", new.methods.get(name)
+        subject, present = _Subject(f"the {method.kind} {name}"), new.methods.get(name)
         if present is None:
-            advice = "it was still scheduled at the last upgrade" if method.is_retired else _WAY_OUT
-            yield f"{title} is missing ({advice})"
+            advice = "it was still scheduled at the last upgrade" if method.is_retired else _REMOVAL_ADVICE
+            yield subject.missing(advice)
             continue
         yield from method_differences(name, method, present)
         if present.since > method.since:
-            yield f"{title} had since={method.since}, and has since={present.since}"
+            yield subject.differs("has", f"since={method.since}", f"since={present.since}")
         if is_sharded and present.shard_by != method.shard_by:
-            yield f"{title} had shard_by={method.shard_by!r}, and has shard_by={present.shard_by!r}"
+            yield subject.differs("has", f"shard_by={method.shard_by!r}", f"shard_by={present.shard_by!r}")
     for name, shape in old.events.items():
         if name in new.events:
             yield from event_differences(name, shape, new.events[name])
         else:
-            yield f"the event {name} is missing (keep a class with this name in `events`)"
+            yield _Subject(f"the event {name}").missing("keep a class with this name in `events`")
 
 
 def event_differences(name: str, old: Shape, new: Shape) -> list[str]:
     """Return each reason why the class of an event does not extend an old one."""
-    return list(_shape_differences(f"the event {name}", old, new))
+    return list(_shape_differences(_Subject(f"the event {name}"), old, new))
 
 
 def field_differences(name: str, old: FieldSchema, new: FieldSchema) -> list[str]:
     """Return each reason why a field does not extend an old one."""
     if old.keys != new.keys:
-        was, now = ("no table" if each is None else f"a table with {_text(each)} keys" for each in (old.keys, new.keys))
-        return [f"the field {name} was {was}, and is {now}"]
+        was, now = ("plain" if each is None else f"a table with {_text(each)} keys" for each in (old.keys, new.keys))
+        return [_Subject(f"the field {name}").differs("is", was, now)]
     before, after = (Attribute(name, each.values, each.default) for each in (old, new))
-    return _attribute_differences(f"the field {name}", before, after)
+    return _attribute_differences(_Subject(f"the field {name}"), before, after)
 
 
 def method_differences(name: str, old: MethodSchema, new: MethodSchema) -> list[str]:
     """Return each reason why the arguments and the result of a method do not extend the old ones."""
     if old.kind != new.kind:
-        return [f"{name} was a {old.kind}, and is a {new.kind}"]
-    found = list(_object_differences(f"the argument {name}", old.arguments, new.arguments, is_call=True))
+        return [_Subject(name).differs("is", f"a {old.kind}", f"a {new.kind}")]
+    found = list(_object_differences(_Subject(name), old.arguments, new.arguments, is_call=True))
     # A shape does not list an open enum's extra values, so a new program could not reject the same ones as the old.
     open_enums = Counter(each for each in new.arguments.walk() if each.is_open)
     found += [
         f"the arguments of {name} have a Flag or an enum with `_missing_`, whose members cannot change"
         for _ in Counter(each for each in old.arguments.walk() if each.is_open) - open_enums
     ]
-    return found + list(_shape_differences(f"the result of {name}", old.result, new.result))
+    return found + list(_shape_differences(_Subject(f"the result of {name}"), old.result, new.result))
+
+
+def undeployed_arguments(name: str, deployed: MethodSchema, own: MethodSchema) -> list[str]:
+    """Describe what a newer client's arguments add to the deployed definition of a method."""
+    subject = _Subject(name, old="this client", new="the deployed schema")
+    # The advice in parentheses is about removals, so it does not apply here.
+    return [
+        each.partition(" (")[0]
+        for each in _object_differences(subject, own.arguments, deployed.arguments, is_call=True)
+    ]
 
 
 def method_conflicts(name: str, theirs: MethodSchema, own: MethodSchema) -> list[str]:
@@ -134,41 +172,41 @@ def method_conflicts(name: str, theirs: MethodSchema, own: MethodSchema) -> list
     return method_differences(name, theirs, own) if theirs != own and method_differences(name, own, theirs) else []
 
 
-def _shape_differences(place: str, old: Shape, new: Shape) -> Iterator[str]:
+def _shape_differences(subject: _Subject, old: Shape, new: Shape) -> Iterator[str]:
     if old == new:
         return
     if any(each.kind in ("Raw", "Ext") for each in old.walk()):
-        yield f"{place} has changed, but a type that contains a Raw or an Ext cannot change"
+        yield f"{subject} has changed, but a type that contains a Raw or an Ext cannot change"
     elif "union" in (old.kind, new.kind):
-        yield from _union_differences(place, old, new)
+        yield from _union_differences(subject, old, new)
     elif _outline(old) != _outline(new):
-        yield f"{place} was {_text(old)}, and is {_text(new)}"
+        yield subject.differs("is", _text(old), _text(new))
     else:
         for before, after in zip(old.items, new.items, strict=True):
-            yield from _shape_differences(place, before, after)
-        yield from _object_differences(place, old, new)
+            yield from _shape_differences(subject, before, after)
+        yield from _object_differences(subject, old, new)
         values = dict(new.members)
         for name, value in old.members:
             if name not in values:
-                yield f"in {place}, the member {name} is missing (after a rename, keep it as an alias)"
+                yield f"the member {name} of " + subject.missing("after a rename, keep it as an alias")
             elif values[name] != value:
-                yield f"in {place}, the member {name} had the value {value!r}, and has {values[name]!r}"
+                yield f"the member {name} of " + subject.differs("is", repr(value), repr(values[name]))
 
 
 def _outline(shape: Shape) -> tuple[object, ...]:
     return shape.kind, len(shape.items), shape.tag, shape.constraints, shape.is_open, shape.max_keys
 
 
-def _union_differences(place: str, old: Shape, new: Shape) -> Iterator[str]:
+def _union_differences(subject: _Subject, old: Shape, new: Shape) -> Iterator[str]:
     # A float or a Decimal also takes integers, and so on, unless another alternative takes them.
     borrowed = {"float": {"int"}, "Decimal": {"int", "float"}, "UUID": {"bytes"}}
     added = _kinds(new) - _kinds(old)
     for before in old.alternatives:
         similar = [each for each in new.alternatives if _outline(each) == _outline(before)]
         if not similar or added & borrowed.get(before.kind, set()):
-            yield f"{place} was {_text(old)}, and is {_text(new)}"
+            yield subject.differs("is", _text(old), _text(new))
             return
-        yield from min((list(_shape_differences(place, before, each)) for each in similar), key=len)
+        yield from min((list(_shape_differences(subject, before, each)) for each in similar), key=len)
 
 
 def _kinds(shape: Shape) -> set[str]:
@@ -176,27 +214,27 @@ def _kinds(shape: Shape) -> set[str]:
     return of_enums | {each.kind for each in shape.alternatives}
 
 
-def _object_differences(place: str, old: Shape, new: Shape, *, is_call: bool = False) -> Iterator[str]:
+def _object_differences(subject: _Subject, old: Shape, new: Shape, *, is_call: bool = False) -> Iterator[str]:
     before, after = ({each.name: each for each in shape.attributes} for shape in (old, new))
     for name, attribute in before.items():
         if name not in after:
-            yield f"{place}.{name} is missing (after a rename, declare `renamed_from`)"
+            yield subject.child(name, is_call).missing("after a rename, declare `renamed_from`")
         elif old.kind == "array" and (was := list(before).index(name)) != (now := list(after).index(name)):
-            yield f"{place}.{name} was at position {was + 1}, and is at position {now + 1}"
+            yield subject.child(name, is_call).differs("is at position", was + 1, now + 1)
         else:
-            yield from _attribute_differences(f"{place}.{name}", attribute, after[name])
+            yield from _attribute_differences(subject.child(name, is_call), attribute, after[name])
     for name, attribute in after.items():
         if name not in before and old.kind == "array" and not is_call:
-            yield f"{place}.{name} is new, but a NamedTuple or an array-like Struct cannot grow"
+            yield f"{subject.child(name, is_call)} is new, but a NamedTuple or an array-like Struct cannot grow"
         elif name not in before and (attribute.default is None if is_call else attribute.is_required):
-            yield f"{place}.{name} is new, and has no constant default"
+            yield f"{subject.child(name, is_call)} is new, so it needs a constant default"
 
 
-def _attribute_differences(place: str, old: Attribute, new: Attribute) -> list[str]:
-    if found := list(_shape_differences(place, old.shape, new.shape)):
+def _attribute_differences(subject: _Subject, old: Attribute, new: Attribute) -> list[str]:
+    if found := list(_shape_differences(subject, old.shape, new.shape)):
         return found
     if (old.default and normalized(old.default, new.shape), old.may_be_unset) != (new.default, new.may_be_unset):
-        return [f"{place} had {_default_text(old)}, and has {_default_text(new)}"]
+        return [subject.differs("has", _default_text(old), _default_text(new))]
     return []
 
 

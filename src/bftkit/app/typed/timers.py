@@ -89,7 +89,7 @@ class Timers:
         call = (commands := self.schema.binding().commands).restrict(procedure, call)
         context, (known, arguments) = command_context(), commands.decode(call)
         if procedure.is_query or known is None or known.schema.is_retired or known.since > context.application_version:
-            raise TypeError(f"{procedure.name} is no command of the application in the version that is in force")
+            raise TypeError(f"{procedure.name} is not a command in the active version of the application")
         known.require_own(arguments)
         require_time(context.limits)
         number: int = next_number(self.state.load(field_key(_COUNT), _NUMBER, _ZERO))

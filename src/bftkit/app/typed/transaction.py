@@ -175,7 +175,7 @@ class ObjectState:
     def require_row(self, key: bytes) -> None:
         """Fail the state as damaged if a key returned by `keys` has no row."""
         if self.read(key) is None:
-            self.fail(StateDamaged("the index of the keys has one without a row"))
+            self.fail(StateDamaged("the key index refers to a missing row"))
 
     def load(self, key: bytes, codec: ValueCodec, default: bytes | None = None) -> Any:
         """Return a row's decoded value, or `MISSING` if it has neither a value nor a default.

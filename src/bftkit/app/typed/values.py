@@ -49,7 +49,9 @@ class Layout:
         self.has_objects: bool = any(each.kind in ("object", "array") for each in list(self.shape.walk())[is_call:])
         self.has_aliases: bool = self.aliased != self.shape
         if self.has_aliases and any(each.kind in ("Raw", "Ext") for each in self.shape.walk()):
-            raise ConfigurationError(f"{title} has `renamed_from` beside a Raw or an Ext, which a rename would decode")
+            raise ConfigurationError(
+                f"{title} has `renamed_from` together with a Raw or an Ext, which is not supported"
+            )
         self.encode: Callable[[Any], bytes] = dump
         """Encodes a value without checking it."""
         self.decode: Callable[[bytes], Any] = decode
@@ -151,7 +153,7 @@ def _require_same_types(value: Any, copy: Any, *, is_strict: bool) -> None:
     while waiting:
         one, other = waiting.pop()
         if isinstance(one, set | frozenset):
-            raise TypeError("every replica iterates a set in another order")
+            raise TypeError("every replica iterates a set in a different order")
         if not is_strict and _is_object(one) and not _is_object(other):
             # The schema would not describe the object, so a new attribute would change the result's bytes.
             raise TypeError(f"its annotation does not name the class {type(one).__name__}")
@@ -159,9 +161,9 @@ def _require_same_types(value: Any, copy: Any, *, is_strict: bool) -> None:
         is_alike = isinstance(one, type(other)) if not _is_object(one) else type(one) is type(other)
         is_alike |= isinstance(one, list | tuple) and isinstance(other, list | tuple)
         if is_strict and not is_alike and (type(one), type(other)) != (int, float):
-            raise TypeError(f"{type(one).__name__} would come back as {type(other).__name__}")
+            raise TypeError(f"{type(one).__name__} would be decoded as {type(other).__name__}")
         if is_strict and len(inner) != len(inner_copy):
-            raise TypeError("it has keys that its type does not know")
+            raise TypeError("the value has keys that its type does not declare")
         if _is_object(other) or (isinstance(one, dict) and isinstance(other, dict) and one.keys() == other.keys()):
             # By name: the order and the number of attributes differ among compatible programs.
             given, found = (_attributes_of(each) if _is_object(each) else each for each in (one, other))
@@ -293,7 +295,7 @@ def require_encodable(annotation: Any, title: str) -> None:
         for part in _parts(annotation):
             if isinstance(part, types.SetType | types.FrozenSetType):
                 raise ConfigurationError(
-                    f"{title} has a set, which every replica iterates in another order: use a dict with the values "
+                    f"{title} has a set, which every replica iterates in a different order: use a dict with the values "
                     "as keys, or a sorted list"
                 )
             if part is _RECURSION:
@@ -303,11 +305,11 @@ def require_encodable(annotation: Any, title: str) -> None:
             if isinstance(part, types.DictType) and isinstance(
                 part.key_type, _OBJECTS | types.DictType | types.ListType
             ):
-                raise ConfigurationError(f"{title} has a dict whose keys are objects: use texts, numbers or tuples")
+                raise ConfigurationError(f"{title} has a dict whose keys are objects: use strings, numbers or tuples")
             if isinstance(part, types.CustomType):
                 kind = _class_of(part).__name__
-                advice = ": a Table is a field of its own, whose keys may be tuples" if kind == "Table" else ""
-                raise ConfigurationError(f"{title} has the type {kind}, which msgpack cannot hold{advice}")
+                advice = ": a Table cannot be nested, so use tuple keys instead" if kind == "Table" else ""
+                raise ConfigurationError(f"{title} has the type {kind}, which msgpack cannot encode{advice}")
     except (TypeError, NameError) as error:
         raise ConfigurationError(f"{title}: {error}") from None
 

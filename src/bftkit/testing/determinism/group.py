@@ -27,7 +27,7 @@ def first_config() -> EpochConfig:
 
 def next_view(config: EpochConfig, requests: Sequence[RequestedChange], height: int) -> GroupView:
     """Return the group at the start of a block, given the configuration and the requests of the block before."""
-    problem = None if height % LAPSES_EVERY else "it has lapsed before enough members were ready"
+    problem = None if height % LAPSES_EVERY else "the request expired before enough members were ready"
     for request in requests if problem is None else ():
         config = config_with(config, request)
     evidence = None
