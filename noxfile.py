@@ -102,7 +102,7 @@ def synchronize(session: nox.Session, *options: str) -> None:
     """
     where = session.virtualenv.location
     session.run_install(
-        *("uv", "sync", "--frozen", "--quiet", f"--python={where}", *options),
+        *("uv", "sync", "--frozen", "--quiet", "--extra=plots", f"--python={where}", *options),
         env={"UV_PROJECT_ENVIRONMENT": where, "UV_PYTHON_DOWNLOADS": "never"},
     )
 
@@ -225,6 +225,7 @@ def build_and_try(session: nox.Session, dist: Path, pythons: list[str]) -> None:
     """Write sdist, wheel and SBOM into `dist`, check them, and try the wheel in an empty environment of each Python."""
     temporary = Path(session.create_tmp()).resolve()
     shutil.rmtree(dist, ignore_errors=True)
+    session.run("python", "-m", "tests.releases.wheels", *PYTHONS)
     session.run("uv", "build", "--quiet", f"--out-dir={dist}")  # the wheel is built from the sdist
     (wheel,) = dist.glob("*.whl")
     pins, sbom = temporary / "pins.txt", dist / wheel.name.replace("-py3-none-any.whl", ".cdx.json")

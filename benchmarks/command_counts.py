@@ -32,6 +32,7 @@ from bftkit.admin.testnet import NewCluster, member_names, write_testnet
 from bftkit.app.execution.user_code import run_near_fixed_depth
 from bftkit.host.clock import SystemClock
 from bftkit.node.components import NodeComponents
+from bftkit.protocol.wire.auth import verify
 from bftkit.replication.member.health import Health
 
 COMMAND = b"c" * 128
@@ -213,7 +214,7 @@ class _Run:
             writes=members.native["_SSLSocket.write"] / commands,
             syncs=(members.native["fsync"] + members.native["fdatasync"]) / commands,
             signed=members.native["Ed25519PrivateKey.sign"] / commands,
-            verified=members.native["ed_verify"] / commands,
+            verified=members.calls[verify.__code__.co_filename, "verify"] / commands,
             by_function={function: calls / commands for function, calls in members.calls.most_common()},
             client_by_function={function: calls / commands for function, calls in self.of_clients.calls.most_common()},
         )

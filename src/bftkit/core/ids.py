@@ -25,7 +25,7 @@ OLDEST_PROTOCOL_VERSION = 3
 """Oldest supported wire protocol version. It must not exceed the previous release's `PROTOCOL_VERSION`."""
 
 STATEMENT_VERSION = 1
-"""Version of signed statements, and of the rules for valid signatures (ZIP-215, see `bftkit.protocol.wire.auth`).
+"""Version of signed statements, and of the rules for valid signatures (see `bftkit.protocol.wire.auth`).
 
 It is part of every statement of a member. Signatures outlive connections and releases, so it is not negotiated."""
 

@@ -71,7 +71,7 @@ from bftkit.node.signature_workers import SignatureWorkers
 from bftkit.node.signing.link import SignerLink
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
 from bftkit.node.view import NodeView
-from bftkit.protocol.wire.auth import SignatureVerifier, SigningKey
+from bftkit.protocol.wire.auth import SignatureVerifier, SigningKey, check_signature_rules
 from bftkit.protocol.wire.framing import Frame
 from bftkit.replication.member import effects
 from bftkit.replication.member.context import Environment
@@ -132,7 +132,7 @@ class NodeTasks(ABC):
         Raises why the node could not start or has failed, after its tasks have ended and its disk is closed.
         """
         try:
-            await self._guarded(self._run_on_disk, task_status)
+            await self._guarded(self._check_and_run, task_status)
         finally:
             self._stopped.set()
             for number, reply in list(self._asked.values()):
@@ -145,6 +145,10 @@ class NodeTasks(ABC):
     def _start_task(self, function: Callable[..., Awaitable[Any]], *arguments: Any) -> None:
         if self._tasks is not None:
             self._tasks.start_soon(self._guarded, function, *arguments)
+
+    async def _check_and_run(self, task_status: TaskStatus[None]) -> None:
+        check_signature_rules()
+        await self._run_on_disk(task_status)
 
     async def _guarded(self, function: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> None:
         """Run a task whose failure ends the node."""

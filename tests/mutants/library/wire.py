@@ -1,6 +1,5 @@
 """Frames, encodings and who is at the other end, broken on purpose."""
 
-from hashlib import sha512
 from typing import Any
 
 from cryptography.exceptions import InvalidSignature
@@ -8,16 +7,16 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from bftkit.core.membership import Member, Membership
 from bftkit.core.quorum import FaultModel
-from bftkit.errors import MalformedMessage, WireError
+from bftkit.errors import ConfigurationError, MalformedMessage, WireError
 from bftkit.host.network.addresses.book import AddressBook
 from bftkit.host.network.addresses.record import AddressRecord
-from bftkit.protocol.wire.auth import SigningKey, verify
+from bftkit.protocol.wire.auth import SigningKey, check_signature_rules, verify
 from bftkit.protocol.wire.codec import Codec
 from bftkit.protocol.wire.framing import FrameDecoder, FrameType, frame_header
 from bftkit.protocol.wire.handshake import ChannelIdentity, Handshake, LocalIdentity
 from bftkit.replication.replica.messages import FetchCommits
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
-from tests.protocol.wire.test_auth import GROUP_ORDER, TORSION, secret_scalar
+from tests.protocol.wire.test_auth import GROUP_ORDER
 
 
 def _look_at_long_frames() -> str | None:
@@ -98,7 +97,7 @@ def _look_at_small_keys() -> str | None:
     return "a member has the neutral point as its key"
 
 
-def _without_the_cofactor(original: Any) -> Any:
+def _with_openssl(original: Any) -> Any:
     def verify(public_key: bytes, statement: bytes, signature: bytes) -> bool:
         try:
             Ed25519PublicKey.from_public_bytes(public_key).verify(signature, statement)
@@ -109,12 +108,13 @@ def _without_the_cofactor(original: Any) -> Any:
     return verify
 
 
-def _look_at_the_cofactor() -> str | None:
-    """A signature is valid if it fits the equation with the cofactor, also where R is a point of order 8."""
-    key = _KEYS["n0"]
-    k = int.from_bytes(sha512(TORSION + key.public_key + b"statement").digest(), "little")
-    signature = TORSION + (k * secret_scalar(key) % GROUP_ORDER).to_bytes(32, "little")
-    return None if verify(key.public_key, b"statement", signature) else "a signature that others accept is refused"
+def _look_at_edge_cases() -> str | None:
+    """The check at startup finds a verifier with other rules."""
+    try:
+        check_signature_rules()
+    except ConfigurationError as error:
+        return str(error)
+    return None
 
 
 def _with_s(signature: bytes, s: int) -> bytes:
@@ -190,15 +190,15 @@ MUTANTS = (
         (DirectCheck(_look_at_small_keys),),
     ),
     Mutant(
-        "auth: the equation has no cofactor",
-        "Signatures are verified by the rules of OpenSSL, so replicas may differ on one (ZIP-215).",
+        "auth: points of small order are accepted",
+        "Signatures are verified by the rules of OpenSSL, so replicas may differ on one (decision 0105).",
         "bftkit.protocol.wire.auth:verify",
-        _without_the_cofactor,
-        (DirectCheck(_look_at_the_cofactor),),
+        _with_openssl,
+        (DirectCheck(_look_at_edge_cases),),
     ),
     Mutant(
         "auth: S may be L or more",
-        "A second valid signature can be made from a first one, without the key (ZIP-215).",
+        "A second valid signature can be made from a first one, without the key (decision 0105).",
         "bftkit.protocol.wire.auth:verify",
         _reducing_s,
         (DirectCheck(_look_at_a_large_s),),

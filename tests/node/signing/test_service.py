@@ -283,3 +283,9 @@ async def test_kill_at_each_failpoint(monkeypatch, is_thorough):
         count = reached[name]
         for hit in {1, count // 2 + 1, count} if is_thorough else {count}:
             await kill_at(f"{name}=kill@{hit}")
+
+
+async def test_a_signer_does_not_start_with_other_signature_rules(node, monkeypatch):
+    monkeypatch.setattr("bftkit.protocol.wire.auth._crypto_sign_open", lambda *_: 0)
+    with pytest.raises(ConfigurationError, match="libsodium wrongly accepts"):
+        await SignerService(node.signer).run()

@@ -1,13 +1,18 @@
-"""Ed25519 signatures: the edge cases on which libraries differ follow ZIP-215."""
+"""Ed25519 signatures: the edge cases on which libraries differ follow decision 0105."""
 
+import json
 import pickle
-from hashlib import sha512
+from pkgutil import get_data
 
 import pytest
 from hypothesis import given, strategies as st
 
+from bftkit import Cluster
+from bftkit.batteries.dictionary import Dict
 from bftkit.errors import ConfigurationError
+from bftkit.protocol.wire import auth
 from bftkit.protocol.wire.auth import SignatureVerifier, SigningKey, verify
+from tests.protocol.wire.edge_cases import vectors
 
 KEY = SigningKey(bytes(range(32)))
 OTHER = SigningKey(b"\x07" * 32)
@@ -17,33 +22,26 @@ SIGNATURE = KEY.sign(STATEMENT)
 
 GROUP_ORDER = 2**252 + 27742317777372353535851937790883648493
 """L, the order of the base point."""
-FIELD_PRIME = 2**255 - 19
 IDENTITY = (1).to_bytes(32, "little")
-IDENTITY_NOT_CANONICAL = (FIELD_PRIME + 1).to_bytes(32, "little")
-IDENTITY_WITH_A_SIGN = (1 | 1 << 255).to_bytes(32, "little")
-"""The x coordinate of the identity is 0, which has no sign."""
-TORSION = bytes.fromhex("26e8958fc2b227b045c3f489f2ef98f0d5dfac05d3c63339b13802886d53fc05")
-"""A point of order 8."""
 
 
-@pytest.mark.parametrize("point", [IDENTITY, IDENTITY_NOT_CANONICAL, IDENTITY_WITH_A_SIGN, TORSION])
-def test_the_cofactored_equation_decides_for_every_encoding_of_a_point(point):
-    """ZIP-215: [8][S]B = [8]R + [8][k]A, where A and R may have non-canonical encodings. RFC 8032 leaves it open."""
-    assert verify(point, STATEMENT, IDENTITY + bytes(32))
-    assert verify(IDENTITY, STATEMENT, point + bytes(32))
+def test_the_shipped_vectors_follow_from_the_rules_and_pass():
+    assert json.loads(get_data(auth.__name__, "signature_vectors.json")) == vectors()
+    auth.check_signature_rules()
 
 
-def test_a_commitment_of_small_order_is_accepted_under_an_ordinary_key():
-    """R = a point of order 8, S = k a: valid with the cofactor, invalid without it."""
-    scalar, public_key = secret_scalar(KEY), KEY.public_key
-    k = int.from_bytes(sha512(TORSION + public_key + STATEMENT).digest(), "little")
-    assert verify(public_key, STATEMENT, TORSION + (k * scalar % GROUP_ORDER).to_bytes(32, "little"))
+@pytest.mark.anyio
+@pytest.mark.parametrize(("result", "verdict"), [(0, "accepts"), (-1, "rejects")])
+async def test_a_node_does_not_start_with_other_rules(monkeypatch, result, verdict):
+    monkeypatch.setattr(auth, "_crypto_sign_open", lambda *_: result)
+    with pytest.raises(ConfigurationError, match=f"libsodium wrongly {verdict}"):
+        await Cluster.in_memory(4, Dict)
 
 
-def secret_scalar(key):
-    """Return the private scalar (RFC 8032 §5.1.5)."""
-    half = int.from_bytes(sha512(key.seed()).digest()[:32], "little")
-    return half & ~7 & ((1 << 254) - 1) | 1 << 254
+def test_the_boundary_between_signature_and_statement_cannot_move():
+    assert not verify(KEY.public_key, STATEMENT[1:], SIGNATURE + STATEMENT[:1])
+    assert not verify(KEY.public_key, SIGNATURE[-1:] + STATEMENT, SIGNATURE[:-1])
+    assert not verify(KEY.public_key + b"x", STATEMENT, SIGNATURE)
 
 
 @pytest.mark.parametrize("length", [0, 31, 33])

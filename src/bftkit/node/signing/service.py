@@ -42,6 +42,7 @@ from bftkit.node.inline_work import BlockingWorker
 from bftkit.node.reconfig.rotated_keys import rotated_key_files
 from bftkit.node.signing.channel import PATIENCE_S, ChannelLost, SignerChannel, SignerGreeting, SignerHello, channel_on
 from bftkit.node.signing.guard_log import GuardLog, RunNumbers
+from bftkit.protocol.wire.auth import check_signature_rules
 from bftkit.protocol.wire.run_key import RunCertificate
 from bftkit.protocol.wire.sanitize import printable
 from bftkit.replication.signer.messages import MAX_STATEMENTS, SignAnswer, SignRequest
@@ -105,6 +106,7 @@ class SignerService:
 
     async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; raises ConfigurationError without an intact guard, and StorageError."""
+        check_signature_rules()
         async with AsyncExitStack() as opened:
             # The locks come first: a second signer must not take the socket of the first.
             self._open_disk(opened)

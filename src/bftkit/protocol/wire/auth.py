@@ -1,26 +1,36 @@
 """Sign with Ed25519 keys, and verify signatures by the same rules on every replica.
 
 Libraries differ in which malformed keys and signatures they accept (Chalkias, Garillot and Nikolaenko, "Taming the many
-EdDSAs", 2020), and two replicas with different verdicts would reach different states. So every signature is verified by
-ed25519-zebra, by the rules of ZIP-215: S < L, points may have non-canonical encodings, and the equation has the
-cofactor. `STATEMENT_VERSION` stands for these rules, too.
+EdDSAs", 2020), and replicas that disagreed on a signature would diverge. libsodium is therefore the only verifier
+(decision 0105). It requires that S < L, that the key and R are canonically encoded and do not have small order, and
+that the cofactorless equation holds. `STATEMENT_VERSION` also covers these rules.
 """
 
+import json
 from collections.abc import Callable, Iterable
+from ctypes import PYFUNCTYPE, c_char_p, c_int, c_ulonglong, c_void_p
 from hashlib import sha256
+from pkgutil import get_data
 from time import perf_counter_ns
 from typing import Final, NoReturn
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from ed25519_zebra import ed_verify  # type: ignore[import-untyped]
+from nacl._sodium import ffi, lib  # type: ignore[import-untyped]
 
-from bftkit.core.ids import SIGNATURE_BYTES
+from bftkit.core.ids import PUBLIC_KEY_BYTES, SIGNATURE_BYTES
 from bftkit.core.statement import SignedBytes
 from bftkit.errors import ConfigurationError
 from bftkit.protocol.wire.run_key import is_signed_by_run_key
 
 SEED_BYTES: Final = 32
 """The length of a private seed."""
+
+# PyNaCl's wrapper releases the interpreter lock. Next to a busy thread, getting it back takes up to 100 times as long
+# as the verification. A PYFUNCTYPE call holds on to the lock.
+_crypto_sign_open = PYFUNCTYPE(c_int, c_void_p, c_void_p, c_char_p, c_ulonglong, c_char_p)(
+    int(ffi.cast("uintptr_t", ffi.addressof(lib, "crypto_sign_open")))
+)
+lib.sodium_init()
 
 
 class SigningKey:
@@ -70,12 +80,32 @@ class SigningKey:
 
 
 def verify(public_key: bytes, statement: bytes, signature: bytes) -> bool:
-    """Return whether the signature is valid; never raises, for any bytes (50 microseconds).
+    """Return whether a signature is valid. Takes about 60 microseconds, and never raises for malformed input.
 
-    For the few messages of bftkit that a member's run key may sign, that key's signature is valid too.
+    For the few statements that a member's run key may sign, a signature by that run key is also valid.
     """
-    is_valid: bool = ed_verify(signature, statement, public_key)
-    return is_valid or is_signed_by_run_key(verify, public_key, statement, signature)
+    # libsodium checks neither length: it would read past a short key, and split `signed` at the wrong byte.
+    if len(public_key) != PUBLIC_KEY_BYTES:
+        return False
+    if len(signature) != SIGNATURE_BYTES:
+        return is_signed_by_run_key(verify, public_key, statement, signature)
+    signed = bytes(signature) + statement
+    return not _crypto_sign_open(None, None, signed, len(signed), bytes(public_key))
+
+
+def check_signature_rules() -> None:
+    """Check that the installed libsodium handles the edge cases of Ed25519 like that of every other node.
+
+    Raises:
+        ConfigurationError: The verdict on a test vector is wrong, so this process must not run a node or a signer.
+    """
+    for case in json.loads(get_data(__name__, "signature_vectors.json") or b""):
+        is_valid = verify(bytes.fromhex(case["key"]), case["message"].encode(), bytes.fromhex(case["signature"]))
+        if is_valid != case["valid"]:
+            raise ConfigurationError(
+                f"libsodium wrongly {'accepts' if is_valid else 'rejects'} the signature test vector {case['name']!r}, "
+                "so this node could disagree with its peers; reinstall PyNaCl from its official wheel"
+            )
 
 
 class SignatureVerifier:

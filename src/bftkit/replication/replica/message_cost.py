@@ -26,8 +26,8 @@ FIELD_BYTES_PER_US = 100
 """Bytes of small fields decoded, or collected and encoded, in one microsecond. Measured with 64 commits of PBFT."""
 
 SIGNATURE_US = 50
-"""Microseconds to verify one Ed25519 signature that is not in the verifier's cache. Measured with
-ed25519-zebra."""
+"""Nominal cost of verifying one uncached Ed25519 signature, in microseconds. Rate limits scale with the ratio of this
+value to the measured time."""
 
 
 KNOWN_SIGNATURE_US = 10
