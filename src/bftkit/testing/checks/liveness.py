@@ -46,7 +46,7 @@ class PendingWorkCheck:
             return "application timers"
         if FETCH_TIMER not in timers and replica.dissemination.requested:
             return "batches that the engine waits for"
-        if FETCH_TIMER not in timers and any(map(replica.tracks.has_place, replica.tracks.closed.values())):
+        if FETCH_TIMER not in timers and any(map(replica.tracks.has_slot, replica.tracks.closed.values())):
             return "admissible batches"
         if SYNC_TIMER not in timers:
             if transfer.download is not None:
