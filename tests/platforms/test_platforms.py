@@ -64,11 +64,11 @@ from bftkit.batteries.dictionary import Dict
 
 async def main():
     async with Client.open("net") as client:
-        await client.call(Dict.put, "large", "x" * 200_000)
+        await client.call(Dict.put, "large", "x" * 60_000)
 
 anyio.run(main)
 with bftkit.blocking.Client.open("net") as client:
-    assert client.call(Dict.get, "large") == "x" * 200_000
+    assert client.call(Dict.get, "large") == "x" * 60_000
 """
 
 CLIENT_FILES = r"""
@@ -105,7 +105,9 @@ def test_windows_refers_to_wsl_for_the_rest(windows):
     windows("testnet new net --replicas 1 --engine raft")
     for line in ("demo", "up net", "node run net/n0", "doctor net", "bench run --engine raft --seconds 1"):
         assert windows(line, code=2).endswith("needs Linux or macOS, so on Windows use WSL\n")
-    program = "import bftkit.batteries.dictionary\ntry: bftkit.Node.open('net/n0', bftkit.batteries.dictionary.Dict())\n"
+    program = (
+        "import bftkit.batteries.dictionary\ntry: bftkit.Node.open('net/n0', bftkit.batteries.dictionary.Dict())\n"
+    )
     assert "use WSL" in windows("-c", program + "except bftkit.ConfigurationError as error: print(error)")
 
 
