@@ -89,7 +89,7 @@ def test_files_that_hold_no_request_are_refused(tmp_path):
     with pytest.raises(ConfigurationError, match="cannot be written"):
         write_json(tmp_path / "nowhere" / "change.json", REQUEST)
     (tmp_path / "junk").write_bytes(b"{}")
-    with pytest.raises(ConfigurationError, match="holds no change request"):
+    with pytest.raises(ConfigurationError, match="contains no valid change request"):
         read_request(tmp_path / "junk")
 
 

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from bftkit.host.log_lines import MOST_REPEATS, READABLE, REPEATS_S, JsonLines, log_event, log_to_stderr
+from bftkit.host.log_lines import MAX_REPEATS, READABLE, REPEATS_S, JsonLines, log_event, log_to_stderr
 
 LOGGER = logging.getLogger("bftkit.node")
 
@@ -80,9 +80,9 @@ def test_repeated_lines_are_counted_and_hide_no_other(capfd):
             log(logging.INFO, f"epoch {number}", 100)
             log(logging.DEBUG, "turn", 100)
         log(logging.WARNING, "lost db-2 after 1 ms", 100)
-        for _ in range(MOST_REPEATS + 3):
+        for _ in range(MAX_REPEATS + 3):
             log(logging.WARNING, "lost db-1 after 7 ms", 100 + REPEATS_S)
     lines = [json.loads(line)["detail"] for line in capfd.readouterr().err.splitlines()]
     counts = [sum(line.startswith(words) for line in lines) for words in ("lost db-1", "lost db-2", "epoch", "turn")]
-    assert counts == [2 * MOST_REPEATS, 1, 50, 50]
+    assert counts == [2 * MAX_REPEATS, 1, 50, 50]
     assert [line for line in lines if "more" in line] == [f"{n} more times: lost db-1 after N ms" for n in (40, 3)]

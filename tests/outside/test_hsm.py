@@ -59,7 +59,7 @@ def test_a_file_with_only_a_uri_names_a_key_that_other_tools_have_made(token, tm
 def test_a_seed_leaves_its_file_only_once_the_token_signs_with_it(token, tmp_path):
     file, key, other = tmp_path / "key", SigningKey.generate(), create_token_key(token.uri("taken"))
     write_signing_key(file, key)
-    with pytest.raises(ConfigurationError, match="exists and is not replaced"):
+    with pytest.raises(ConfigurationError, match="already exists"):
         create_token_key(other.uri)
     with pytest.raises(KeyUnavailable, match="does not sign as the key"):
         move_key_to_token(file, other.uri)

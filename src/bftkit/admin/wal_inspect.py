@@ -200,7 +200,7 @@ class _Inspection:
         # `before` is None for the first segment, and behind damage, where the hash chain is unknown.
         if before is not None and place != (before.next_index, before.chain):
             self._note(path, 0, first, f"it does not follow from {before.path}", "fatal")
-        for scanned in reader.walk(can_lack=lambda header: self._can_lack(reader, header, last)):
+        for scanned in reader.walk(can_skip=lambda header: self._can_skip(reader, header, last)):
             header = scanned.header
             self._counts[header.epoch, header.kind] += 1
             if scanned.payload is None:
@@ -216,7 +216,7 @@ class _Inspection:
             return None
         return reader
 
-    def _can_lack(self, reader: SegmentReader, header: RecordHeader, last: bool) -> bool:
+    def _can_skip(self, reader: SegmentReader, header: RecordHeader, last: bool) -> bool:
         # In the newest file, a damaged body that was never durable is the start of a torn end.
         return header.kind == RecordKind.BODY and (not last or self._was_durable(reader, header.index))
 

@@ -1,4 +1,5 @@
-"""Access the machine: storage, the network, configuration files, clocks, logging and event loops.
+"""The interface to the host: storage, networking, configuration files, clocks, logging and event loops.
 
-Start with the interfaces `storage/interface.py` and `network/transport.py`, and with `config/loader.py`.
+Start with `storage/interface.py`, `network/transport.py` and `config/loader.py`. All differences between operating
+systems are in `platform.py`.
 """

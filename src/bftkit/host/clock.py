@@ -6,24 +6,40 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """Source of time for a node. The simulator has its own, and a program may pass another one."""
+    """A node's source of time. The simulator provides a virtual clock, and applications can supply their own."""
 
     def now_ms(self) -> int:
-        """Return monotonic time in milliseconds since an arbitrary point. It never goes back."""
+        """Read the monotonic clock, which drives timers.
+
+        Returns:
+            Milliseconds since an arbitrary origin. The value never decreases.
+        """
         ...
 
     def wall_time(self) -> datetime:
-        """Return the date and time with its time zone. Checks of certificates and clock readings use it."""
+        """Read the wall clock, which is used to validate certificates and to agree on the time.
+
+        Returns:
+            The current time as a timezone-aware datetime.
+        """
         ...
 
 
 class SystemClock:
-    """The clocks of the machine. Setting its date does not affect `now_ms`."""
+    """The operating system's clocks. Setting the system time does not affect `now_ms`."""
 
     def now_ms(self) -> int:
-        """Return monotonic time in milliseconds."""
+        """Read the system's monotonic clock.
+
+        Returns:
+            Milliseconds since an arbitrary origin.
+        """
         return time.monotonic_ns() // 1_000_000
 
     def wall_time(self) -> datetime:
-        """Return the machine's date and time in UTC."""
+        """Read the system's wall clock.
+
+        Returns:
+            The current time in UTC.
+        """
         return datetime.now(UTC)

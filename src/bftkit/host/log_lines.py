@@ -1,7 +1,7 @@
-"""Log records about nodes, and their form as lines on standard error.
+"""Structured logging for nodes, and formatters for standard error.
 
-The library only sends records to the loggers below `bftkit`. The process of a node writes all records of its program,
-also those of the application, with `log_to_stderr`.
+The library only emits records to the `bftkit` logger hierarchy. A standalone node calls `log_to_stderr` to print all
+records, including the application's.
 """
 
 import json
@@ -15,14 +15,14 @@ from typing import Any
 
 from bftkit.errors import ApplicationError, BftkitError
 
-MOST_REPEATS, REPEATS_S = 10, 60.0
-"""A process writes equal lines so often within so many seconds, and then counts them."""
-MOST_KINDS = 1_000
-"""Different lines that are counted at a time."""
+MAX_REPEATS, REPEATS_S = 10, 60.0
+"""A message is logged at most `MAX_REPEATS` times in `REPEATS_S` seconds. Additional repeats are only counted."""
+MAX_DISTINCT = 1_000
+"""Maximum number of distinct messages that the rate limiter tracks."""
 
 _NUMBER = re.compile(r"(?<![\w-])\d+")
 _ATTRIBUTES = {*vars(logging.makeLogRecord({})), "message", "asctime", "taskName"}
-"""Attributes that every record has; all others are fields of its event."""
+"""The standard attributes of a log record. Any other attribute is a field of the logged event."""
 
 
 def log_event(
@@ -34,14 +34,14 @@ def log_event(
     error: BaseException | None = None,
     **fields: Any,
 ) -> None:
-    """Log an event of a node: `event` is its name, `detail` a sentence. With `error`, the record has a traceback."""
+    """Log a node event with a machine-readable name (`event`), a message (`detail`) and the traceback of `error`."""
     if logger.isEnabledFor(level):
         extra = {"event": event, "node": node, "detail": str(detail), **fields}
         logger.log(level, "%s: %s", node, extra["detail"], extra=extra, exc_info=error)
 
 
 def defect_in(error: BaseException) -> BaseException | None:
-    """Return an exception if a programmer needs its traceback; None for errors of files, disks and peers."""
+    """Return `error` if it indicates a bug and deserves a traceback, or None if it is an operational error."""
     is_of_application = isinstance(error, ApplicationError) and error.__cause__ is not None
     return error if is_of_application or not isinstance(error, BftkitError) else None
 
@@ -49,11 +49,11 @@ def defect_in(error: BaseException) -> BaseException | None:
 class JsonLines(logging.Formatter):
     """Formats each record as one line of JSON with the keys `time`, `event`, `level` and `detail`, and its fields.
 
-    A record of another library, or of the application, has the event "log" and the name of its `logger`.
+    Records from other libraries or from the application get the event name "log" and a `logger` field.
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line, without its end."""
+        """Format a record as JSON, without a trailing newline."""
         time = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         fields = {name: value for name, value in vars(record).items() if name not in _ATTRIBUTES}
         if "event" not in fields:
@@ -62,17 +62,17 @@ class JsonLines(logging.Formatter):
         line.setdefault("detail", record.getMessage())
         if record.exc_info:
             line["traceback"] = self.formatException(record.exc_info)
-        elif record.exc_text:  # of a worker process
+        elif record.exc_text:  # already formatted by a worker process
             line["traceback"] = record.exc_text
         return json.dumps(line, default=str)
 
 
 READABLE = logging.Formatter("%(asctime)s  %(levelname)-7s  %(message)s")
-"""Formats records for people."""
+"""The formatter for human-readable logs."""
 
 
 class _StderrHandler(logging.StreamHandler[Any]):
-    """Writes records, and limits those that repeat. Debug records are not limited."""
+    """Writes records to standard error, and rate-limits repeated messages above the debug level."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -80,36 +80,37 @@ class _StderrHandler(logging.StreamHandler[Any]):
         self._counts: Counter[tuple[str, int, str, str]] = Counter()
 
     def emit(self, record: logging.LogRecord) -> None:
-        if not 0 <= record.created - self._since < REPEATS_S or len(self._counts) >= MOST_KINDS:
+        if not 0 <= record.created - self._since < REPEATS_S or len(self._counts) >= MAX_DISTINCT:
             self.report_repeats()
             self._since = record.created
         try:
             text = record.getMessage()
-        except Exception:  # as every handler: a record of the application must not change the result of its command
+        except Exception:  # a malformed log call in the application must not change the result of a command
             self.handleError(record)
             return
         if record.levelno > logging.DEBUG:
-            # A trouble is the same with another port or duration; other lines have their news in the numbers.
+            # Warnings that differ only in a port or a duration are repeats. In info messages, the numbers matter.
             text = _NUMBER.sub("N", text) if record.levelno >= logging.WARNING else text
             kind = record.name, record.levelno, str(getattr(record, "group", "")), text[:1_000]
             self._counts[kind] += 1
-            if self._counts[kind] > MOST_REPEATS:
+            if self._counts[kind] > MAX_REPEATS:
                 return
         super().emit(record)
 
     def report_repeats(self) -> None:
-        """Write how many lines of each kind were left out, and count anew."""
+        """Log how often each message was suppressed, and reset the counters."""
         counts, self._counts = self._counts, Counter()
         for (name, level, _, text), count in list(counts.items()):
-            if (more := count - MOST_REPEATS) > 0:
+            if (more := count - MAX_REPEATS) > 0:
                 record = logging.LogRecord(name, level, "", 0, "%d more times: %s", (more, text), None)
                 vars(record).update(event="repeated", count=more)
                 super().emit(record)
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802
-        """Drop the record.
+        """Drop a record that cannot be formatted or written.
 
-        The log file often lies on the same disk as the node's data. If that is full, the node must wait and not fail.
+        The log file often shares a disk with the node's data. When that disk is full, the node must wait for space
+        instead of crashing.
         """
 
 

@@ -1,4 +1,4 @@
-"""What a process owes to its service manager: its state, signs of life, and to survive SIGHUP. See sd_notify(3)."""
+"""Integration with systemd: status notifications, watchdog keep-alives and SIGHUP. See sd_notify(3)."""
 
 import logging
 import os
@@ -17,9 +17,13 @@ _LOGGER = logging.getLogger("bftkit.process")
 
 
 def notify(name: str, **states: object) -> bool:
-    """Send states, such as ``READY=1``, for the process with this name; return whether it has a service manager."""
+    """Send assignments such as ``READY=1`` to systemd, and return whether a notification socket is configured.
+
+    A failure to send is logged as a warning of the node `name`.
+    """
     if address := os.environ.get("NOTIFY_SOCKET", ""):
-        # A line break in a text, which may quote a peer, would begin another state. systemd drops long messages.
+        # Values may quote a peer, so remove newlines, which would start a new assignment. Also truncate them, because
+        # systemd drops long messages.
         text = "\n".join(f"{key}={' '.join(str(value).split())[:800]}" for key, value in states.items())
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
@@ -31,13 +35,13 @@ def notify(name: str, **states: object) -> bool:
 
 
 def watchdog_s() -> float:
-    """Return the seconds without a sign of life after which the service manager ends this process; 0 if never."""
+    """Return systemd's watchdog timeout for this process in seconds, or 0 if the watchdog is disabled."""
     period, own = os.environ.get("WATCHDOG_USEC", ""), str(os.getpid())
     return int(period) / 1e6 if period.isdecimal() and os.environ.get("WATCHDOG_PID", own) == own else 0
 
 
 async def feed_watchdog(name: str, check: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint) -> None:
-    """Send signs of life for as long as the event loop turns and `check` returns; end at once without a watchdog."""
+    """Send periodic watchdog keep-alives, awaiting `check` between them. Return if the watchdog is disabled."""
     while (period_s := watchdog_s()) and notify(name, WATCHDOG=1):
         await anyio.sleep(period_s / 4)
         await check()
@@ -45,7 +49,7 @@ async def feed_watchdog(name: str, check: Callable[[], Awaitable[None]] = anyio.
 
 @contextmanager
 def ignoring_sighup() -> Iterator[None]:
-    """Ignore SIGHUP, which would end the process, until a handler is set or the context ends."""
+    """Keep SIGHUP from terminating the process until a handler is installed or the block exits."""
     require_posix("running a server")
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:

@@ -271,7 +271,7 @@ def test_files_are_private_and_never_replaced(authority, tmp_path):
     assert modes[CERTIFICATE_KEY_FILE] == modes["consensus.key"] == 0o600
     assert folder.stat().st_mode & 0o777 == 0o700
     before = (folder / CERTIFICATE_KEY_FILE).read_bytes()
-    with pytest.raises(ConfigurationError, match="is not replaced"):
+    with pytest.raises(ConfigurationError, match="already exists"):
         write_credentials(issue(authority, "node", "n0"), folder)
     assert (folder / CERTIFICATE_KEY_FILE).read_bytes() == before
 
@@ -352,7 +352,7 @@ def test_a_signing_key_round_trips_through_its_file(tmp_path):
     write_signing_key(path, key)
     assert path.stat().st_mode & 0o777 == 0o600
     assert read_signing_key(path).public_key == key.public_key
-    with pytest.raises(ConfigurationError, match="is not replaced"):
+    with pytest.raises(ConfigurationError, match="already exists"):
         write_signing_key(path, SigningKey.generate())
 
 

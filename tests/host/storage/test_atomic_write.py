@@ -45,7 +45,7 @@ def test_a_long_file_is_synced_as_it_grows(monkeypatch):
         sync(file)
 
     monkeypatch.setattr(kind, "sync", noting)
-    monkeypatch.setattr(replacement, "MOST_UNSYNCED", 4)
+    monkeypatch.setattr(replacement, "MAX_UNSYNCED_BYTES", 4)
     replace_file(storage, "file", [b"12", b"34", b"5", b"678", b"9"])
     assert synced == [4, 8, 9]
 

@@ -53,7 +53,7 @@ def test_a_lock_holds_against_another_process_and_ends_with_it(files):
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"locked\n"
-        with pytest.raises(StorageLocked, match="another node uses it") as refused:
+        with pytest.raises(StorageLocked, match="locked by another node") as refused:
             files.lock("lock")
         assert refused.value.__suppress_context__, "one traceback is enough"
         process.kill()
@@ -92,7 +92,7 @@ def test_a_removed_or_replaced_file_cannot_be_synced(files, replaced):
     if replaced:
         files.open_append("log").close()
     for _ in range(2):
-        with pytest.raises(StorageError, match=r"another file has taken its place|No such file|earlier sync"):
+        with pytest.raises(StorageError, match=r"was replaced|No such file|earlier sync"):
             file.sync()
 
 

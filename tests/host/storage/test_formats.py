@@ -129,7 +129,7 @@ def test_a_folder_of_format_2_is_refused_and_untouched(tmp_path, pattern, capsys
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, copy)
     before = tree(tmp_path)
-    with pytest.raises(UnsupportedFormat, match=r"n0/data, .* has format 2 of .* wrote it, or make a new cluster$"):
+    with pytest.raises(UnsupportedFormat, match=r"n0/data, .* has format 2 of .* wrote it, or create a new cluster$"):
         Node.open(tmp_path / "n0", Counter())
     assert run(["config", "check", str(tmp_path / "n0")]) == USAGE
     assert "has format 2 of" in " ".join("".join(capsys.readouterr()).split())

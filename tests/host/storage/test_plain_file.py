@@ -18,7 +18,7 @@ def create_once(path) -> None:
     """Create a file where there is none, and see that it is whole, alone, and never replaced."""
     create_file(path, b"a", 0o600)
     assert (path.read_bytes(), path.stat().st_mode & 0o777) == (b"a", 0o600)
-    with pytest.raises(ConfigurationError, match="exists and is not replaced"):
+    with pytest.raises(ConfigurationError, match="already exists"):
         create_file(path, b"b", 0o600)
     assert path.read_bytes() == b"a"
     assert list(path.parent.iterdir()) == [path]

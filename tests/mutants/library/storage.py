@@ -192,7 +192,7 @@ MUTANTS = (
     Mutant(
         "snapshot: what a kill has left is trusted",
         "A snapshot whose name no sync has covered is relied on, and gone after a loss of power.",
-        "bftkit.host.storage.atomic_write:settle_names",
+        "bftkit.host.storage.atomic_write:sync_existing_entries",
         doing_nothing,
         (DirectCheck(_look_at_names_after_a_kill),),
     ),

@@ -127,7 +127,10 @@ def outcome_of(group: DamagedGroup, node: SimulatedNode) -> str:
     """Return the effect of damage to a disk; check that a refusal names the file, and a waiting member the reason."""
     if node.stopped:
         assert "log/" in node.stopped, node.stopped
-        assert any(word in node.stopped for word in ("damaged", "cut short", "says that", "follow")), node.stopped
+        assert any(
+            word in node.stopped
+            for word in ("damaged", "truncated", "shows that", "unexpected index", "misnamed", "follow")
+        ), node.stopped
         return "refused"
     if not group.is_complete(node):
         assert any("missing batch bodies" in line for line in node.replica.explain())

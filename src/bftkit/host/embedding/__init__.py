@@ -1,1 +1,4 @@
-"""What lets nodes and clients live inside other programs: background tasks, event loops, forked children."""
+"""Support for embedding nodes and clients in other programs: background tasks, event loops and fork safety.
+
+Start with `lifetime.py`.
+"""

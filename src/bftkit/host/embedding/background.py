@@ -1,9 +1,8 @@
-"""A task of its own for an object that is opened in one task and closed in another.
+"""Background tasks for objects that may be opened in one task and closed in another.
 
-A cancel scope or task group must be left by the task that entered it. So an object whose `__aenter__` enters one can be
-closed only by the task that opened it, and before everything that this task opened earlier. Test fixtures, exit stacks
-and web frameworks do not keep to that. Therefore nodes, clients and clusters enter their task groups in a task that
-belongs to no one else, and only wait for it.
+Cancel scopes and task groups must be exited by the task that entered them, in reverse order. Test fixtures, exit stacks
+and web frameworks do not follow this rule when they open and close objects. Nodes, clients and clusters therefore enter
+their task groups in a dedicated task, and callers only wait for that task.
 """
 
 import asyncio
@@ -16,27 +15,27 @@ import anyio
 from anyio.abc import TaskStatus
 
 asyncio_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio._get_running_loop
-"""Returns the running event loop of asyncio; None outside it."""
+"""Return the running asyncio event loop, or None if there is none."""
 
 
 def is_trio() -> bool:
-    """Return whether the caller runs in trio, and not in asyncio."""
-    # A program that does not use trio need not import it, or even have it.
+    """Return whether the caller is running under trio."""
+    # Do not import trio: it may not be installed.
     trio = sys.modules.get("trio")
     return trio is not None and bool(trio.lowlevel.in_trio_run())
 
 
 def running_loop() -> Any:
-    """Return the running event loop of asyncio, or what identifies the run of trio; None outside both."""
+    """Return the running asyncio loop or the current trio token, or None outside an event loop."""
     if is_trio():
         return sys.modules["trio"].lowlevel.current_trio_token()
     return asyncio_loop()
 
 
 def callback_context() -> Context:
-    """Return a copy of the caller's context in which a callback of asyncio's event loop can use anyio.
+    """Return a copy of the current context that lets asyncio callbacks use anyio.
 
-    Where sniffio is installed, anyio asks it for the event loop, and sniffio recognises asyncio only within a task.
+    If sniffio is installed, anyio uses it to detect the backend, and sniffio recognises asyncio only inside a task.
     """
     context = copy_context()
     if (sniffio := sys.modules.get("sniffio")) is not None:
@@ -48,11 +47,11 @@ class BackgroundTask:
     """Runs an async function outside the caller's task groups and cancel scopes, on asyncio, uvloop or trio."""
 
     def __init__(self, function: Callable[..., Awaitable[Any]]) -> None:
-        """Prepare; `function` takes the keyword argument `task_status`, and calls its `started` once."""
+        """Wrap `function`, which must accept the keyword argument `task_status` and call its `started` method once."""
         self.failure: BaseException | None = None
-        """What the function has raised, except for a cancellation."""
+        """The exception that the function raised, if any. Cancellation is not a failure."""
         self.ended: anyio.Event = anyio.Event()
-        """Set when the function has ended; to wait for it can be cancelled, other than `wait`."""
+        """Set when the function has finished. Unlike `wait`, waiting for this event can be cancelled."""
         self._function = function
         self._scope = anyio.CancelScope()
         self._started = anyio.Event()
@@ -64,14 +63,14 @@ class BackgroundTask:
     async def start(self) -> Any:
         """Start the function, and return the value that it passes to `started`.
 
-        Raise what it raises before that. If the caller is cancelled while it waits, the function is cancelled too, and
-        has ended when the cancellation continues.
+        An exception that the function raises before calling `started` propagates to the caller. If the caller is
+        cancelled, the function is cancelled too, and finishes before the cancellation propagates.
         """
         if is_trio():
             sys.modules["trio"].lowlevel.spawn_system_task(self._run)
         else:
             self._task = asyncio.get_running_loop().create_task(self._run())
-            # If the event loop ends before the first step of a task, no line of its function runs.
+            # If the event loop shuts down before the task's first step, `_run` never executes.
             self._task.add_done_callback(lambda _: self._note_end())
         try:
             await self._started.wait()
@@ -80,16 +79,16 @@ class BackgroundTask:
             raise
         if not self._has_started:
             await self.wait()
-            raise self.failure or RuntimeError("the event loop was closed during the start")
+            raise self.failure or RuntimeError("the event loop was closed before the background task had started")
         return self._value
 
     async def cancel(self) -> None:
-        """Cancel the function and wait until it has ended, even if the caller is cancelled; raises no failure."""
+        """Cancel the function, and `wait` for it to finish."""
         self._scope.cancel()
         await self.wait()
 
     async def wait(self) -> None:
-        """Wait until the function has ended, even if the caller is cancelled; raises no failure."""
+        """Wait for the function to finish, even if the caller is cancelled. Does not raise `failure`."""
         cancellation: BaseException | None = None
         with anyio.CancelScope(shield=True):
             while not self.ended.is_set():
@@ -107,7 +106,7 @@ class BackgroundTask:
         except anyio.get_cancelled_exc_class():
             raise  # The event loop is ending.
         except BaseException as error:
-            # It belongs to the callers of `start` and `wait`. An error of a system task would end the whole of trio.
+            # Store the exception for the task's owner. Raising it in a system task would crash the whole trio run.
             self.failure = error
         finally:
             self._note_end()
@@ -122,11 +121,11 @@ class BackgroundTask:
 
 
 class _Started(TaskStatus[Any]):
-    """Passes the call of `started` on to the task."""
+    """The `task_status` object that a `BackgroundTask` passes to its function."""
 
     def __init__(self, task: BackgroundTask) -> None:
         self._task = task
 
     def started(self, value: Any = None) -> None:
-        """Let `BackgroundTask.start` return."""
+        """Make `BackgroundTask.start` return `value`."""
         self._task._note_start(value)

@@ -11,19 +11,19 @@ from contextlib import suppress
 from bftkit.host.platform import OPEN_DESCRIPTORS, call_after_fork
 
 _ancestors: list[int] = []
-"""Process ids of the Python processes that this one was forked from."""
+"""The IDs of the Python processes from which this process was forked."""
 _private: set[tuple[int, int]] = set()
 """Device and inode of each file that children must not keep open."""
 
 
 def fork_count() -> int:
-    """Return how often this process was forked from another Python process: it differs between parent and child."""
+    """Return the number of forks in this process's ancestry. A change shows that the caller is in a forked child."""
     return len(_ancestors)
 
 
 def close_in_children(descriptor: int) -> tuple[int, int]:
-    """Let forked children close a file or socket, and its duplicates; return the argument for `forget`."""
-    # An event loop may close its descriptor at any time, and the system reuses the number. The inode stays unique.
+    """Arrange for forked children to close a descriptor and its duplicates. Return a handle for `forget`."""
+    # Track the inode, because the event loop may close the descriptor at any time and its number may be reused.
     with suppress(OSError):  # on Windows, a socket is not a file descriptor
         status = os.fstat(descriptor)
         if status.st_ino:  # macOS may report 0 for all TCP sockets, including those of the application
@@ -48,7 +48,7 @@ def _after_fork() -> None:
         with suppress(OSError):
             status = os.fstat(descriptor)
             if (status.st_dev, status.st_ino) in files:
-                # The number stays taken, because objects that the child has copied will close it once more.
+                # Keep the descriptor number in use, because inherited objects will close it again.
                 os.dup2(nothing, descriptor, inheritable=False)
     os.close(nothing)
 

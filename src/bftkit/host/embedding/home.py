@@ -1,4 +1,4 @@
-"""The event loop that a node or client belongs to."""
+"""Detect when a node or client is used from the wrong process, thread or event loop."""
 
 import threading
 
@@ -13,7 +13,7 @@ class Home:
     __slots__ = ("_forks", "_loop", "_name", "_thread")
 
     def __init__(self, name: str) -> None:
-        """Remember the running event loop; `name` names the object in messages, "this client" for example."""
+        """Record the running event loop. `name` describes the object in error messages, such as "this client"."""
         self._name = name
         self._forks = fork_count()
         self._thread = threading.get_ident()
@@ -21,18 +21,18 @@ class Home:
 
     @property
     def is_this_process(self) -> bool:
-        """Return whether the caller runs in this process, and not in a forked child."""
+        """Whether the caller is in the process that opened the object, rather than in a forked child."""
         return fork_count() == self._forks
 
     def require_process(self) -> None:
-        """Raise NotReady, which says what to do, in a forked child."""
+        """Raise `NotReady` if called in a forked child."""
         if not self.is_this_process:
             raise NotReady(
                 f"{self._name} belongs to the parent process; open another one in this process", is_final=True
             )
 
     def require(self) -> None:
-        """Raise NotReady, which says what to do, unless the caller runs in this event loop."""
+        """Raise `NotReady` unless called from the event loop that opened the object."""
         # Clients call this for each command. In asyncio one comparison is enough: a loop runs in one thread only, and a
         # forked child has no running loop at first.
         if self._loop is not None and asyncio_loop() is self._loop:
@@ -45,7 +45,7 @@ class Home:
             )
         if self._loop is not running_loop():
             raise NotReady(
-                f"{self._name} belongs to another event loop; use it in the one that has opened it, or open another "
+                f"{self._name} belongs to another event loop; use it in the loop that opened it, or open another "
                 "one here (in pytest, the fixture and its tests need the same loop scope)",
                 is_final=True,
             )

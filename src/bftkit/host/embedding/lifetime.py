@@ -1,4 +1,4 @@
-"""Open and close an object, with an ``async with`` block or without one."""
+"""Base classes for objects that can be opened and closed with or without ``async with``."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Generator
@@ -13,8 +13,8 @@ from bftkit.host.embedding.home import Home
 class Openable(ABC):
     """Base class of nodes, clients and clusters, which run from `__aenter__` to `__aexit__`.
 
-    ``async with X(...) as x:`` opens and closes. ``x = await X(...)`` only opens, for notebooks and web frameworks:
-    call `close` in the end.
+    ``async with X(...) as x:`` opens the object and closes it on exit. ``x = await X(...)`` only opens it, which suits
+    notebooks and web frameworks; the caller must then call `close`.
     """
 
     @abstractmethod
@@ -25,21 +25,24 @@ class Openable(ABC):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Close the object; raises the error if it has failed."""
+        """Close the object, and raise the exception that made it fail, if any."""
 
     def __await__(self) -> Generator[Any, Any, Self]:
         return self.__aenter__().__await__()
 
     async def close(self) -> None:
-        """Close the object; raises the error if it has failed. To close it again, or before it is open, is allowed."""
+        """Close the object. It is safe to call this method repeatedly, or before the object is open.
+
+        If the object failed while it was running, that exception is raised here.
+        """
         await self.__aexit__(None, None, None)
 
 
 class BackgroundNode(Openable):
-    """Base class of members, observers and sharded machines: each runs once, in a task of its own."""
+    """Base class of members, observers and sharded nodes. A node runs in a background task and cannot be restarted."""
 
     def __init__(self, name: str, run: Callable[..., Awaitable[None]]) -> None:
-        """Prepare; `run` is the function of a `BackgroundTask`."""
+        """Create a node that executes `run` in a `BackgroundTask` when it is opened."""
         self.name: str = name
         """The name of this member or observer."""
         self._function = run
@@ -50,9 +53,9 @@ class BackgroundNode(Openable):
         return f"<{type(self).__name__} {self.name}>"
 
     async def __aenter__(self) -> Self:
-        """Start the node, and wait until it listens, but not until it is `ready`; raises why it cannot start."""
+        """Start the node and wait until it is listening. It may not be `ready` yet. Startup errors propagate."""
         if self._task is not None:
-            raise NotReady("a node can be started only once")
+            raise NotReady(f"node {self.name} can be started only once; open a new node to restart it")
         self._home, self._task = Home("this node"), BackgroundTask(self._function)
         await self._task.start()
         return self
@@ -60,7 +63,7 @@ class BackgroundNode(Openable):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Stop the node, and wait until its disk is closed; raises why it has failed, if it has."""
+        """Stop the node, wait until its storage is closed, and raise the exception that made it fail, if any."""
         if self._task is None or self._home is None:
             return
         self._home.require()
@@ -72,14 +75,18 @@ class BackgroundNode(Openable):
             raise self._task.failure
 
     async def _wind_down(self, task: BackgroundTask, *, is_orderly: bool) -> None:
-        # After an error, end at once: the other members elect a leader after a timeout.
+        # After an error, skip the graceful shutdown. The other members elect a new leader after a timeout.
         if is_orderly:
             self.stop()
             await task.ended.wait()
 
     @abstractmethod
     async def ready(self) -> None:
-        """Wait until the node answers reads; raises NotReady if it stops."""
+        """Wait until the node can serve reads.
+
+        Raises:
+            NotReady: The node stopped before it became ready.
+        """
 
     @abstractmethod
     async def run_until_stopped(self) -> None:
@@ -87,4 +94,4 @@ class BackgroundNode(Openable):
 
     @abstractmethod
     def stop(self) -> None:
-        """Let the node end in order, also during or before its start."""
+        """Request a graceful shutdown. This method may also be called before or during startup."""

@@ -1,4 +1,4 @@
-"""Call a plain function soon, or after a delay, without waking a task where the event loop has callbacks."""
+"""Schedule a synchronous function, using event loop callbacks where possible to avoid a task switch."""
 
 import math
 from collections.abc import Callable
@@ -11,13 +11,13 @@ from bftkit.host.embedding.background import asyncio_loop, callback_context, is_
 
 
 class ScheduledCall:
-    """One function that is called once after each `schedule`, while `run` runs.
+    """A deferred function call. Repeated requests are coalesced, and calls happen only while `run` is active.
 
-    Under asyncio and uvloop the event loop calls it, outside any task; under trio the task of `run` does.
+    On asyncio and uvloop, the function runs as a callback outside any task. On trio, it runs in the task of `run`.
     """
 
     def __init__(self, function: Callable[[], None], delay_s: float = 0.0) -> None:
-        """Prepare; without a delay, the function is called after what is ready to run already."""
+        """Wrap `function`, to be called `delay_s` seconds after `schedule`, or in the next loop iteration if 0."""
         self._function = function
         self._delay_s = delay_s
         self._is_scheduled = False
@@ -28,19 +28,19 @@ class ScheduledCall:
         self._call_later: Callable[[float], Any] | None = None
         self._timer: Any = None
         self._deadline = math.inf
-        """That of `schedule_after`, unless the event loop has a timer for it."""
+        """The deadline set by `schedule_after`. Used only when event loop timers are not available."""
         self._waiting: anyio.CancelScope | None = None
         self.is_delayed: bool = False
-        """Whether the delay of `schedule_after` has yet to pass."""
+        """Whether a timer started by `schedule_after` is pending."""
 
     def schedule(self) -> None:
-        """Have the function called, unless that is arranged already."""
+        """Schedule a call, unless a call is already pending."""
         if not self._is_scheduled:
             self._is_scheduled = True
             self._handle = self._start()
 
     def schedule_after(self, seconds: float) -> None:
-        """Call `schedule` after a delay, in place of an earlier delay that has not passed."""
+        """Call `schedule` after `seconds`, replacing any pending timer."""
         self.is_delayed = True
         if self._call_later is None:
             self._deadline = anyio.current_time() + seconds
@@ -52,7 +52,7 @@ class ScheduledCall:
         self._timer = self._call_later(seconds)
 
     async def run(self) -> NoReturn:
-        """Make the calls until cancelled, also one that was scheduled before; raises what the function raises."""
+        """Execute scheduled calls until cancelled, including a pending one. The function's exceptions propagate."""
         loop = None if is_trio() else asyncio_loop()
         if loop is not None:
             call = partial(loop.call_later, self._delay_s) if self._delay_s else loop.call_soon
@@ -94,6 +94,6 @@ class ScheduledCall:
         try:
             self._function()
         except BaseException as error:
-            # The event loop would only log it.
+            # Hand the exception to `run`, because the event loop would only log it.
             self._failure, self._start = error, self._wake
             self._woken.set()

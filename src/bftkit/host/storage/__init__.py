@@ -1,5 +1,5 @@
-"""Keep a write-ahead log and snapshots durable, over the small interface `Storage`.
+"""Durable storage: the write-ahead log, snapshots and the state database. Start with `interface.py`.
 
-Nothing here is asynchronous. The node calls functions that sync from a thread, and the simulator runs the same code on
-a simulated disk.
+All code in this package is synchronous. A node calls the blocking functions from a thread, and the simulator runs the
+same code on a simulated disk.
 """

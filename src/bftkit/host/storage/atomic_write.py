@@ -6,10 +6,9 @@ from bftkit.errors import StorageFull
 from bftkit.host.storage.interface import Buffer, Storage
 
 TEMPORARY_SUFFIX = ".temporary"
-"""End of the name of a file that is not complete yet. If one is found at a start, a crash has left it."""
-MOST_UNSYNCED = 16 * 1024 * 1024
-"""A long file is synced each time after so many bytes. The log shares the disk: its next sync would wait for them
-all."""
+"""Suffix of a file that is still being written. Any such file found at startup was left by a crash."""
+MAX_UNSYNCED_BYTES = 16 * 1024 * 1024
+"""Number of bytes between syncs of a large file. A larger backlog would stall the log, which shares the disk."""
 
 
 def join(directory: str, name: str) -> str:
@@ -23,10 +22,9 @@ def parent(path: str) -> str:
 
 
 def replace_file(storage: Storage, path: str, chunks: Iterable[Buffer]) -> None:
-    """Write a file from chunks, in place of the one that has this name; durable when this returns.
+    """Atomically create or replace a file with the given chunks. The file is durable on return.
 
-    The disk needs space for both files. After `StorageFull` the old one is unchanged, and nothing is left of the new
-    one.
+    The disk needs space for both versions. After `StorageFull`, the old file is unchanged and the new file is removed.
     """
     temporary = path + TEMPORARY_SUFFIX
     file = storage.open_append(temporary)
@@ -36,7 +34,7 @@ def replace_file(storage: Storage, path: str, chunks: Iterable[Buffer]) -> None:
         for chunk in chunks:
             file.write((chunk,))
             unsynced += len(chunk)
-            if unsynced >= MOST_UNSYNCED:
+            if unsynced >= MAX_UNSYNCED_BYTES:
                 file.sync()
                 unsynced = 0
         file.sync()
@@ -46,9 +44,9 @@ def replace_file(storage: Storage, path: str, chunks: Iterable[Buffer]) -> None:
         raise
     finally:
         file.close()
-    # Only now: a rename that became durable before the content would replace the old file by a torn one.
+    # Rename after the sync. Otherwise a crash could replace the old file with a partially written one.
     storage.rename(temporary, path)
-    # Without this, a loss of power could bring back the old file after the caller was told that the new one is durable.
+    # Without this sync, a power failure could bring back the old file after this function has returned.
     storage.sync_directory(parent(path))
 
 
@@ -59,17 +57,17 @@ def remove_leftovers(storage: Storage, directory: str) -> None:
             storage.remove(join(directory, name))
 
 
-def settle_names(storage: Storage, directory: str) -> None:
-    """Make durable which files the previous run has left in a directory; call this before relying on any of them.
+def sync_existing_entries(storage: Storage, directory: str) -> None:
+    """Sync the directory entries left by the previous run. Call this before relying on any file in the directory.
 
-    If that process was killed between a rename and the sync of the directory, the new name is visible now, but would be
-    lost with the power.
+    If the previous process was killed between a rename and the directory sync, the new name is visible but would not
+    survive a power failure.
     """
     storage.sync_directory(directory)
 
 
 def make_durable_directory(storage: Storage, directory: str) -> None:
-    """Create a directory if it is missing; durable when this returns."""
+    """Create a directory if it is missing, and sync its parent."""
     if directory:
         storage.make_directory(directory)
         storage.sync_directory(parent(directory))

@@ -1,7 +1,7 @@
-"""The preamble of every binary file: its kind and the version of its format, in sixteen bytes.
+"""The 16-byte preamble that identifies the type and format version of every binary file.
 
-Its layout never changes, so that any version of bftkit can recognise the files of a newer one instead of misreading
-them. The preamble has a checksum of its own, so that a damaged version number is not taken for a newer version.
+The layout never changes, so any version of bftkit recognises newer files instead of misreading them. The preamble has
+its own checksum, so a corrupt version number is not mistaken for a newer version.
 """
 
 import struct
@@ -12,14 +12,14 @@ from bftkit.errors import UnsupportedFormat
 _PREAMBLE = struct.Struct(">8sHHI")
 
 PREAMBLE_BYTES = _PREAMBLE.size
-"""Magic (8), version (2), zero (2), CRC-32 of these twelve (4)."""
+"""Size of the preamble: magic (8), version (2), padding (2), and a CRC-32 of the preceding bytes (4)."""
 _NAMES = {b"bftwal\0\0": "the log", b"bftslot\0": "the log's mark", b"bftsnap\0": "snapshots", b"bftback\0": "backups"}
 
 
 def other_format(kind: str, found: int, own: int, otherwise: str = "") -> str:
-    """Return what an operator is told about a file of another version; the name of the file goes before it.
+    """Describe a format version mismatch and how to resolve it. The caller prepends the file name.
 
-    `otherwise` is a second way out for an older file.
+    `otherwise` is an alternative remedy, which is offered if the file is older than this release.
     """
     age, advice = "older", "no release converts it, so use the one that wrote it" + (otherwise and f", or {otherwise}")
     if found > own:
@@ -28,18 +28,18 @@ def other_format(kind: str, found: int, own: int, otherwise: str = "") -> str:
 
 
 def encode_preamble(magic: bytes, version: int) -> bytes:
-    """Return the preamble of a file of this kind; `magic` has eight bytes."""
+    """Encode a preamble from an 8-byte magic number and a format version."""
     head = _PREAMBLE.pack(magic, version, 0, 0)[:-4]
     return head + zlib.crc32(head).to_bytes(4, "big")
 
 
 def check_preamble(data: bytes, magic: bytes, version: int, path: str) -> bool:
-    """Return whether `data` begins with an intact preamble of this kind; False means that the file is damaged.
+    """Return whether `data` starts with an intact preamble that has the expected magic number.
 
-    A file of another kind also counts as damaged: a faulty disk may return the content of another file.
+    A wrong magic number counts as corruption, because a faulty disk may return the content of a different file.
 
     Raises:
-        UnsupportedFormat: the preamble is intact and names another version.
+        UnsupportedFormat: The preamble is intact but has a different version.
     """
     if len(data) < PREAMBLE_BYTES:
         return False
@@ -48,6 +48,6 @@ def check_preamble(data: bytes, magic: bytes, version: int, path: str) -> bool:
         return False
     # The checksum was right, so this is a real version number and not damage.
     if found_version != version:
-        problem = other_format(_NAMES.get(magic, "its kind"), found_version, version, "make a new cluster")
+        problem = other_format(_NAMES.get(magic, "its kind"), found_version, version, "create a new cluster")
         raise UnsupportedFormat(f"{path} {problem}", path)
     return True

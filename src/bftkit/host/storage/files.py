@@ -1,4 +1,4 @@
-"""The storage in plain files: a directory on a POSIX file system."""
+"""The `Storage` implementation for a directory on a POSIX file system."""
 
 import builtins
 import errno
@@ -10,13 +10,13 @@ from typing import NoReturn
 from bftkit.errors import StorageError, StorageFull, StorageLocked
 from bftkit.host.embedding.forks import close_in_children, forget
 from bftkit.host.platform import require_posix, sync_directory, sync_file, try_lock
-from bftkit.host.storage.interface import Buffer
+from bftkit.host.storage.interface import FILE_MODE, Buffer
+from bftkit.host.storage.sqlite import SqliteDatabase
 from bftkit.protocol.state.database import Database
 
-FILE_MODE = 0o600
 DIRECTORY_MODE = 0o700
 BUFFERS_PER_WRITE = 1024
-"""The system's limit on buffers in one writev (IOV_MAX on Linux)."""
+"""Maximum number of buffers in one `writev` call (IOV_MAX)."""
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 
@@ -33,7 +33,7 @@ def _translated(doing: str, path: str, root: str = "") -> Iterator[None]:
 
 
 def check_path(path: str) -> None:
-    """Raise StorageError for a path that could lead out of the storage."""
+    """Raise `StorageError` if a path could escape the storage root."""
     if path.startswith("/") or "\0" in path or ".." in path.split("/"):
         raise StorageError(f"{path!r} is not a path beneath the storage root", path)
 
@@ -45,23 +45,23 @@ class FileStorage:
     """
 
     def __init__(self, root: str | os.PathLike[str]) -> None:
-        """Open the directory `root`, created with its parents if missing."""
+        """Open the directory `root`, creating it and its parents if necessary."""
         require_posix("a node's data directory")
         self.root: str = os.path.abspath(os.fspath(root))
         """Absolute path of the directory."""
         self._poisoned: set[str] = set()
-        """Paths of files of which a sync has failed, see `AppendFile.sync`. They must not be opened again."""
+        """Paths of files that failed to sync and must not be reopened. See `AppendFile.sync`."""
         with _translated("create", self.root):
             if not os.path.isdir(self.root):
                 os.makedirs(self.root, mode=DIRECTORY_MODE, exist_ok=True)
-                # Otherwise a loss of power could remove the directory, together with all files that were synced in it.
+                # Otherwise a power failure could lose the directory, including the synced files in it.
                 sync_directory(os.path.dirname(self.root))
 
     def open_append(self, path: str) -> "PosixAppendFile":
-        """Open a file for appending; StorageError if a sync of it has failed in this process."""
+        """Open a file for appending. Raise `StorageError` if the file previously failed to sync."""
         full = self._resolve(path)
         if full in self._poisoned:
-            raise StorageError(f"cannot open {path!r}: an earlier sync of it failed", path)
+            raise StorageError(f"cannot open {path!r}: an earlier sync failed; check the disk and restart", path)
         with _translated("open", path, self.root):
             descriptor = os.open(full, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, FILE_MODE)
         return PosixAppendFile(descriptor, path, self.root, on_poison=lambda: self._poisoned.add(full))
@@ -98,11 +98,11 @@ class FileStorage:
         return os.path.lexists(self._resolve(path))
 
     def rename(self, source: str, destination: str) -> None:
-        """Rename a file, replacing a file that has the new name."""
+        """Rename a file, replacing `destination` if it exists."""
         new = self._resolve(destination)
         with _translated("rename", source, self.root):
             os.rename(self._resolve(source), new)
-        # The name belongs to another file now, of which no sync has failed.
+        # The path now refers to a different file, so an earlier sync failure no longer applies.
         self._poisoned.discard(new)
 
     def remove(self, path: str) -> None:
@@ -120,16 +120,15 @@ class FileStorage:
                 os.mkdir(full, DIRECTORY_MODE)
 
     def sync_directory(self, path: str) -> None:
-        """Make durable which files a directory holds."""
+        """Make a directory's entries durable."""
         with _translated("sync", path, self.root):
             sync_directory(self._resolve(path))
 
     def lock(self, path: str) -> "PosixLock":
-        """Lock the file at `path` with flock. The system releases it when the process ends, even after a kill."""
+        """Lock a file with `flock`. The kernel releases the lock when the process exits or is killed."""
         full = self._resolve(path)
         with _translated("open", path, self.root):
-            # The file stays when the lock is released. If it were removed, two nodes could each lock a file that once
-            # had this name.
+            # Never delete the lock file: two nodes could then lock different inodes under the same path.
             descriptor = os.open(full, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, FILE_MODE)
         lock = PosixLock(descriptor)
         try:
@@ -138,24 +137,22 @@ class FileStorage:
         except StorageError as error:
             lock.release()
             if isinstance(error.__cause__, BlockingIOError):
-                raise StorageLocked(f"{path!r} beneath {self.root!r} is locked: another node uses it", path) from None
+                raise StorageLocked(f"{full!r} is locked by another node; stop that node first", path) from None
             raise
         return lock
 
     def open_database(self, path: str) -> Database:
         """Open an SQLite database."""
-        from bftkit.host.storage.sqlite import SqliteDatabase
-
         return SqliteDatabase(self._resolve(path))
 
     def remove_database(self, path: str) -> None:
-        """Remove the files of an SQLite database; its log first, which a new database of this name must not find."""
+        """Remove an SQLite database. Its WAL goes first, so that a new database cannot pick up a stale WAL."""
         for name in (f"{path}-wal", f"{path}-shm", path):
             if self.exists(name):
                 self.remove(name)
 
     def random_bytes(self, count: int) -> bytes:
-        """Return bytes from the random number generator of the system."""
+        """Return `count` bytes from the operating system's secure random source."""
         return os.urandom(count)
 
     def _resolve(self, path: str) -> str:
@@ -174,15 +171,14 @@ class PosixAppendFile:
         self._poisoned = False
 
     def write(self, buffers: Sequence[Buffer]) -> None:
-        """Append all buffers, up to `BUFFERS_PER_WRITE` of them with one system call."""
+        """Append the buffers, passing up to `BUFFERS_PER_WRITE` to each system call."""
         self._check()
         with _translated("write", self._path, self._root):
             for start in range(0, len(buffers), BUFFERS_PER_WRITE):
                 self._write_group(buffers[start : start + BUFFERS_PER_WRITE])
 
     def _write_group(self, group: Sequence[Buffer]) -> None:
-        # The system may write less than it was given, for example when the disk fills up. The rest follows until an
-        # error says why.
+        # A write may be short, for example when the disk fills up. Retry until it completes or raises.
         written = os.writev(self._descriptor, group)
         remaining = [memoryview(buffer) for buffer in group if len(buffer)]
         while True:
@@ -194,22 +190,22 @@ class PosixAppendFile:
             written = os.writev(self._descriptor, remaining)
 
     def sync(self) -> None:
-        """Call `sync_file`. After any failure the file cannot be used any more, see `AppendFile.sync`.
+        """Make the file durable. Any failure leaves the file unusable; see `AppendFile.sync`.
 
-        A file that was removed or replaced meanwhile also fails: the system would accept more writes, and they would be
-        lost at the next restart.
+        The sync also fails if the file was deleted or replaced while open. The kernel would keep accepting writes, but
+        they would be lost at the next restart.
         """
         self._check()
         full = os.path.join(self._root, self._path)
         try:
             sync_file(self._descriptor)
-            # Compare the open file with the one that has its name now.
+            # Check that the path still refers to the open file.
             is_there = os.path.samestat(os.fstat(self._descriptor), os.stat(full, follow_symlinks=False))
         except OSError as error:
-            # This includes a full disk: its pages may be marked as clean without being on the disk.
+            # Even a full disk is fatal here: the kernel may have marked unwritten pages as clean.
             self._poison(f"cannot sync {full!r}: {error.strerror} (errno {error.errno})", error)
         if not is_there:
-            self._poison(f"cannot sync {full!r}: another file has taken its place", None)
+            self._poison(f"cannot sync {full!r}: the file was replaced while it was open", None)
 
     def _poison(self, message: str, error: OSError | None) -> NoReturn:
         self._poisoned = True
@@ -217,14 +213,14 @@ class PosixAppendFile:
         raise StorageError(message, self._path) from error
 
     def truncate(self, size: int) -> None:
-        """Cut the file to `size` bytes."""
+        """Truncate the file to `size` bytes."""
         self._check()
         with _translated("truncate", self._path, self._root):
             os.ftruncate(self._descriptor, size)
 
     def close(self) -> None:
         """Close the file."""
-        # Before the call: even if it fails, the system may have given the number to another file already.
+        # Forget the descriptor first: its number may be reused even if `close` fails.
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             with _translated("close", self._path, self._root):
@@ -232,13 +228,15 @@ class PosixAppendFile:
 
     def _check(self) -> None:
         if self._poisoned:
-            raise StorageError(f"cannot use {self._path!r}: an earlier sync of it failed", self._path)
+            raise StorageError(
+                f"cannot use {self._path!r}: an earlier sync failed; check the disk and restart", self._path
+            )
         if self._descriptor < 0:
             raise StorageError(f"cannot use {self._path!r}: it is closed", self._path)
 
 
 class PosixLock:
-    """A file to lock with flock; the lock does not live on in forked children."""
+    """A lock file held with `flock`. Forked children do not inherit the lock."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor

@@ -11,9 +11,10 @@ _KINDS = tuple((kind.MAGIC, kind.VERSION) for kind in (segment, durable_mark, sn
 
 
 def check_formats(storage: Storage, *directories: str) -> None:
-    """Raise UnsupportedFormat if a file in these directories has another format than this release reads.
+    """Raise `UnsupportedFormat` if a file in these directories has a format version that this release cannot read.
 
-    It only reads. Recovery would cut the log's tail and remove leftovers before it reaches the first snapshot.
+    This check modifies nothing. It must precede recovery, which truncates the log's tail and deletes temporary files
+    before it reads the first snapshot.
     """
     for directory in filter(storage.exists, directories):
         for name in storage.list(directory):

@@ -1,8 +1,8 @@
-"""The interface of every storage: a small part of a file system, with defined behaviour in a crash.
+"""The storage interface: a minimal file system with well-defined crash behaviour.
 
-Paths are strings relative to the root of the storage, with ``/`` between their parts and without ``..``. The empty
-string is the root. "Crash" below means a loss of power directly after the call. (If only the process is killed,
-nothing is lost that a call has accepted; but recovery cannot know which of the two it was.)
+Paths are relative to the storage root, use ``/`` as the separator, and must not contain ``..``. The empty string is the
+root. A "crash" is a power failure immediately after the call. Killing the process loses no completed write, but
+recovery cannot tell the two cases apart.
 
 Every failure is raised as `StorageError` or a subclass of it, never as `OSError`.
 """
@@ -13,44 +13,56 @@ from typing import Protocol
 
 from bftkit.protocol.state.database import Database
 
+FILE_MODE = 0o600
+"""Permissions of stored files: only their owner can read or write them."""
+
 Buffer = bytes | memoryview
 """Data to write: bytes, or a contiguous view of bytes that do not change until the write returns."""
 
 
 class AppendFile(Protocol):
-    """A file that is open for writing at its end."""
+    """A file opened for appending."""
 
     def write(self, buffers: Sequence[Buffer]) -> None:
         """Append all buffers, in order.
 
-        Crash: any part of what was written since the last `sync` may be missing, torn at any byte, zeroed, or present
-        without what was written before it.
+        After a crash, any data written since the last `sync` may be missing, torn at any byte or zeroed. Later writes
+        may survive even if earlier writes do not.
+
+        Args:
+            buffers: The data to append.
 
         Raises:
-            StorageFull: the file holds an unspecified prefix of the buffers. The caller truncates it before it writes
-                again.
+            StorageFull: Only a prefix of the data was written. Truncate the file before writing again.
         """
 
     def sync(self) -> None:
-        """Make the content and the length durable (fdatasync).
+        """Make the file's content and size durable.
 
-        Crash: everything written before a successful `sync` is there. After a failed one the content of the disk is
-        unknown, and a second `sync` could succeed without writing anything, because the system may have marked the
-        pages as clean. So every later call on this file except `close` raises.
+        All data written before a successful sync survives a crash. After a failed sync, the data on disk is unknown. A
+        retry could succeed without writing anything, because the kernel may have marked the pages as clean. Every later
+        call on this file except `close` must therefore fail.
+
+        Raises:
+            StorageError: This sync or an earlier sync failed.
         """
 
     def truncate(self, size: int) -> None:
-        """Cut the file to `size` bytes. Crash: the old content may be back until the next `sync`."""
+        """Truncate the file. Until the next `sync`, a crash may restore the old content.
+
+        Args:
+            size: The new size in bytes.
+        """
 
     def close(self) -> None:
-        """Release the file without a `sync`. Closing it twice is allowed."""
+        """Close the file without syncing it. This method is idempotent."""
 
 
 class FileLock(Protocol):
     """An exclusive lock, held until it is released or its process ends."""
 
     def release(self) -> None:
-        """Release the lock. Releasing it twice is allowed."""
+        """Release the lock. This method is idempotent."""
 
 
 class Storage(Protocol):
@@ -59,51 +71,129 @@ class Storage(Protocol):
     def open_append(self, path: str) -> AppendFile:
         """Open a file for appending, and create it if it is missing.
 
-        Crash: a new file may be missing until `sync_directory` on its directory.
+        A crash may lose a new file until `sync_directory` is called on its directory.
+
+        Args:
+            path: The file to open.
+
+        Returns:
+            The open file, which the caller must close.
         """
 
     def read(self, path: str, offset: int, length: int) -> bytes:
-        """Return `length` bytes from `offset`; fewer at the end of the file, none beyond it."""
+        """Read a range of bytes from a file.
+
+        Args:
+            path: The file to read.
+            offset: The position of the first byte.
+            length: The number of bytes to read.
+
+        Returns:
+            The data, which is shorter than `length` only at the end of the file.
+        """
 
     def size(self, path: str) -> int:
-        """Return the file's length in bytes."""
+        """Get the size of a file.
+
+        Args:
+            path: An existing file.
+
+        Returns:
+            The size in bytes.
+        """
 
     def list(self, directory: str) -> builtins.list[str]:
-        """Return the names in a directory, sorted."""
+        """List a directory.
+
+        Args:
+            directory: An existing directory.
+
+        Returns:
+            The names of its entries, sorted.
+        """
 
     def exists(self, path: str) -> bool:
-        """Return whether there is a file or directory with this name."""
+        """Check whether a path exists.
+
+        Args:
+            path: The path to check.
+
+        Returns:
+            True if the path refers to a file or a directory.
+        """
 
     def rename(self, source: str, destination: str) -> None:
-        """Rename a file within its directory, replacing a file that has the new name.
+        """Atomically rename a file within its directory.
 
-        Crash: atomic. The destination is the old file or the new one; it may be either until `sync_directory`. The
-        content does not become durable by this: `sync` it first.
+        Until `sync_directory` is called, a crash may leave either the old or the new file at the destination. Renaming
+        does not make the content durable, so sync the file first.
+
+        Args:
+            source: The current path.
+            destination: The new path. An existing file is replaced.
         """
 
     def remove(self, path: str) -> None:
-        """Remove a file. Crash: it may be back until `sync_directory`."""
+        """Remove a file. Until `sync_directory` is called, a crash may restore it.
+
+        Args:
+            path: An existing file.
+        """
 
     def make_directory(self, path: str) -> None:
         """Create a directory unless it exists; its parent must exist.
 
-        Crash: it may be missing, with everything in it, until `sync_directory` on its parent.
+        A crash may lose the directory and its contents until `sync_directory` is called on its parent.
+
+        Args:
+            path: The directory to create.
         """
 
     def sync_directory(self, path: str) -> None:
-        """Make durable which files this directory holds, after files in it were created, renamed or removed."""
+        """Make the creation, renaming and removal of a directory's entries durable.
+
+        Args:
+            path: The directory to sync.
+        """
 
     def lock(self, path: str) -> FileLock:
-        """Lock the file at `path`, created if missing; `StorageLocked` at once if another process holds it."""
+        """Acquire an exclusive lock without blocking.
+
+        Args:
+            path: The lock file, which is created if it is missing.
+
+        Returns:
+            The acquired lock.
+
+        Raises:
+            StorageLocked: The lock is already held.
+        """
 
     def open_database(self, path: str) -> Database:
-        """Open the database with this name in an existing directory, and create it if it is missing.
+        """Open a database, creating it if it is missing. See `Database` for its crash behaviour.
 
-        It may consist of several files, whose names begin with `path`. Crash: see `Database`.
+        Args:
+            path: A path in an existing directory. The database may use several files with this prefix.
+
+        Returns:
+            The open database, which the caller must close.
         """
 
     def remove_database(self, path: str) -> None:
-        """Remove a closed database, if there is one. Crash: it may be back, or damaged, until `sync_directory`."""
+        """Remove a closed database if it exists.
+
+        Until `sync_directory` is called, a crash may restore the database, possibly in a corrupt state.
+
+        Args:
+            path: The path that was passed to `open_database`.
+        """
 
     def random_bytes(self, count: int) -> bytes:
-        """Return random bytes that no peer can predict, for salts. A simulated storage derives them from its seed."""
+        """Generate a salt. Simulated storage derives it from the simulation's seed.
+
+        Args:
+            count: The number of bytes.
+
+        Returns:
+            Random bytes that peers cannot predict.
+        """

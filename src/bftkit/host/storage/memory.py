@@ -1,4 +1,4 @@
-"""A storage in memory, for clusters within one program; its content is lost when the program ends."""
+"""In-memory storage for clusters that run inside a single process."""
 
 import builtins
 import secrets
@@ -11,7 +11,7 @@ from bftkit.protocol.state.database import Database, MemoryDatabase
 
 
 class MemoryStorage:
-    """Files as byte arrays. Everything that is written lasts as long as this object."""
+    """A `Storage` that keeps files in byte arrays for the lifetime of this object."""
 
     def __init__(self) -> None:
         self._files: dict[str, bytearray] = {}
@@ -35,7 +35,7 @@ class MemoryStorage:
     def _content(self, path: str) -> bytearray:
         content = self._files.get(path)
         if content is None:
-            raise StorageError(f"there is no file {path}", path)
+            raise StorageError(f"file {path} does not exist", path)
         return content
 
     def list(self, directory: str) -> builtins.list[str]:
@@ -51,9 +51,8 @@ class MemoryStorage:
         return path in self._files or path in self._directories
 
     def rename(self, source: str, destination: str) -> None:
-        """Rename a file, replacing a file that has the new name."""
-        # The byte array moves to the new name. So a file that is open under the old name still writes to it, as on a
-        # disk.
+        """Rename a file, replacing `destination` if it exists."""
+        # Move the same byte array, so that open handles keep writing to the renamed file, as on POSIX.
         self._files[destination] = self._content(source)
         del self._files[source]
 
@@ -68,7 +67,7 @@ class MemoryStorage:
         self._directories.add(path)
 
     def sync_directory(self, path: str) -> None:
-        """Only check that the directory exists."""
+        """Check that the directory exists. There is nothing to sync."""
         self._require_directory(path, path)
 
     def _require_parent(self, path: str) -> None:
@@ -76,13 +75,13 @@ class MemoryStorage:
 
     def _require_directory(self, directory: str, path: str) -> None:
         if directory not in self._directories:
-            raise StorageError(f"cannot use {path!r}: there is no directory {directory!r}", path)
+            raise StorageError(f"cannot use {path!r}: directory {directory!r} does not exist", path)
 
     def lock(self, path: str) -> "MemoryLock":
-        """Lock a path; StorageLocked if it is locked already."""
+        """Lock a path, or raise `StorageLocked` if it is already locked."""
         self._require_parent(path)
         if path in self._locked:
-            raise StorageLocked(f"{path} is in use", path)
+            raise StorageLocked(f"{path} is locked by another node; stop that node first", path)
         self._locked.add(path)
         return MemoryLock(self._locked, path)
 
@@ -96,12 +95,12 @@ class MemoryStorage:
         self._databases.pop(path, None)
 
     def random_bytes(self, count: int) -> bytes:
-        """Return bytes from the random number generator of the system."""
+        """Return `count` bytes from the operating system's secure random source."""
         return secrets.token_bytes(count)
 
 
 class MemoryFile:
-    """A file that is open for writing at its end."""
+    """An in-memory file opened for appending."""
 
     def __init__(self, path: str, content: bytearray) -> None:
         self._path = path
@@ -115,11 +114,11 @@ class MemoryFile:
             self._content += buffer
 
     def sync(self) -> None:
-        """Only check that the file is open: there is no disk."""
+        """Check that the file is open. There is nothing to sync."""
         self._check()
 
     def truncate(self, size: int) -> None:
-        """Cut the file to `size` bytes."""
+        """Truncate the file to `size` bytes."""
         self._check()
         del self._content[size:]
 
@@ -133,7 +132,7 @@ class MemoryFile:
 
 
 class MemoryLock:
-    """An exclusive lock within one program."""
+    """An exclusive lock on a path in a `MemoryStorage`."""
 
     def __init__(self, locked: set[str], path: str) -> None:
         self._locked = locked

@@ -1,7 +1,7 @@
-"""Write ordinary files atomically: keys, certificates, configuration and JSON that people keep.
+"""Read and atomically write user-managed files: keys, certificates, configuration and JSON documents.
 
-A file is written under a temporary name, synced and renamed, so after a full disk or a loss of power its name stands
-for the old content or the new one. The log and snapshots go through `Storage`: see `storage/atomic_write.py`.
+Each file is written under a temporary name, synced and renamed, so a full disk or a power failure leaves either the old
+or the new content. The log and snapshots use `Storage` instead; see `atomic_write.py`.
 """
 
 import errno
@@ -25,26 +25,26 @@ from bftkit.host.platform import (
 )
 
 _NO_HARD_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL)
-"""Errors of file systems without hard links, such as FAT and some network file systems."""
+"""Error codes returned by file systems that lack hard links, such as FAT and some network file systems."""
 
 
 def create_file(path: Path, content: bytes, mode: int) -> None:
-    """Write a new file with these permissions; ConfigurationError if that fails, or if `path` exists."""
+    """Create a file with the given mode. Raise `ConfigurationError` if `path` exists or cannot be written."""
     with _configuration_errors(path), _temporary_file(path, content, mode) as temporary:
         try:
             _rename_to_new(temporary, path)
         except FileExistsError:
-            raise ConfigurationError(f"{path} exists and is not replaced") from None
+            raise ConfigurationError(f"{path} already exists; remove it or choose another path") from None
 
 
 def _rename_to_new(temporary: Path, path: Path) -> None:
-    """Give a file a name that is still free; FileExistsError if it is taken."""
+    """Publish a temporary file as `path`, or raise `FileExistsError` if `path` exists."""
     try:
         path.hardlink_to(temporary)  # a rename would replace an existing file
     except OSError as error:
         if error.errno not in _NO_HARD_LINKS:
             raise
-        # Claim the name with an empty file, which the rename may replace. A kill between the two leaves it empty.
+        # Reserve the name with an empty file, then rename over it. A crash in between leaves the file empty.
         path.touch(exist_ok=False)
         try:
             temporary.replace(path)
@@ -54,11 +54,10 @@ def _rename_to_new(temporary: Path, path: Path) -> None:
 
 
 def replace_file(path: Path, content: bytes) -> None:
-    """Write a file in place of the one that is there; ConfigurationError if that fails.
+    """Atomically create or replace a file. Raise `ConfigurationError` on failure.
 
-    The file keeps its permissions and, where this user may set them, its owner and group. A link keeps pointing to the
-    file that it names, and that file is replaced. A device or a pipe, such as the terminal, gets the content
-    written to it.
+    The file keeps its mode and, if this user may set them, its owner and group. Symbolic links are followed. Devices
+    and pipes, such as the terminal, are written to directly.
     """
     with _configuration_errors(path):
         target = path.resolve()
@@ -74,10 +73,10 @@ def replace_file(path: Path, content: bytes) -> None:
 
 @contextmanager
 def writing_private_file(path: Path) -> Iterator[BinaryIO]:
-    """Yield a file for content of any length, which only this user may read; it may be read back, too.
+    """Yield a temporary file, open for reading and writing, that only this user can access.
 
-    It takes the place of `path` if the block ends without an exception. Otherwise nothing is left of it. Raises
-    ConfigurationError for each `OSError`.
+    The file replaces `path` if the block succeeds, and is deleted otherwise. Any `OSError` is converted to
+    `ConfigurationError`.
     """
     with _configuration_errors(path), _temporary_file(path, b"", 0o600) as temporary:
         with temporary.open("r+b") as file:
@@ -88,13 +87,13 @@ def writing_private_file(path: Path) -> Iterator[BinaryIO]:
 
 
 def write_json(path: Path, value: Any) -> None:
-    """Write a value as indented JSON, in place of the file that is there; raises as `replace_file`."""
+    """Atomically write a value as indented JSON. Raise `ConfigurationError` on failure."""
     replace_file(path, msgspec.json.format(msgspec.json.encode(value), indent=1) + b"\n")
 
 
 @contextmanager
 def locked_directory(path: Path) -> Iterator[None]:
-    """Create a directory if it is missing, and exclude other callers; raise ConfigurationError for each `OSError`."""
+    """Lock a directory exclusively, creating it if necessary. Any `OSError` is converted to `ConfigurationError`."""
     with _configuration_errors(path):
         path.mkdir(exist_ok=True)
         with directory_lock(path):
@@ -102,7 +101,7 @@ def locked_directory(path: Path) -> Iterator[None]:
 
 
 def read_private_file(path: Path) -> bytes:
-    """Return the content of a private file; raises `ConfigurationError` as `private_file_problem` says."""
+    """Read a file that holds a secret. Raise `ConfigurationError` if it is unreadable or has unsafe permissions."""
     try:
         with path.open("rb") as file:
             # Check the open file and not the path, which may name another file a moment later.
@@ -115,18 +114,18 @@ def read_private_file(path: Path) -> bytes:
 
 @contextmanager
 def decoding_file(path: Path, content: str) -> Iterator[None]:
-    """Turn errors of reading and decoding a file into a ConfigurationError; `content` names what it should hold."""
+    """Convert read and decode errors to `ConfigurationError`. `content` describes what the file should contain."""
     try:
         yield
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
     except (OverflowError, *DECODE_ERRORS) as error:
-        raise ConfigurationError(f"{path} holds no {content}: {error}") from error
+        raise ConfigurationError(f"{path} contains no valid {content}: {error}") from error
 
 
 @contextmanager
 def reading_files() -> Iterator[None]:
-    """Turn an `OSError` into a ConfigurationError: even `Path.is_file` raises one in the folder of another user."""
+    """Convert `OSError` to `ConfigurationError`. Even `Path.is_file` can fail in another user's directory."""
     try:
         yield
     except OSError as error:
@@ -135,7 +134,7 @@ def reading_files() -> Iterator[None]:
 
 @contextmanager
 def _configuration_errors(path: Path) -> Iterator[None]:
-    """Turn an `OSError` into a ConfigurationError with the path: the system names no file when a disk is full."""
+    """Convert `OSError` to a `ConfigurationError` that includes `path`, which a disk-full error would omit."""
     try:
         yield
     except OSError as error:
@@ -144,7 +143,7 @@ def _configuration_errors(path: Path) -> Iterator[None]:
 
 @contextmanager
 def _temporary_file(path: Path, content: bytes, mode: int) -> Iterator[Path]:
-    """Write and sync a temporary file beside `path`. The caller renames it; then the directory is synced."""
+    """Yield a synced temporary file next to `path` for the caller to rename, then sync the directory."""
     # In the same directory, because a rename cannot cross file systems.
     temporary = path.parent / f"{path.name}.{os.getpid()}.temporary"
     temporary.unlink(missing_ok=True)  # from a killed process with the same process id
@@ -160,6 +159,6 @@ def _temporary_file(path: Path, content: bytes, mode: int) -> Iterator[Path]:
 
 
 def is_wrong_path(error: OSError) -> bool:
-    """Return whether a file is missing, of another type or forbidden; False for troubles of the disk or the system."""
+    """Return whether an error is caused by a bad or inaccessible path, rather than by a disk or system failure."""
     kinds = FileNotFoundError, FileExistsError, NotADirectoryError, IsADirectoryError, PermissionError
     return isinstance(error, kinds) or error.errno in (errno.ELOOP, errno.ENAMETOOLONG)

@@ -1,7 +1,7 @@
-"""The `Database` of a state in one SQLite file (decision 0065).
+"""The SQLite implementation of the state `Database` (decision 0065).
 
-It has a write-ahead log that is not synced at each commit. A loss of power may take the last commits, but never a part
-of one; the node executes its own log again for them.
+SQLite's write-ahead log is not synced on every commit. A power failure may lose the latest commits, but never part of a
+commit. The node recovers them by replaying its consensus log.
 """
 
 import os
@@ -15,10 +15,10 @@ from urllib.parse import quote
 
 from bftkit.errors import StateDamaged, StorageError, StorageFull
 from bftkit.host.platform import sync_directory, sync_file
-from bftkit.host.storage.files import FILE_MODE
+from bftkit.host.storage.interface import FILE_MODE
 
-ROWS_AT_ONCE = 256
-"""Rows in one statement. Python gives up the interpreter lock for each statement, and may wait long to get it back."""
+ROWS_PER_STATEMENT = 256
+"""Maximum number of rows per statement. Each statement releases the GIL, and reacquiring it can be slow."""
 
 _SETTINGS = """
 PRAGMA fullfsync = ON;
@@ -37,24 +37,27 @@ CREATE TABLE IF NOT EXISTS blobs (number INTEGER PRIMARY KEY, data BLOB NOT NULL
 CREATE TABLE IF NOT EXISTS keys (key BLOB PRIMARY KEY) WITHOUT ROWID;
 BEGIN;
 """
-"""A transaction is always open: outside of one, each read would take and release a lock of the file. Nothing is written
-before the commit, so a full disk fails that, which can be repeated, and not a command."""
+"""The script that initialises a writable connection.
+
+A transaction is always open, because otherwise every read would acquire and release a file lock. Nothing is written
+before the commit, so a full disk fails the commit, which can be retried, and never a command.
+"""
 
 _DAMAGE = (
     sqlite3.SQLITE_CORRUPT,
     sqlite3.SQLITE_NOTADB,
-    # The statements are fixed, so these three mean that the schema or the header is not what it was.
+    # Our statements never change, so these three errors indicate a corrupt schema or header.
     sqlite3.SQLITE_ERROR,
     sqlite3.SQLITE_CONSTRAINT,
     sqlite3.SQLITE_TOOBIG,
 )
 _HEADER_BYTES = 20
 _WAL_FORMAT = b"\x02\x02"
-"""Bytes 18 and 19 of the file. With higher numbers, SQLite takes it for read-only."""
+"""The format versions at offsets 18 and 19 of the file. SQLite treats a file with higher versions as read-only."""
 
 
 class SqliteDatabase:
-    """One connection, which all threads share."""
+    """A state database with a single SQLite connection that all threads share."""
 
     def __init__(self, path: str, *, read_only: bool = False) -> None:
         """Open the database at an absolute path. Unless it is `read_only`, it is created if missing."""
@@ -63,7 +66,7 @@ class SqliteDatabase:
         self._connection: sqlite3.Connection | None = None
         with self._translated():
             if read_only:
-                # Without a log beside it no node uses the file, and SQLite need not create one to read it.
+                # Without a WAL file, no node is using the database. `immutable` keeps SQLite from creating one.
                 options = "mode=ro" if os.path.exists(f"{path}-wal") else "immutable=1"
             else:
                 options = "mode=rw"
@@ -71,18 +74,18 @@ class SqliteDatabase:
             self._connection = sqlite3.connect(
                 f"file:{quote(path)}?{options}", uri=True, isolation_level=None, check_same_thread=False
             )
-            self._connection.text_factory = bytes  # a flipped bit may turn a blob into a text
+            self._connection.text_factory = bytes  # a flipped bit may turn a blob into a TEXT value
             self._cursor = self._connection.cursor()
         try:
             with self._translated():
-                # A reader keeps the view of this moment, even if a running node deletes blobs later.
+                # A read transaction sees a consistent snapshot, even if a running node deletes blobs later.
                 self._cursor.executescript("BEGIN; SELECT 1 FROM blobs LIMIT 1;" if read_only else _SETTINGS)
         except StorageError:
             self.close()
             raise
 
     def _prepare_file(self) -> None:
-        """Create the file for its owner alone; SQLite gives its other files the same permissions."""
+        """Create the file with owner-only permissions, which SQLite copies to its other files, and check its header."""
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, FILE_MODE)
         try:
             header = os.read(descriptor, _HEADER_BYTES)
@@ -92,8 +95,8 @@ class SqliteDatabase:
             raise StateDamaged(f"{self._path} has a damaged header", self._path)
 
     def blob(self, number: int) -> bytes | None:
-        """Return a blob, or None."""
-        # Without `_translated`, which would take a quarter of the time of this frequent call.
+        """Return the blob with the given number, or None if it does not exist."""
+        # Avoid `_translated`, which would account for a quarter of the time on this hot path.
         try:
             with self._lock:
                 found = self._cursor.execute("SELECT data FROM blobs WHERE number = ?", (number,)).fetchall()
@@ -102,7 +105,7 @@ class SqliteDatabase:
         return found[0][0] if found and type(found[0][0]) is bytes else None
 
     def keys(self, start: bytes, stop: bytes, limit: int, reverse: bool = False) -> list[bytes]:
-        """Return up to `limit` keys of a range."""
+        """Return up to `limit` keys from `start` (inclusive) to `stop` (exclusive), sorted."""
         query = f"SELECT key FROM keys WHERE key >= ? AND key < ? ORDER BY key {'DESC' if reverse else 'ASC'} LIMIT ?"
         with self._lock, self._translated():
             keys = [key for (key,) in self._cursor.execute(query, (start, stop, limit))]
@@ -111,7 +114,7 @@ class SqliteDatabase:
         return keys
 
     def change_keys(self, changes: Mapping[bytes, bool]) -> None:
-        """Add and remove keys."""
+        """Add the keys that map to True, and remove the keys that map to False."""
         keys = sorted(changes)
         with self._writing():
             self._each("INSERT OR IGNORE INTO keys VALUES {}", "(?)", [key for key in keys if changes[key]])
@@ -120,26 +123,26 @@ class SqliteDatabase:
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
         """Store and remove blobs, and commit all changes."""
         with self._writing():
-            # Removed first, so that the new blobs take the pages that are freed.
+            # Delete first, so that the new blobs reuse the freed pages.
             self._each("DELETE FROM blobs WHERE number IN ({})", "?", sorted(removed))
             self._each("INSERT OR REPLACE INTO blobs VALUES {}", "(?, ?)", list(chain.from_iterable(blobs.items())))
             self._cursor.execute("COMMIT")
             self._cursor.execute("BEGIN")
 
     def _each(self, statement: str, row: str, values: Sequence[Any]) -> None:
-        """Execute a statement for all rows, many at a time; `values` are those of all rows, one after the other."""
-        width, done, count = row.count("?"), 0, ROWS_AT_ONCE
+        """Execute a statement in batches of rows. `values` is the flattened list of all rows' parameters."""
+        width, done, count = row.count("?"), 0, ROWS_PER_STATEMENT
         while done < len(values):
-            # Powers of two only, so that the few different statements stay prepared.
+            # Batch sizes are powers of two, so that all variants fit in the prepared statement cache.
             while done + count * width > len(values):
                 count //= 2
             self._cursor.execute(statement.format(",".join([row] * count)), values[done : done + count * width])
             done += count * width
 
     def sync(self) -> None:
-        """Make all commits durable. SQLite has synced what it has moved from its log into the main file."""
+        """Make all commits durable by syncing the WAL. SQLite itself syncs the main file when it checkpoints."""
         with self._translated():
-            # SQLite has no lock on its log, so closing this descriptor releases none.
+            # Closing a descriptor drops the POSIX locks on its file, but SQLite holds none on the WAL.
             descriptor = os.open(f"{self._path}-wal", os.O_RDONLY | os.O_CLOEXEC)
             try:
                 sync_file(descriptor)
@@ -148,7 +151,7 @@ class SqliteDatabase:
             sync_directory(os.path.dirname(self._path))
 
     def close(self) -> None:
-        """Undo the changes since the last commit, and close the file."""
+        """Roll back uncommitted changes and close the database."""
         with self._lock, self._translated():
             if self._connection is not None:
                 self._connection.close()
@@ -175,7 +178,7 @@ class SqliteDatabase:
 
     def _error(self, error: Exception) -> StorageError:
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-        # Python cannot decode the message of SQLite if that quotes a damaged schema.
+        # SQLite's error message may be invalid UTF-8 if it quotes a corrupt schema.
         if code in _DAMAGE or isinstance(error, UnicodeDecodeError):
             return StateDamaged(f"{self._path}: {error}", self._path)
         kind = StorageFull if code == sqlite3.SQLITE_FULL else StorageError

@@ -19,7 +19,7 @@ from bftkit.host.storage.atomic_write import (
     make_durable_directory,
     remove_leftovers,
     replace_file,
-    settle_names,
+    sync_existing_entries,
 )
 from bftkit.host.storage.interface import AppendFile, Storage
 from bftkit.node.audit.entry import (
@@ -68,7 +68,7 @@ class AuditFile:
         self._file: AppendFile | None = None
         make_durable_directory(storage, DIRECTORY)
         remove_leftovers(storage, DIRECTORY)
-        settle_names(storage, DIRECTORY)
+        sync_existing_entries(storage, DIRECTORY)
         self._names = [name for name in storage.list(DIRECTORY) if first_sequence(name) is not None]
         self._chain = AuditChain()
         self.finding: AuditFinding | None = None

@@ -11,7 +11,7 @@ import pytest
 from bftkit.core.merkle import MerkleTree
 from bftkit.errors import StorageError, StorageFull
 from bftkit.host.storage.files import FileStorage
-from bftkit.host.storage.snapshots.incoming import SUFFIX, Arrived
+from bftkit.host.storage.snapshots.incoming import SUFFIX, PartialSnapshot
 from bftkit.host.storage.snapshots.store import SnapshotStore
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
@@ -74,7 +74,7 @@ def test_a_restarted_node_continues_the_transfer(disk):
     assert all(receive(open_store(disk), *range(5)))
     disk.crash(CrashMode.KILL)
     store = open_store(disk)
-    assert store.arrived() == Arrived(9, HEAD.root, 5)
+    assert store.arrived() == PartialSnapshot(9, HEAD.root, 5)
     assert all(receive(store, 5, 6, 7))
     adopt(store)
 

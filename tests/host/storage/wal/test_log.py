@@ -87,9 +87,9 @@ def test_read_serves_queued_records_and_indexed_kinds(storage):
         assert (log.read(plain), log.read(body)) == (b"plain", b"body")
         log.flush_and_sync()
         assert log.read(body) == b"body"
-        with pytest.raises(StorageError, match="not of an indexed kind"):
+        with pytest.raises(StorageError, match="not indexed"):
             log.read(plain)
-        with pytest.raises(StorageError, match="not held"):
+        with pytest.raises(StorageError, match="not in the log"):
             log.read(3)
     with open_log(storage, indexed_kinds=[2]) as log:
         assert log.read(body) == b"body"
@@ -121,11 +121,9 @@ def test_segments_roll_and_are_trimmed(storage):
 def test_the_buffer_is_bounded(storage):
     with open_log(storage, buffer_bytes=100) as log:
         log.append(1, 1, bytes(60))
-        assert log.buffered_bytes == 60
         with pytest.raises(StorageError, match="flush before"):
             log.append(1, 1, bytes(41))
         log.flush_and_sync()
-        assert log.buffered_bytes == 0
         assert log.append(1, 1, bytes(200)) == 2, "one record may exceed the bound alone"
 
 
@@ -230,7 +228,7 @@ def test_the_error_names_segment_offset_and_index(disk):
 def test_damage_in_the_last_flush_is_found_after_a_clean_close(disk):
     filled(disk, 3).close()
     disk.flip_bit(FIRST_SEGMENT, disk.size(FIRST_SEGMENT) - 1)
-    with pytest.raises(CorruptLog, match="the mark says"):
+    with pytest.raises(CorruptLog, match="the mark shows"):
         open_log(disk)
 
 
@@ -242,7 +240,7 @@ def test_opening_writes_the_durable_index_to_both_slots(disk, slot):
     disk.crash(CrashMode.KILL)
     disk.flip_bit(slot)
     disk.flip_bit(FIRST_SEGMENT, disk.size(FIRST_SEGMENT) - 1)
-    with pytest.raises(CorruptLog, match="the mark says"):
+    with pytest.raises(CorruptLog, match="the mark shows"):
         open_log(disk)
 
 
@@ -299,7 +297,7 @@ def test_a_misdirected_read_of_a_valid_record_is_detected(disk):
     disk.overwrite(FIRST_SEGMENT, SEGMENT_HEADER_BYTES + length, content[SEGMENT_HEADER_BYTES:][:length])
     with pytest.raises(CorruptLog, match="record 2"):
         log.read(2)
-    with pytest.raises(CorruptLog, match="index is 1"):
+    with pytest.raises(CorruptLog, match="unexpected index 1"):
         list(log.records())
 
 

@@ -71,7 +71,7 @@ def test_a_record_of_another_history_is_not_accepted(disk):
     ("damage", "fault"),
     [
         (lambda data: data[:5], "its header is damaged"),
-        (lambda data: data[:-1], "it is cut short"),
+        (lambda data: data[:-1], "it is truncated"),
         (lambda data: data[:-1] + b"?", "its payload is damaged"),
         (lambda data: bytes(len(data)), "its header is damaged"),
     ],
@@ -110,7 +110,7 @@ def test_a_header_binds_the_segment_to_its_node_and_place(disk):
     with pytest.raises(StorageError, match="another node or cluster"):
         read_segment_header(disk, segment_name(5), bytes(32))
     disk.rename(segment_name(5), segment_name(6))
-    with pytest.raises(CorruptLog, match="says that it starts at index 5"):
+    with pytest.raises(CorruptLog, match="it starts at index 5"):
         SegmentReader(disk, "", 6, IDENTITY)
     disk.flip_bit(segment_name(6))
     with pytest.raises(CorruptLog, match="damaged"):

@@ -1,1 +1,1 @@
-"""Save the replicated state in snapshot files, and receive such files from peers."""
+"""Store snapshots of the replicated state, and receive snapshots from peers. Start with `store.py`."""

@@ -4,8 +4,8 @@
 
     preamble | data in chunks of 256 KiB | manifest | chunk digests (32 each) | trailer 88
 
-The trailer holds the height, all lengths, the SHA-256 digest of the data, and one over manifest, chunk digests and the
-trailer itself. It comes last because the data is written while it is produced, before its length is known.
+The trailer holds the height, all lengths, the SHA-256 digest of the data, and a second digest that covers the manifest,
+the chunk digests and the trailer's own fields. It comes last because the data is streamed before its length is known.
 """
 
 import hashlib
@@ -32,9 +32,9 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
     height: int
     """Height of the last executed batch."""
     manifest: bytes
-    """Data of the caller about the snapshot, such as its certificate; opaque here."""
+    """Opaque metadata supplied by the caller, such as the snapshot's certificate."""
     total_bytes: int
-    """Length of the data."""
+    """Size of the snapshot data in bytes."""
     digest: bytes
     """SHA-256 digest of the data."""
     chunk_digests: tuple[bytes, ...]
@@ -49,22 +49,22 @@ def encode_end(info: SnapshotInfo) -> bytes:
 
 
 def read_snapshot(storage: Storage, path: str, height: int, chunk_bytes: int) -> SnapshotInfo | str:
-    """Verify a snapshot file; return its metadata, or what is wrong with it.
+    """Verify a snapshot file and return its metadata, or a description of the damage.
 
     Raises:
-        UnsupportedFormat: another version of bftkit has written it.
+        UnsupportedFormat: The file has an unsupported format version.
     """
     size = storage.size(path)
     preamble = storage.read(path, 0, PREAMBLE_BYTES)
-    # A faulty disk may return the content of another file. That is damage, and not another format of snapshots.
+    # A faulty disk may return the content of a different file. Treat that as damage, not as an unsupported format.
     if not preamble.startswith(MAGIC) or not check_preamble(preamble, MAGIC, VERSION, path):
         return "its preamble is damaged"
     trailer = storage.read(path, max(size - _TRAILER_BYTES, 0), _TRAILER_BYTES)
     if len(trailer) < _TRAILER_BYTES:
-        return "it is cut short"
+        return "it is truncated"
     found, total_bytes, manifest_bytes, chunks, digest = _TRAILER.unpack_from(trailer)
     meta_bytes = manifest_bytes + chunks * DIGEST_BYTES
-    # The trailer is not verified yet. Compare its lengths with the size of the file before as much is read as they say.
+    # The trailer is still unverified, so check its lengths against the file size before using them to read.
     if PREAMBLE_BYTES + total_bytes + meta_bytes + _TRAILER_BYTES != size or found != height:
         return "its trailer is damaged"
     meta = storage.read(path, PREAMBLE_BYTES + total_bytes, meta_bytes)
@@ -85,7 +85,7 @@ def read_snapshot(storage: Storage, path: str, height: int, chunk_bytes: int) ->
 
 
 class SnapshotWriter:
-    """Produces the content of a snapshot file from data in parts of any length."""
+    """Encodes a stream of arbitrarily sized buffers as a snapshot file."""
 
     def __init__(self, height: int, manifest: bytes, chunk_bytes: int) -> None:
         self._height = height
@@ -111,7 +111,7 @@ class SnapshotWriter:
 
 
 def in_chunks(parts: Iterable[Buffer], chunk_bytes: int) -> Iterator[bytes]:
-    """Yield the data of parts of any length in chunks of equal length; the last one may be shorter."""
+    """Split a stream of buffers into chunks of `chunk_bytes` bytes. The last chunk may be shorter."""
     pending = bytearray()
     for part in parts:
         # Parts may be much longer than a chunk. Slices of a view do not copy the rest each time.

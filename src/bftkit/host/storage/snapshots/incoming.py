@@ -1,7 +1,7 @@
 """Receive a snapshot from peers, chunk by chunk, into a file that becomes the snapshot when it is complete.
 
-The name of the file holds the height and the Merkle root of the snapshot, so a restarted node continues the transfer.
-Nothing is synced before the end. If a loss of power damages the file, the chunks do not match the root in the end.
+The file name contains the snapshot's height and Merkle root, so a restarted node can resume the transfer. The file is
+synced only when it is complete. Damage from a power failure is detected by the final check against the root.
 """
 
 import hashlib
@@ -18,21 +18,21 @@ from bftkit.host.storage.snapshots.file import MAGIC, VERSION
 SUFFIX = ".incoming"
 
 
-class Arrived(NamedTuple):
-    """A snapshot of which a previous run has received a part."""
+class PartialSnapshot(NamedTuple):
+    """A snapshot that was partially received before the node restarted."""
 
     height: int
     root: bytes
     """Merkle root of its chunks, see `bftkit.core.merkle.MerkleRoot`."""
     chunks: int
-    """Number of received chunks; they are the first ones."""
+    """Number of consecutive chunks received, counting from the start of the snapshot."""
 
 
 class IncomingSnapshot:
     """A snapshot that is being received."""
 
     def __init__(self, storage: Storage, directory: str, height: int, head: MerkleRoot) -> None:
-        """Open the file of a snapshot; continue after the chunks that a previous run has received."""
+        """Open the download file, resuming after any chunks that it already contains."""
         self.height = height
         self.head = head
         self.path: str = incoming_path(directory, height, head)
@@ -41,28 +41,28 @@ class IncomingSnapshot:
         # The last chunk may be shorter. Any other incomplete chunk is received again.
         arrived = storage.size(self.path) - PREAMBLE_BYTES
         self.chunks: int = head.chunks if arrived >= head.size else max(arrived, 0) // head.chunk_bytes
-        """Number of received chunks; they are the first ones."""
+        """Number of consecutive chunks received, counting from the start of the snapshot."""
         self.digests: list[bytes] = []
         """SHA-256 digests of the chunks that `read` has yielded."""
         self.digest: hashlib._Hash = hashlib.sha256()
-        """SHA-256 state of these chunks together."""
+        """Running SHA-256 hash of the chunks that `read` has yielded."""
 
-    def is_of(self, height: int, head: MerkleRoot) -> bool:
+    def matches(self, height: int, head: MerkleRoot) -> bool:
         """Return whether this is the snapshot with this height and Merkle root."""
         return (self.height, self.head) == (height, head)
 
     def add(self, number: int, chunk: bytes | memoryview) -> bool:
-        """Write a chunk; return False if one before it is missing.
+        """Write a chunk and return True, or return False if an earlier chunk is missing.
 
-        A chunk that was received before is replaced, and the ones after it have to be received again.
+        Rewriting a chunk discards all later chunks, which must then be received again.
 
         Raises:
-            StorageFull: the disk is full.
+            StorageFull: The disk is full.
         """
         if number > self.chunks:
             return False
         if number:
-            # This also removes what a full disk or a crash has left of a chunk.
+            # This also removes a partial chunk left by a full disk or a crash.
             self.file.truncate(PREAMBLE_BYTES + number * self.head.chunk_bytes)
             self.file.write((chunk,))
         else:
@@ -88,13 +88,13 @@ class IncomingSnapshot:
         return MerkleTree(self.head.size, self.head.chunk_bytes, self.digests).head == self.head
 
     def close(self) -> None:
-        """Close the file and keep it."""
+        """Close the file without deleting it, so that the transfer can resume."""
         self.file.close()
 
     def discard(self) -> None:
         """Close and remove the file."""
         self.file.close()
-        remove_if_there(self._storage, self.path)
+        remove_if_exists(self._storage, self.path)
 
 
 def incoming_path(directory: str, height: int, head: MerkleRoot) -> str:
@@ -102,25 +102,25 @@ def incoming_path(directory: str, height: int, head: MerkleRoot) -> str:
     return join(directory, f"{height:020d}-{head.root.hex()}{SUFFIX}")
 
 
-def arrived_before(storage: Storage, directory: str, chunk_bytes: int) -> Arrived | None:
-    """Return the newest snapshot that was received in part, or None."""
+def newest_partial(storage: Storage, directory: str, chunk_bytes: int) -> PartialSnapshot | None:
+    """Return the newest partially received snapshot, or None."""
     # The names begin with the height in a fixed width, so the last one is the newest.
     for name in reversed(storage.list(directory)):
         height, _, root = name.removesuffix(SUFFIX).partition("-")
         if name.endswith(SUFFIX) and height.isdecimal():
             chunks = (storage.size(join(directory, name)) - PREAMBLE_BYTES) // chunk_bytes
-            return Arrived(int(height), bytes.fromhex(root), max(chunks, 0))
+            return PartialSnapshot(int(height), bytes.fromhex(root), max(chunks, 0))
     return None
 
 
 def list_incoming(storage: Storage, directory: str) -> Iterator[tuple[int, str]]:
-    """Yield height and path of each snapshot that was received in part."""
+    """Yield the height and path of each partially received snapshot."""
     for name in storage.list(directory):
         if name.endswith(SUFFIX):
             yield int(name.partition("-")[0]), join(directory, name)
 
 
-def remove_if_there(storage: Storage, path: str) -> None:
+def remove_if_exists(storage: Storage, path: str) -> None:
     """Remove a file, unless another thread has done so already."""
     try:
         storage.remove(path)

@@ -1,7 +1,7 @@
 """Save, verify, serve and remove snapshots. Each is one file, in the format of `bftkit.host.storage.snapshots.file`.
 
-A file gets its name when all of it is durable, so a crash never leaves an incomplete snapshot. A snapshot is verified
-before its first use, and each chunk again when it is read.
+A file gets its final name only after it is durable, so a crash never leaves an incomplete snapshot. A snapshot is
+verified before its first use, and each chunk is verified again whenever it is read.
 """
 
 import hashlib
@@ -15,17 +15,23 @@ import msgspec
 from bftkit.core.bounds import Payload
 from bftkit.core.merkle import ChunkPath, MerkleRoot, MerkleTree
 from bftkit.errors import StorageError, StorageFull
-from bftkit.host.storage.atomic_write import join, make_durable_directory, remove_leftovers, replace_file, settle_names
+from bftkit.host.storage.atomic_write import (
+    join,
+    make_durable_directory,
+    remove_leftovers,
+    replace_file,
+    sync_existing_entries,
+)
 from bftkit.host.storage.file_header import PREAMBLE_BYTES
 from bftkit.host.storage.interface import Buffer, Storage
 from bftkit.host.storage.snapshots.file import CHUNK_BYTES, SnapshotInfo, SnapshotWriter, encode_end, read_snapshot
 from bftkit.host.storage.snapshots.incoming import (
-    Arrived,
     IncomingSnapshot,
-    arrived_before,
+    PartialSnapshot,
     incoming_path,
     list_incoming,
-    remove_if_there,
+    newest_partial,
+    remove_if_exists,
 )
 
 SUFFIX = ".snapshot"
@@ -50,12 +56,12 @@ class ServedChunk(NamedTuple):
 class SnapshotStore:
     """The snapshots in one directory.
 
-    Only one thread at a time may write. Others may serve chunks, and receive those of another snapshot, at the same
-    time.
+    Only one thread at a time may add or remove snapshots. Other threads may concurrently serve chunks, and receive the
+    chunks of a different snapshot.
     """
 
     def __init__(self, storage: Storage, directory: str, chunk_bytes: int = CHUNK_BYTES) -> None:
-        """Open a directory and remove what a crash has left. All its files must have the same chunk length."""
+        """Open a snapshot directory and delete stale temporary files. All snapshots must use the same chunk size."""
         self._storage = storage
         self._directory = directory
         self.chunk_bytes = chunk_bytes
@@ -67,12 +73,12 @@ class SnapshotStore:
         self._arriving = threading.Lock()
         """Protects `_incoming`: chunks of a snapshot may arrive while an earlier one is being restored."""
         self._handed_over = ""
-        """Path of the last completely received snapshot. It must stay, because it may be in use."""
+        """Path of the last fully received snapshot, which must not be deleted because it may be in use."""
         self.damaged: dict[int, DamagedSnapshot] = {}
-        """Damaged snapshots by height. They are not used."""
+        """The snapshots that failed verification, by height. The store never uses them."""
         make_durable_directory(storage, directory)
         remove_leftovers(storage, directory)
-        settle_names(storage, directory)
+        sync_existing_entries(storage, directory)
 
     def heights(self) -> list[int]:
         """Return the heights of all snapshots in order, including damaged ones."""
@@ -80,23 +86,23 @@ class SnapshotStore:
         return sorted(int(name) for name in names if name.isdecimal())
 
     def total_bytes(self) -> int:
-        """Return the length of all files here, also of incomplete ones; StorageError if one is removed meanwhile."""
+        """Return the total size of all files, including partial ones. A concurrent removal raises `StorageError`."""
         return sum(self._storage.size(join(self._directory, name)) for name in self._storage.list(self._directory))
 
     def save(self, height: int, parts: Iterable[Buffer], manifest: bytes) -> SnapshotInfo:
-        """Write a snapshot from data in parts, in place of one with the same height; durable when this returns.
+        """Write a snapshot durably from a stream of buffers, replacing any snapshot at the same height.
 
         Only one chunk at a time is in memory.
 
         Raises:
-            StorageFull: the disk is full. Nothing is left of the snapshot.
+            StorageFull: The disk is full. The partial file has been removed.
         """
         writer = SnapshotWriter(height, manifest, self.chunk_bytes)
         replace_file(self._storage, self._path(height), writer.content(parts))
         return self._saved(writer.info())
 
     def _saved(self, info: SnapshotInfo) -> SnapshotInfo:
-        # The snapshot may replace one of the same height, whose tree is then wrong.
+        # Invalidate the cached tree of a replaced snapshot.
         self._trees.pop(info.height, None)
         self._verified[info.height] = info
         self.damaged.pop(info.height, None)
@@ -106,7 +112,7 @@ class SnapshotStore:
         """Return the newest intact snapshot, or None; newer damaged ones are added to `damaged`.
 
         Raises:
-            UnsupportedFormat: another version of bftkit has written it.
+            UnsupportedFormat: The snapshot has an unsupported format version.
         """
         for height in reversed(self.heights()):
             info = self.get(height)
@@ -115,7 +121,7 @@ class SnapshotStore:
         return None
 
     def get(self, height: int) -> SnapshotInfo | None:
-        """Return the snapshot of a height, or None if it is missing or damaged."""
+        """Return the snapshot at a height, or None if it is missing or damaged."""
         if height in self._verified:
             return self._verified[height]
         path = self._path(height)
@@ -136,7 +142,7 @@ class SnapshotStore:
         return tree
 
     def serve(self, height: int, number: int) -> ServedChunk | None:
-        """Return a chunk with its proof, for a peer; None if it is missing or damaged."""
+        """Return a chunk and its Merkle proof to send to a peer, or None if the chunk is missing or damaged."""
         try:
             info, tree = self.get(height), self.tree(height)
             if info is None or tree is None or not 0 <= number < len(info.chunk_digests):
@@ -152,11 +158,11 @@ class SnapshotStore:
         """Yield the data of a snapshot chunk by chunk, each verified.
 
         Raises:
-            StorageError: the snapshot is missing or damaged. A damaged one is added to `damaged`.
+            StorageError: The snapshot is missing or damaged. A damaged snapshot is added to `damaged`.
         """
         info = self.get(height)
         if info is None:
-            raise StorageError(f"there is no intact snapshot of height {height}", self._path(height))
+            raise StorageError(f"there is no intact snapshot at height {height}", self._path(height))
         for number in range(len(info.chunk_digests)):
             data = self._chunk(info, number)
             if data is None:
@@ -166,8 +172,8 @@ class SnapshotStore:
     def prune(self, keep: int = 2) -> list[int]:
         """Remove all but the `keep` newest intact snapshots, and return the heights of the removed ones.
 
-        Without an intact snapshot nothing is removed. Partly received snapshots are removed too if they are not newer
-        than the newest intact one.
+        Nothing is removed unless an intact snapshot exists. Partial downloads are also removed, unless they are newer
+        than the newest intact snapshot.
         """
         kept: list[int] = []
         removed: list[int] = []
@@ -196,8 +202,8 @@ class SnapshotStore:
     def adding(self, keep: int = 2) -> Iterator[None]:
         """Hold the lock for adding a snapshot, and call `prune` before and after it.
 
-        Before, because the new snapshot may need the space; afterwards, because the log may need it. Btrfs and ZFS
-        need space to remove a file: if the disk is full afterwards, the next call removes the old snapshots.
+        Pruning first frees space for the new snapshot, and pruning afterwards frees space for the log. Btrfs and ZFS
+        need space to delete a file, so if the disk is full afterwards, the old snapshots remain until the next call.
         """
         with self._adding:
             self.prune(keep)
@@ -207,16 +213,16 @@ class SnapshotStore:
 
     # -- from peers -------------------------------------------------------------------------------
 
-    def arrived(self) -> Arrived | None:
-        """Return the newest snapshot that a previous run has received in part, or None."""
-        return arrived_before(self._storage, self._directory, self.chunk_bytes)
+    def arrived(self) -> PartialSnapshot | None:
+        """Return the newest snapshot that was partially received before a restart, or None."""
+        return newest_partial(self._storage, self._directory, self.chunk_bytes)
 
     def receive(self, height: int, head: MerkleRoot, number: int, chunk: Buffer) -> bool:
-        """Write the next chunk of a snapshot; return False if one before it is missing, or the disk is full."""
+        """Write the next chunk of a snapshot. Return False if an earlier chunk is missing or the disk is full."""
         with self._arriving:
             incoming = self._incoming
             with suppress(StorageFull):
-                if incoming is None or not incoming.is_of(height, head):
+                if incoming is None or not incoming.matches(height, head):
                     incoming = self._begin(height, head)
                 if incoming.add(number, chunk):
                     return True
@@ -227,7 +233,7 @@ class SnapshotStore:
             return False
 
     def _begin(self, height: int, head: MerkleRoot) -> IncomingSnapshot:
-        """Begin or continue to receive a snapshot, and remove the received parts of all others."""
+        """Start or resume receiving a snapshot, and delete all other partial downloads."""
         if self._incoming is not None:
             self._incoming.close()
             self._incoming = None
@@ -239,15 +245,15 @@ class SnapshotStore:
     def _remove_incoming(self, *, through: int | None = None, but: str = "") -> None:
         for height, path in list_incoming(self._storage, self._directory):
             if path not in (but, self._handed_over) and (through is None or height <= through):
-                remove_if_there(self._storage, path)
+                remove_if_exists(self._storage, path)
 
     def received(self, height: int, head: MerkleRoot) -> IncomingSnapshot | None:
         """Return a snapshot for `adopt` or `refuse` if all its chunks have been received, or None."""
         with self._arriving:
-            if self._incoming is not None and self._incoming.is_of(height, head):
+            if self._incoming is not None and self._incoming.matches(height, head):
                 self._incoming.close()
                 self._incoming = None
-            # Opened again from the file: after a restart the chunks are there although this process has received none.
+            # Reopen the file, because the chunks may have been received before a restart.
             incoming = IncomingSnapshot(self._storage, self._directory, height, head)
             self._handed_over = incoming.path
             if incoming.chunks == head.chunks:
@@ -261,17 +267,17 @@ class SnapshotStore:
         self._handed_over = ""
 
     def adopt(self, incoming: IncomingSnapshot, manifest: bytes) -> SnapshotInfo:
-        """Turn a received snapshot into a saved one; durable when this returns. All its chunks must have been read.
+        """Add a received snapshot to the store durably. The caller must have exhausted `incoming.read()`.
 
         Raises:
-            StorageFull: the disk is full. Call `received` again to try again.
-            StorageError: the disk has failed. If it was at the sync, the received file is removed: the page cache could
+            StorageFull: The disk is full. Call `received` again to try again.
+            StorageError: The disk failed. After a failed sync, the received file is removed: the page cache could
                 return its content although it is not on the disk.
         """
         digests = tuple(incoming.digests)
         info = SnapshotInfo(incoming.height, manifest, incoming.head.size, incoming.digest.digest(), digests)
         try:
-            # An earlier attempt may have written a part of the end before the disk was full.
+            # An earlier attempt may have written part of the metadata before the disk filled up.
             incoming.file.truncate(PREAMBLE_BYTES + info.total_bytes)
             incoming.file.write((encode_end(info),))
             try:
@@ -297,7 +303,7 @@ class SnapshotStore:
         self.damaged[height] = DamagedSnapshot(height, self._path(height), reason)
 
     def _chunk(self, info: SnapshotInfo, number: int) -> bytes | None:
-        """Return a chunk, or None and mark the snapshot as damaged."""
+        """Read and verify a chunk. If it is corrupt, mark the snapshot as damaged and return None."""
         start = number * self.chunk_bytes
         length = min(self.chunk_bytes, info.total_bytes - start)
         data = self._storage.read(self._path(info.height), PREAMBLE_BYTES + start, length)

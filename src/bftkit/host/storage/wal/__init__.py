@@ -1,1 +1,1 @@
-"""Append records to a write-ahead log, and recover it after a crash."""
+"""The write-ahead log: its file format, group commit and crash recovery. Start with `log.py`."""

@@ -1,10 +1,10 @@
 """A small durable value that is updated in place, and survives a torn write.
 
-Two files (slots ``<name>.0`` and ``<name>.1``) are written in turn, each with a sequence number and a checksum. The
-valid one with the higher number is the value. A crash can tear only the slot that is being written, and the other one
-holds the value before. If both are damaged, no crash was the cause, and `CorruptLog` is raised.
+Writes alternate between two files, the slots ``<name>.0`` and ``<name>.1``. Each has a sequence number and a checksum,
+and the valid slot with the higher number holds the current value. A crash can tear only the slot being written, while
+the other slot keeps the previous value. A crash cannot damage both slots, so that case raises `CorruptLog`.
 
-A slot: preamble | identity (32) | sequence (8) | length (4) | payload | SHA-256 of all before it.
+Slot layout: preamble, identity (32), sequence (8), length (4), payload, and the SHA-256 of the preceding bytes.
 """
 
 import hashlib
@@ -25,12 +25,12 @@ _DIGEST_BYTES = 32
 
 
 class DurableMark:
-    """A value in two slot files, which are read when this is created.
+    """A durable value stored in two slot files. The constructor loads the current value.
 
     Raises:
-        CorruptLog: There are slots, and none is valid.
-        UnsupportedFormat: Another version of bftkit has written them.
-        StorageError: They belong to another identity.
+        CorruptLog: Slot files exist, but none is valid.
+        UnsupportedFormat: A slot has an unsupported format version.
+        StorageError: A slot belongs to another node or cluster.
     """
 
     def __init__(self, storage: Storage, directory: str, name: str, identity: bytes) -> None:
@@ -40,7 +40,7 @@ class DurableMark:
         self.value: bytes | None = None
         """The last value that was written, or None."""
         self._sequence = 0
-        # So that the first write goes to slot 0.
+        # The first write goes to slot 0.
         self._newest = 1
         present = [slot for slot in range(2) if storage.exists(self._paths[slot])]
         valid = [(*found, slot) for slot in present if (found := self._load(self._paths[slot])) is not None]
@@ -54,7 +54,7 @@ class DurableMark:
         """False until the slot that was read is known to be on the disk, and not only in the page cache."""
 
     def write(self, payload: bytes) -> None:
-        """Replace the value; durable when this returns. A crash before that leaves the old value or the new one."""
+        """Replace the value durably. A crash during the call leaves either the old or the new value."""
         if len(payload) > MAX_PAYLOAD_BYTES:
             raise StorageError(f"a slot holds at most {MAX_PAYLOAD_BYTES} bytes, not {len(payload)}", self._paths[0])
         if not self._is_durable:
@@ -65,8 +65,8 @@ class DurableMark:
         slot = 1 - self._newest
         content = self._encode(self._sequence + 1, payload)
         if self._storage.exists(self._paths[slot]):
-            # In place, because a new file would need a sync of the directory as well. The other slot keeps the old
-            # value meanwhile.
+            # Overwrite in place, because a new file would also need a directory sync. The other slot still holds the
+            # old value.
             file = self._storage.open_append(self._paths[slot])
             try:
                 file.truncate(0)
@@ -80,7 +80,7 @@ class DurableMark:
         self._newest, self._sequence, self.value = slot, self._sequence + 1, payload
 
     def write_both(self, payload: bytes) -> None:
-        """Replace the value in both slots, so that no damage can bring back an older one."""
+        """Write the value to both slots, so that damage to one slot cannot bring back an older value."""
         self.write(payload)
         self.write(payload)
 

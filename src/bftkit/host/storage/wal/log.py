@@ -4,18 +4,18 @@
 and one fdatasync (group commit), and may run in a thread while others append. After a crash the log holds all records
 of every successful flush, and possibly the first few of a later one; there are never gaps.
 
-What recovery does with damage:
+Recovery handles damage as follows:
 
-* Records that no successful sync covered may be torn, missing, zeroed or out of order. They are cut: no caller was told
-  that they are durable.
-* Damage to a record that is known to have been durable raises `CorruptLog`, at opening or when the record is read.
+* Records that no successful sync covered may be torn, missing, zeroed or out of order. They are truncated, which is
+  safe because they were never reported as durable.
+* Damage to a record that is known to have been durable raises `CorruptLog`, on open or when the record is read.
   Three things prove durability. All segments but the last are durable. So are all records up to the mark, which is
-  written at opening, for each new segment and at a clean close. And each record holds the highest durable index at the
-  time that it was written, so every flush proves those before it.
+  written on open, for each new segment and on a clean close. Finally, each record holds the highest durable index at
+  the time it was written, so every flush proves that the earlier flushes completed.
 * If only the payload of a record is damaged, and peers have the same payload (`replaceable_kinds`), the log continues
   without it and reports it.
-* Damage to the records of the very last flush before a crash looks like a torn write, and is cut. Likewise a directory
-  that was restored from a backup is consistent in itself. Only peers can detect these: see
+* Damage to the last flush before a crash looks like a torn write, and is truncated. Likewise, a directory
+  that was restored from a backup is internally consistent. Only peers can detect these two cases: see
   `bftkit.replication.replica.rollback`.
 """
 
@@ -66,9 +66,9 @@ class _Queued(msgspec.Struct, frozen=True, gc=False):
 class Log:
     """An open log, locked against other processes.
 
-    `append`, `read` and the properties may be used from any thread at any time. Of `flush_and_sync`, `trim` and `close`
-    only one runs at a time; the others wait. After an I/O error other than a full disk every call raises: only opening
-    the log again shows which records are on the disk.
+    `append`, `read` and the properties are thread-safe. Calls to `flush_and_sync`, `trim` and `close` are serialised.
+    After any I/O error other than a full disk, the log is unusable: it must be reopened to find out which records
+    reached the disk.
     """
 
     def __init__(
@@ -90,12 +90,12 @@ class Log:
         self._kinds = kinds
         self._buffer_bytes = limits[1]
         self.segment_bytes: int = limits[0]
-        """Length from which on the next flush begins another segment; may be changed at any time."""
+        """Segment size in bytes at which the next flush starts a new segment. May be changed at any time."""
         self._io = threading.Lock()
-        """Held while files change, so for as long as a sync takes."""
+        """Serialises changes to the log's files. Held for the whole duration of a sync."""
         self._memory = threading.Lock()
         """Protects the fields that `append` and `read` share with a flush; never held during a write or a sync."""
-        # Records that wait for a flush. `_flushing` has those of the present flush, or of one that found the disk full.
+        # Records waiting for a flush. `_flushing` holds the batch that is being written, or that hit a full disk.
         self._queued: list[_Queued] = []
         self._flushing: list[_Queued] = []
         self._buffered = 0
@@ -109,10 +109,9 @@ class Log:
         self._durable_index = recovered.next_index - 1
         self._mark = recovered.mark
         self.cut_bytes: int = recovered.cut_bytes
-        """Length of the torn tail that was cut when the log was opened, in bytes."""
+        """Size in bytes of the torn tail that was truncated when the log was opened."""
         self.damaged: set[int] = set()
-        """Indexes of the records that `records` has left out because their payload is damaged, all of replaceable
-        kinds."""
+        """Indexes of the replaceable records that `records` skipped because their payload is damaged."""
         self._file: AppendFile = storage.open_append(join(directory, segment_name(self._tail)))
 
     @classmethod
@@ -132,26 +131,26 @@ class Log:
 
         Args:
             storage: The storage that holds the log.
-            directory: The folder of its files.
+            directory: The directory of the log's files.
             identity: 32 bytes that bind the log to one node of one cluster.
-            segment_bytes: The first flush after a segment has reached this length begins another one.
-            buffer_bytes: Payload that may wait for a flush.
-            indexed_kinds: Kinds of records of which `read` can return a single one.
-            replaceable_kinds: Kinds of records whose payload peers have too. The log continues without a damaged one.
+            segment_bytes: The segment size in bytes at which the next flush starts a new segment.
+            buffer_bytes: The maximum number of payload bytes waiting for a flush.
+            indexed_kinds: The record kinds that `read` can look up by index.
+            replaceable_kinds: The record kinds that can be fetched from peers again, and are skipped if damaged.
             create: Whether to create the log if it is missing.
 
         Raises:
-            StorageLocked: The log is open already.
+            StorageLocked: The log is already open.
             CorruptLog: Records that were durable are damaged or missing.
-            UnsupportedFormat: Another version of bftkit has written the log.
+            UnsupportedFormat: The log has an unsupported format version.
             StorageError: The log belongs to another identity, is missing with `create` false, or the disk fails.
         """
         if len(identity) != IDENTITY_BYTES:
-            raise StorageError(f"an identity has {IDENTITY_BYTES} bytes, not {len(identity)}", directory)
+            raise StorageError(f"the log's identity must be {IDENTITY_BYTES} bytes, not {len(identity)}", directory)
         if not create and not storage.exists(directory):
             raise StorageError(f"there is no log in {directory!r}", directory)
         make_durable_directory(storage, directory)
-        # The lock comes before the first look at the files, since another process may be changing them.
+        # Lock before reading any file, because another process may be modifying the log.
         lock = storage.lock(join(directory, LOCK_NAME))
         try:
             slot = DurableMark(storage, directory, MARK_NAME, identity)
@@ -188,14 +187,9 @@ class Log:
 
     @property
     def total_bytes(self) -> int:
-        """Total length of the segment files."""
+        """Total size of the segment files in bytes."""
         with self._memory:
             return sum(segment.size for segment in self._segments.values())
-
-    @property
-    def buffered_bytes(self) -> int:
-        """Payload that waits for a flush, at most `buffer_bytes`."""
-        return self._buffered
 
     def append(
         self,
@@ -206,25 +200,25 @@ class Log:
     ) -> int:
         """Queue a record for the next `flush_and_sync`, and return its index.
 
-        The payload must not change before that flush returns. A caller that knows the SHA-256 digest of the payload
-        passes it to save time; it is not checked, and a wrong one makes the record unreadable.
+        The payload must not be modified until that flush returns. Pass `payload_digest` if the payload's SHA-256 digest
+        is already known. The digest is not checked, and a wrong digest makes the record unreadable.
 
         Raises:
-            StorageError: `buffer_bytes` wait already.
+            StorageError: The write buffer is full, the record exceeds the format's limits, or the log is unusable.
         """
         buffers = (payload,) if isinstance(payload, Buffer) else tuple(payload)
         length = 0
         for part in buffers:
             length += len(part) if isinstance(part, bytes) else part.nbytes
-        # Refuse a record before it gets an index: indexes have no gaps, so one that was returned cannot be taken back.
+        # Validate before assigning an index. Indexes have no gaps, so an assigned index cannot be revoked.
         if length > MAX_PAYLOAD_BYTES or not 0 <= kind <= 255 or not 0 <= epoch < 1 << 64:
-            message = f"a record of kind {kind}, epoch {epoch} and {length} bytes cannot be stored"
+            message = f"the log record cannot be stored: kind {kind}, epoch {epoch} or size {length} is out of range"
             raise StorageError(message, self._directory)
         with self._memory:
             self._check()
             # A single record may be longer than the bound.
             if self._buffered and self._buffered + length > self._buffer_bytes:
-                raise StorageError(f"{self._buffered} bytes wait already: flush before appending more", self._directory)
+                raise StorageError(f"{self._buffered} bytes are queued: flush before appending more", self._directory)
             index = self._next_index
             self._next_index = index + 1
             self._buffered += length
@@ -256,9 +250,9 @@ class Log:
                     return b"".join(waiting[index - waiting[0].index].buffers)
             location = self._locations.get(index)
             if location is None:
-                raise StorageError(f"record {index} is not held, or not of an indexed kind", self._directory)
+                raise StorageError(f"record {index} is not in the log, or its kind is not indexed", self._directory)
             codec = self._codecs[location.segment]
-        # Without the lock from here on, because a slow disk must not delay `append`.
+        # Read without holding the lock, so that a slow disk does not delay `append`.
         path = join(self._directory, segment_name(location.segment))
         data = self._storage.read(path, location.offset, HEADER_BYTES + location.length)
         header = codec.decode_header(data)
@@ -272,13 +266,13 @@ class Log:
         return payload
 
     def records(self, from_index: int = 1) -> Iterator[Record]:
-        """Yield the records from `from_index` on that are durable when the first is requested, each verified.
+        """Verify and yield the records from `from_index` onwards that are durable when iteration starts.
 
-        Records of replaceable kinds with a damaged payload are left out, see `damaged`. Do not `trim` the log
-        meanwhile.
+        Replaceable records with a damaged payload are skipped and added to `damaged`. Do not call `trim` during the
+        iteration.
 
         Raises:
-            CorruptLog: Another record is damaged.
+            CorruptLog: A record is damaged and cannot be skipped.
         """
         self._check()
         last = self._durable_index
@@ -289,7 +283,7 @@ class Log:
                 continue
             reader = SegmentReader(self._storage, self._directory, first, self._identity)
             end = min(last, firsts[position + 1] - 1 if position + 1 < len(firsts) else last)
-            for scanned in reader.walk(can_lack=lambda header: header.kind in self._kinds.replaceable):
+            for scanned in reader.walk(can_skip=lambda header: header.kind in self._kinds.replaceable):
                 header = scanned.header
                 if scanned.payload is None:
                     self.damaged.add(header.index)
@@ -298,7 +292,7 @@ class Log:
                 if header.index == end:
                     break
             if reader.next_index <= end:
-                raise corruption(reader, "it was read well before, or a later record exists")
+                raise corruption(reader, "it was readable earlier, or a later record exists")
 
     def trim(self, below_index: int) -> None:
         """Remove the segments that hold only records below `below_index`, except the newest one."""
@@ -313,7 +307,7 @@ class Log:
             with self._memory:
                 self._locations = {index: at for index, at in self._locations.items() if index >= keep}
             try:
-                # First the mark, in both slots: recovery would report a missing segment that any mark still names.
+                # Update both slots of the mark first. Recovery fails if the mark refers to a missing segment.
                 self._set_mark(Mark(keep, self._durable_index, self._tail), both=True)
                 for first in stale:
                     # Btrfs and ZFS need space to remove a file. On a full disk, the next trim removes the others.
@@ -335,7 +329,7 @@ class Log:
             try:
                 if not self._failure:
                     self._flush()
-                    # With this mark the next opening knows that the whole tail is durable, and need not copy it.
+                    # Record that the whole tail is durable, so that the next recovery need not copy it.
                     if self._mark.durable_index != self._durable_index:
                         self._set_mark(self._mark._replace(durable_index=self._durable_index))
             finally:
@@ -369,7 +363,7 @@ class Log:
         self._mark = mark
 
     def _roll(self) -> None:
-        """Begin a new segment. All records in the old one are durable."""
+        """Start a new segment. All records in the current segment must already be durable."""
         first = self._durable_index + 1
         # If the disk is full here, nothing has changed yet: the log stays on the old segment, and the next flush tries
         # again.
@@ -422,8 +416,8 @@ class Log:
                 raise
             raise
         self._file.sync()
-        # Only after the sync. Until then `read` finds these records in `_flushing`, and no caller may see them as
-        # durable.
+        # Publish the records only after the sync. Until then, `read` finds them in `_flushing`, and they must not be
+        # reported as durable.
         with self._memory:
             self._chain = chain
             self._segments[first] = Segment(tail.header, size)
@@ -433,11 +427,10 @@ class Log:
             self._flushing = []
 
     def _encode(self, batch: list[_Queued], offset: int) -> tuple[list[Buffer], dict[int, Location], bytes, int]:
-        """Return the buffers to write, locations of indexed records, check of the last record and end offset."""
+        """Return a batch's encoded buffers, locations of indexed records, the last checksum and the end offset."""
         segment = self._tail
         encode_header = self._codecs[segment].encode_header
-        # All records of a batch name the index that is durable before the batch. They prove earlier flushes, never
-        # their own.
+        # Each record stores the durable index from before this batch, so it vouches only for earlier flushes.
         durable, chain, kinds = self._durable_index, self._chain, self._kinds.indexed
         result: list[Buffer] = []
         small: list[Buffer] = []

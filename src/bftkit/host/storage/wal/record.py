@@ -1,17 +1,17 @@
-"""One record of the log: 72 bytes of header, then the payload.
+"""The format of a log record: a 72-byte header followed by the payload.
 
 ::
 
     marker 4 | payload length 4 | kind 1 | zero 3 | epoch 8 | index 8 | durable 8 | previous 16 | check 16 | crc 4
 
-`check` is the first half of SHA-256(salt, all fields before it, SHA-256(payload)). It is both the checksum of the
-record and its link in the hash chain: the next record holds it as `previous`. As the checksum covers index, previous
-record and the salt of the file, it also detects a record that the disk has written to or read from the wrong place,
-and an outdated one. It covers the payload by its digest, so a payload whose digest is known is not hashed again.
+`check` is the first half of SHA-256(salt, preceding fields, SHA-256(payload)). It is both the record's checksum and its
+link in the hash chain: the next record stores it as `previous`. Because it covers the index, the previous record and
+the segment's salt, it also detects misdirected reads and writes, and stale records. It covers the payload through its
+digest, so a payload with a known digest is not hashed again.
 
-`crc` is a CRC-32 of the header, started from the salt. It shows that the length is right before the payload is read,
-and recovery searches damaged files for intact headers by it. The salt is random for each segment and never leaves the
-machine, so an attacker cannot send a payload that contains a valid header.
+`crc` is a CRC-32 of the header, seeded with the salt. It validates the length before the payload is read, and lets
+recovery find intact headers in a damaged file. Each segment has a random salt that never leaves the machine, so an
+attacker cannot craft a payload that contains a valid header.
 
 `durable` is the highest index that was durable when the record was written. If an earlier record is damaged, this
 proves that it was durable once.
@@ -27,8 +27,8 @@ import msgspec
 from bftkit.host.storage.interface import Buffer
 
 MARKER = b"\xb5rec"
-# Half a digest is enough against accidents. Against an attacker who can write to the disk, no checksum beside the data
-# helps (decision 0004).
+# Half a digest is enough to detect accidental corruption. No checksum stored with the data protects against an attacker
+# who can write to the disk (decision 0004).
 CHECK_BYTES = 16
 SALT_BYTES = 16
 MAX_PAYLOAD_BYTES = 64 * 1024 * 1024
@@ -45,13 +45,13 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     """A record of the log."""
 
     index: int
-    """Place in the log, counted from 1."""
+    """The record's position in the log, starting at 1."""
     kind: int
-    """0 to 255; the caller defines the meaning."""
+    """The record type, from 0 to 255. Its meaning is defined by the caller."""
     epoch: int
-    """The epoch in which it was written."""
+    """The epoch in which the record was written."""
     payload: bytes
-    """Content, opaque to the log."""
+    """The record's content, which the log does not interpret."""
 
 
 class RecordHeader(msgspec.Struct, frozen=True, gc=False):
@@ -73,13 +73,13 @@ class RecordCodec:
 
     def __init__(self, salt: bytes) -> None:
         self._salt = salt
-        # The CRC of each header continues from here, so a header of another segment does not pass.
+        # Seeding the CRC with the salt makes headers from other segments invalid.
         self._crc_start = zlib.crc32(salt)
 
     def encode_header(
         self, kind: int, epoch: int, index: int, durable: int, previous: bytes, length: int, payload_digest: bytes
     ) -> tuple[bytes, bytes]:
-        """Return the encoded header, and the check of the record."""
+        """Return the encoded header and the record's checksum."""
         fields = _FIELDS.pack(MARKER, length, kind, epoch, index, durable, previous)
         check = hashlib.sha256(self._salt + fields + payload_digest).digest()[:CHECK_BYTES]
         head = fields + check
@@ -95,7 +95,7 @@ class RecordCodec:
         return RecordHeader(length, kind, epoch, index, durable, previous, check)
 
     def verify(self, header: RecordHeader, payload_digest: bytes) -> bool:
-        """Return whether the check of the header matches a payload with this SHA-256 digest."""
+        """Return whether the header's checksum matches a payload with the given SHA-256 digest."""
         fields = _FIELDS.pack(
             MARKER, header.length, header.kind, header.epoch, header.index, header.durable, header.previous
         )
@@ -103,7 +103,7 @@ class RecordCodec:
 
 
 def sha256_of(buffers: Iterable[Buffer]) -> bytes:
-    """Return the SHA-256 digest of all buffers together."""
+    """Return the SHA-256 digest of the concatenated buffers."""
     state = hashlib.sha256()
     for buffer in buffers:
         state.update(buffer)

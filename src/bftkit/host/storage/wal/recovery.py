@@ -1,10 +1,9 @@
-"""Recovery of the log at opening: find its last valid record, and tell a torn tail from corruption.
+"""Log recovery: find the last valid record, and distinguish a torn tail from corruption.
 
-The log ends with the last record that the hash chain reaches. If the next record is invalid, recovery checks whether
-it was ever durable: because a later segment exists, because the mark covers it, or because a later record names it as
-durable. If so, it raises `CorruptLog` with segment, offset and index. Otherwise the rest is a torn tail, and is cut.
-There is one exception: if only the payload is damaged, and the kind is replaceable, the log continues after the
-record.
+The log ends at the last record that the hash chain reaches. If the next record is invalid, recovery looks for proof
+that it was once durable: a later segment, the mark, or the `durable` field of a later record. With such proof, it
+raises `CorruptLog` with the segment, offset and index. Without proof, the remainder is a torn tail and is truncated.
+The one exception is a durable, replaceable record with a damaged payload, which is skipped.
 
 A tail that may not be durable is copied into a new file, which replaces the old one after a sync. The copy omits the
 torn part. It is also needed if a sync failed in the previous run: the page cache then returns records that are not on
@@ -17,7 +16,7 @@ from functools import partial
 from typing import NamedTuple
 
 from bftkit.errors import CorruptLog
-from bftkit.host.storage.atomic_write import join, remove_leftovers, replace_file, settle_names
+from bftkit.host.storage.atomic_write import join, remove_leftovers, replace_file, sync_existing_entries
 from bftkit.host.storage.interface import Storage
 from bftkit.host.storage.wal.durable_mark import DurableMark
 from bftkit.host.storage.wal.record import SALT_BYTES, RecordHeader
@@ -35,12 +34,12 @@ _MARK = struct.Struct(">QQQ")
 
 
 class Mark(NamedTuple):
-    """What recovery has to know besides the records; kept in a `DurableMark`."""
+    """The log's metadata for recovery, stored in a `DurableMark`."""
 
     first_index: int = 1
     """Low-water mark: the first index of the oldest segment that is still needed."""
     durable_index: int = 0
-    """All records up to here were durable when the mark was written."""
+    """The highest index that was durable when the mark was written."""
     newest_segment: int = 0
     """First index of the newest segment when the mark was written; 0 while the log is being created."""
 
@@ -50,11 +49,13 @@ class Mark(NamedTuple):
 
 
 def read_mark(slot: DurableMark) -> Mark | None:
-    """Return the stored mark, or None if none was written yet; CorruptLog if the value is not a mark."""
+    """Return the stored mark, or None if there is none yet. Raise `CorruptLog` if it is malformed."""
     if slot.value is None:
         return None
     if len(slot.value) != _MARK.size:
-        raise CorruptLog(f"the mark of a log has {len(slot.value)} bytes instead of {_MARK.size}")
+        raise CorruptLog(
+            f"the log's mark file is damaged: its payload has {len(slot.value)} bytes instead of {_MARK.size}"
+        )
     return Mark(*_MARK.unpack(slot.value))
 
 
@@ -83,26 +84,26 @@ class RecoveredLog(NamedTuple):
     next_index: int
     locations: dict[int, Location]
     cut_bytes: int
-    """Length of the torn tail that was cut."""
+    """Size in bytes of the torn tail that was truncated."""
 
 
 def create_segment(storage: Storage, directory: str, identity: bytes, first_index: int, previous: bytes) -> Segment:
-    """Create an empty segment; durable when this returns."""
+    """Create an empty segment and make it durable."""
     header = SegmentHeader(identity, storage.random_bytes(SALT_BYTES), first_index, previous)
-    # The file appears with its whole header or not at all: a torn one could not be told from damage.
+    # Create the file atomically, because a torn header would be indistinguishable from corruption.
     content = encode_segment_header(header)
     replace_file(storage, join(directory, segment_name(first_index)), (content,))
     return Segment(header, len(content))
 
 
 class Kinds(NamedTuple):
-    """Properties of kinds of records, see `Log.open`."""
+    """The record kinds that the log treats specially. See `Log.open`."""
 
     indexed: frozenset[int]
-    """The log keeps the location of each of these records, so that it can be read alone."""
-    # A node names the bodies of batches here. Its votes have no other copy that it could trust (decision 0004).
+    """Record kinds whose locations are kept in memory, so that `Log.read` can look them up by index."""
+    # Batch bodies are replaceable. A node's own votes are not, as no trusted copy exists (decision 0004).
     replaceable: frozenset[int]
-    """Peers have the same payload, so the log can continue without it."""
+    """Record kinds whose payloads can be fetched from peers again, so that damage to them is not fatal."""
 
 
 def recover(storage: Storage, directory: str, identity: bytes, slot: DurableMark, kinds: Kinds) -> RecoveredLog:
@@ -112,19 +113,19 @@ def recover(storage: Storage, directory: str, identity: bytes, slot: DurableMark
 
     Raises:
         CorruptLog: Records that were durable are damaged or missing.
-        UnsupportedFormat: Another version of bftkit has written the log.
+        UnsupportedFormat: The log has an unsupported format version.
         StorageFull: There is no space for the copy of the tail.
         StorageError: The log belongs to another identity.
     """
     remove_leftovers(storage, directory)
-    settle_names(storage, directory)
+    sync_existing_entries(storage, directory)
     present = list_segments(storage, directory)
     mark = read_mark(slot)
     if mark is None:
-        # The mark is written before the first segment. So segments without a mark mean that it was lost, and nothing
-        # shows any more which of them are needed.
+        # The mark is written before the first segment. If only segments exist, the mark was lost, and recovery cannot
+        # determine which segments are required.
         if present:
-            raise CorruptLog(f"{directory} holds segments but no mark", directory)
+            raise CorruptLog(f"{directory} contains log segments but no mark file", directory)
         mark = Mark()
         slot.write_both(mark.encode())
     if mark.newest_segment == 0:
@@ -141,7 +142,7 @@ def recover(storage: Storage, directory: str, identity: bytes, slot: DurableMark
     recovered = _read_segments(storage, directory, identity, mark, first_indexes, kinds)
     stale = [first for first in present if first < mark.first_index]
     if recovered.mark != mark or stale:
-        # In both slots and before the removal: recovery would report a missing segment that any mark still names.
+        # Update both slots before deleting segments. Recovery fails if the mark refers to a missing segment.
         slot.write_both(recovered.mark.encode())
     for first in stale:
         storage.remove(join(directory, segment_name(first)))
@@ -154,7 +155,7 @@ def _check_names(directory: str, first_indexes: list[int], mark: Mark) -> None:
     for needed in (mark.first_index, mark.newest_segment):
         if needed not in first_indexes:
             path = join(directory, segment_name(needed))
-            raise CorruptLog(f"segment {path} is missing, which the mark says is needed", path)
+            raise CorruptLog(f"segment {path} is missing, but the log's mark file refers to it", path)
 
 
 def _read_segments(
@@ -171,9 +172,9 @@ def _read_segments(
     for first in first_indexes:
         reader = SegmentReader(storage, directory, first, identity)
         _check_link(reader, before, identity)
-        # Only the last segment can have a torn tail: a new one is created when the one before is durable.
+        # Only the last segment can have a torn tail, because a segment is durable before the next one is created.
         last = first == first_indexes[-1]
-        for record in reader.walk(payloads=last, can_lack=partial(_can_lack, reader, mark, kinds)):
+        for record in reader.walk(payloads=last, can_skip=partial(_can_skip, reader, mark, kinds)):
             if record.header.kind in kinds.indexed:
                 header = record.header
                 locations[header.index] = Location(first, record.offset, header.length, header.check)
@@ -182,14 +183,14 @@ def _read_segments(
         segments.append(Segment(reader.header, reader.end))
         before = reader
     if before is None:
-        raise CorruptLog(f"{directory} holds no segment", directory)
+        raise CorruptLog(f"{directory} contains no log segments", directory)
     _settle_tail(storage, before, mark)
     newest = Mark(mark.first_index, before.next_index - 1, before.header.first_index)
     return RecoveredLog(newest, segments, before.chain, before.next_index, locations, before.size - before.end)
 
 
-def _can_lack(reader: SegmentReader, mark: Mark, kinds: Kinds, header: RecordHeader) -> bool:
-    """Return whether the log continues after a damaged payload: only if the record was durable, and is replaceable."""
+def _can_skip(reader: SegmentReader, mark: Mark, kinds: Kinds, header: RecordHeader) -> bool:
+    """Return whether a record with a damaged payload can be skipped: it must be replaceable and proven durable."""
     if header.kind not in kinds.replaceable:
         return False
     # A payload that was never durable may be torn. The log then ends before it, as with any other record.
@@ -198,10 +199,9 @@ def _can_lack(reader: SegmentReader, mark: Mark, kinds: Kinds, header: RecordHea
 
 def _check_link(reader: SegmentReader, before: SegmentReader | None, identity: bytes) -> None:
     if before is None:
-        # After a trim, the record before the oldest segment is gone. Then there is nothing with which to compare its
-        # first link.
+        # After a trim, the oldest segment has no predecessor to check its first link against.
         if reader.header.first_index == 1 and reader.header.previous != chain_start(identity):
-            raise CorruptLog(f"segment {reader.path} does not start the chain of this node", reader.path)
+            raise CorruptLog(f"segment {reader.path} does not start this node's hash chain", reader.path)
         return
     if reader.header.first_index != before.next_index or reader.header.previous != before.chain:
         raise CorruptLog(
@@ -211,21 +211,21 @@ def _check_link(reader: SegmentReader, before: SegmentReader | None, identity: b
 
 
 def _settle_tail(storage: Storage, reader: SegmentReader, mark: Mark) -> None:
-    """Raise CorruptLog if a durable record is missing at the end, or else cut a torn tail and sync the rest."""
+    """Truncate a torn tail and make the rest durable. Raise `CorruptLog` if a durable record is missing."""
     bad = reader.next_index
     if bad <= mark.durable_index:
-        raise corruption(reader, f"the mark says that records up to {mark.durable_index} were durable")
+        raise corruption(reader, f"the mark shows that records up to {mark.durable_index} were durable")
     if reader.fault:
         proof = reader.find_proof(bad)
         if proof is not None:
-            raise corruption(reader, f"record {proof.index} says that those up to {proof.durable} were durable")
+            raise corruption(reader, f"record {proof.index} shows that records up to {proof.durable} were durable")
     # Without a fault and with a mark that covers all records, the segment is known to be on the disk as it is.
     if reader.fault or bad - 1 > mark.durable_index or mark.newest_segment != reader.header.first_index:
         replace_file(storage, reader.path, reader.content(reader.end))
 
 
 def corruption(reader: SegmentReader, proof: str = "a later segment exists") -> CorruptLog:
-    """Return the error about the record after the last valid one."""
+    """Build the `CorruptLog` error for the first invalid record. `proof` explains why it must have been durable."""
     fault = reader.fault or "the segment ends before it"
     return CorruptLog(
         f"record {reader.next_index} in segment {reader.path} at offset {reader.end} was durable and cannot be read: "

@@ -1,4 +1,4 @@
-"""One segment file of the log: a header, which binds it to its node and to the segment before, and the records."""
+"""The format of a log segment: a header that binds it to its node and its predecessor, followed by records."""
 
 import hashlib
 import struct
@@ -24,13 +24,13 @@ MAGIC = b"bftwal\0\0"
 VERSION = 3
 SUFFIX = ".log"
 WINDOW_BYTES = 64 * 1024
-"""Bytes that a scan reads at once; a longer payload is read alone."""
+"""Size of the read buffer for scans. Larger payloads bypass the buffer."""
 
 _FIELDS = struct.Struct(f">32s{SALT_BYTES}sQ{CHECK_BYTES}s")
 _HEAD_BYTES = PREAMBLE_BYTES + _FIELDS.size
 SEGMENT_HEADER_BYTES = _HEAD_BYTES + CHECK_BYTES
-"""Preamble | identity (32) | salt (16) | first index (8) | previous check (16) | half of SHA-256 of all before it
-(16)."""
+"""Size of a segment header: preamble, identity (32), salt (16), first index (8), previous checksum (16), and a
+truncated SHA-256 of the preceding bytes (16)."""
 
 
 class SegmentHeader(NamedTuple):
@@ -40,7 +40,7 @@ class SegmentHeader(NamedTuple):
     salt: bytes
     first_index: int
     previous: bytes
-    """The check of the last record before this segment."""
+    """The checksum of the last record before this segment."""
 
 
 class Scanned(NamedTuple):
@@ -49,7 +49,7 @@ class Scanned(NamedTuple):
     offset: int
     header: RecordHeader
     payload: bytes | None
-    """Verified content; None if payloads are skipped, or this one is damaged."""
+    """The verified payload, or None if it is damaged or was not read."""
 
     @property
     def end(self) -> int:
@@ -85,7 +85,7 @@ def read_segment_header(storage: Storage, path: str, identity: bytes | None) -> 
 
     Raises:
         CorruptLog: The header is damaged.
-        UnsupportedFormat: Another version of bftkit has written the segment.
+        UnsupportedFormat: The segment has an unsupported format version.
         StorageError: The segment belongs to another node or cluster.
     """
     data = storage.read(path, 0, SEGMENT_HEADER_BYTES)
@@ -102,19 +102,21 @@ class SegmentReader:
     """Reads and verifies the records of one segment in order, with a buffer of bounded size."""
 
     def __init__(self, storage: Storage, directory: str, first_index: int, identity: bytes) -> None:
-        """Read the header. Raises as `read_segment_header`, and `CorruptLog` if the file has the wrong name."""
+        """Read the header with `read_segment_header`. Raise `CorruptLog` if it does not match the file name."""
         self.path: str = join(directory, segment_name(first_index))
         self._storage = storage
         self.header: SegmentHeader = read_segment_header(storage, self.path, identity)
         if self.header.first_index != first_index:
-            raise CorruptLog(f"segment {self.path} says that it starts at index {self.header.first_index}", self.path)
+            raise CorruptLog(
+                f"segment {self.path} is misnamed: it starts at index {self.header.first_index}", self.path
+            )
         self.codec: RecordCodec = RecordCodec(self.header.salt)
         self.size: int = storage.size(self.path)
         """Length of the file when it was opened, in bytes."""
         self.next_index: int = first_index
         """Index after the last valid record so far."""
         self.chain: bytes = self.header.previous
-        """Check of the last valid record so far."""
+        """Checksum of the last valid record read so far."""
         self.end: int = SEGMENT_HEADER_BYTES
         """Offset after the last valid record so far."""
         self.fault: str = ""
@@ -123,13 +125,13 @@ class SegmentReader:
         self._window_start = 0
 
     def walk(
-        self, *, payloads: bool = True, can_lack: Callable[[RecordHeader], bool] | None = None
+        self, *, payloads: bool = True, can_skip: Callable[[RecordHeader], bool] | None = None
     ) -> Iterator[Scanned]:
-        """Yield all records up to the first invalid one, and set `fault` to its problem.
+        """Yield records until one is invalid, and store the reason in `fault`.
 
         Args:
             payloads: Whether to read and verify payloads too, or only the headers and their chain.
-            can_lack: Called with the header of a record if only its payload is damaged. Returns whether to yield the
+            can_skip: Called with the header of a record if only its payload is damaged. Returns whether to yield the
                 record without its payload and to continue: the intact header still links the chain.
         """
         while self.end < self.size:
@@ -137,16 +139,16 @@ class SegmentReader:
             if header is None:
                 self.fault = "its header is damaged"
             elif header.index != self.next_index:
-                self.fault = f"it says that its index is {header.index}"
+                self.fault = f"it has the unexpected index {header.index}"
             elif header.previous != self.chain:
                 self.fault = "it does not follow from the record before it"
             elif header.length > MAX_PAYLOAD_BYTES or self.end + HEADER_BYTES + header.length > self.size:
-                self.fault = "it is cut short"
+                self.fault = "it is truncated"
             else:
                 record = self._accept(header, payloads)
-                # The check of a record covers its payload by the digest, so the header alone cannot be verified. But
-                # its CRC and `previous` are right, and the next record shows whether `check` is.
-                if record is None and can_lack is not None and can_lack(header):
+                # The checksum cannot be verified without the payload. But the header's CRC and `previous` are valid,
+                # and the next record confirms `check`.
+                if record is None and can_skip is not None and can_skip(header):
                     record = self._accept(header, payloads=False)
                 if record is not None:
                     yield record
@@ -155,13 +157,13 @@ class SegmentReader:
             return
 
     def find_proof(self, index: int) -> RecordHeader | None:
-        """Return the header of a later record that names `index` as durable, or None if the file has none.
+        """Return the header of a later record that proves that `index` was durable, or None if there is none.
 
-        Searches all bytes from `end` on for the marker of a header: behind damage, lengths do not lead to the next one.
+        This scans for record markers from `end` onwards, because record lengths are unreliable after a damaged region.
         """
         offset = self.end
         while offset < self.size:
-            # Windows overlap by one header, so that a header across their border is found too.
+            # Reads overlap by one header, to find a header that straddles a window boundary.
             data = self._storage.read(self.path, offset, WINDOW_BYTES + HEADER_BYTES)
             found = data.find(MARKER)
             # A marker in the overlap belongs to the next window, which holds its whole header.
