@@ -119,8 +119,10 @@ def test_the_references_of_a_message_are_checked_together():
     one, other = (make_batch(0, 1, [canonical(name)], 1).ref for name in (b"x", b"y"))
     assert refs_problem("a proposal", (), 0, 4, 100) is None
     assert refs_problem("a proposal", (one, other), 2, 4, 100) is None
-    assert refs_problem("an entry", (one, other), 1, 4, 100) == "an entry names too many batches"
-    assert refs_problem("a block", (one, one), 2, 4, 100) == "a block names a batch twice"
+    assert (
+        refs_problem("an entry", (one, other), 1, 4, 100) == "an entry refers to too many batches: 2, the maximum is 1"
+    )
+    assert refs_problem("a block", (one, one), 2, 4, 100) == "a block refers to the same batch twice"
     bad = msgspec.structs.replace(other, origin=9)
     assert refs_problem("a block", (one, bad), 2, 4, 100) == ref_problem(bad, 4, 100)
 

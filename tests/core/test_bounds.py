@@ -53,8 +53,8 @@ def test_bounded_types_pass(annotation):
     [
         ({"lasts": -1}, "lasts must be between 0 and 9,007,199,254,740,991"),
         ({"add": (Member("n4", bytes(32), 9),)}, "weight must be between 1 and 8"),
-        ({"add": (Member("n4", bytes(31)),)}, "public_key has the length 31, and the minimum is 32"),
-        ({"remove": ("n",) * 513}, "remove has the length 513, and the maximum is 512"),
+        ({"add": (Member("n4", bytes(31)),)}, "public_key has length 31, but the minimum is 32"),
+        ({"remove": ("n",) * 513}, "remove has length 513, but the maximum is 512"),
     ],
 )
 def test_a_constructed_value_is_judged_as_the_decoder_would(changes, problem):

@@ -116,8 +116,8 @@ def test_weights_are_judged_as_if_each_set_of_silent_members_was_tried(weights, 
     faults = data.draw(st.integers(0, (len(weights) - 1) // 2))
     problem = weights_problem(weights, faults, successive)
     assert (problem is not None) is may_stop(weights, faults, successive)
-    if problem is not None and "no weights" not in problem:
-        proposed = [int(weight) for weight in problem.split("decided; ")[1].split(" would do")[0].split(", ")]
+    if problem is not None and "no choice" not in problem:
+        proposed = [int(weight) for weight in problem.split("; use ")[1].split(" instead")[0].split(", ")]
         assert not may_stop(proposed, faults, successive)
 
 
@@ -131,13 +131,13 @@ def test_equal_weights_always_leave_chains_of_three_to_those_who_are_alive(membe
 
 def test_a_member_that_leads_half_the_time_stands_between_all_others():
     assert weights_problem([4, 1, 1, 1], 1, 2) == (
-        "the weights 4, 1, 1, 1 may let 1 silent member leave no 2 successive views to the others: "
-        "nothing would be decided; 3, 1, 1, 1 would do"
+        "the weights 4, 1, 1, 1 could let 1 silent member stall the group, "
+        "which needs 2 consecutive live leaders; use 3, 1, 1, 1 instead"
     )
     assert weights_problem([3, 1, 1, 1], 1, 2) is None
-    assert "2, 1, 1, 1 would do" in str(weights_problem([3, 1, 1, 1], 1, 3))
+    assert "2, 1, 1, 1 instead" in str(weights_problem([3, 1, 1, 1], 1, 3))
     assert weights_problem([8, 1, 1, 1], 1, 1) is None
-    assert "no weights would do" in str(weights_problem([1, 1, 1, 1], 1, 4))
+    assert "no choice of weights avoids this" in str(weights_problem([1, 1, 1, 1], 1, 4))
 
 
 def test_many_members_with_uneven_weights_are_judged_soon():

@@ -53,10 +53,10 @@ def test_the_highest_limits_fit_each_other_and_the_connections():
         ({"max_answer_bytes": 1 << 23}, "max_answer_bytes cannot be lowered from 16,777,216 to 8,388,608"),
         ({"session_window": 70_000}, "session_window cannot change from 65,536 to 70,000"),
         ({"checkpoint_interval": 256}, "checkpoint_interval cannot change"),
-        ({"max_row_bytes": 1 << 24}, "max_result_bytes: 16,777,216 is too little to read what can be stored"),
-        ({"max_row_bytes": 1 << 24, "max_result_bytes": 1 << 25}, "max_answer_bytes: 16,777,216 is too little"),
+        ({"max_row_bytes": 1 << 24}, "max_result_bytes: 16,777,216 is too small to return"),
+        ({"max_row_bytes": 1 << 24, "max_result_bytes": 1 << 25}, "max_answer_bytes: 16,777,216 is too small"),
         ({"max_command_bytes": 1 << 19}, "does not fit into a batch of 524,288 (max_batch_bytes)"),
-        ({"max_key_bytes": 1 << 16}, "max_key_bytes: 65,536 is more than the highest possible value, 16,384"),
+        ({"max_key_bytes": 1 << 16}, "max_key_bytes: 65,536 exceeds the maximum of 16,384"),
     ],
 )
 def test_a_change_of_limits_is_refused_with_the_reason(changed, problem):

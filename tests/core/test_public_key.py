@@ -25,7 +25,7 @@ def test_keys_of_small_order_are_refused(key):
 
 @pytest.mark.parametrize("length", [0, 31, 33])
 def test_keys_of_another_length_are_refused(length):
-    assert public_key_problem(bytes(length)) == f"a public key has 32 bytes, not {length}"
+    assert public_key_problem(bytes(length)) == f"a public key must be 32 bytes, not {length}"
 
 
 def test_generated_keys_are_accepted():

@@ -32,7 +32,7 @@ CLUSTERS = [
     [SilentNode(name, command_stall(6, 2, 9), Silence.STALLED, (6, 2)) for name in NAMES],
     four(n2=FROZEN),
     [replica(name, time_ahead_ms=60_000) for name in NAMES],
-    four(n3=replica("n3", activity=Activity(ActivityCode.FETCHING_SNAPSHOT, "it fetches a snapshot"))),
+    four(n3=replica("n3", activity=Activity(ActivityCode.FETCHING_SNAPSHOT, "it is fetching a snapshot"))),
     four(n2=replica("n2", frozen=Freeze(forgot=True))),
     with_states("a", "b", "c", "d"),
     [replica(name, waiting_for="prepares") for name in NAMES],

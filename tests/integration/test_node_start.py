@@ -178,7 +178,7 @@ def test_a_node_is_ready_only_with_a_quorum_and_tells_its_log_and_systemd(tmp_pa
             node.until("not_ready")
             assert node.said[-1]["code"] == "no_quorum"
             assert "ready" not in [line["event"] for line in node.said]
-            assert systemd.recv(1_000).startswith(b"STATUS=it hears too few members")
+            assert systemd.recv(1_000).startswith(b"STATUS=it can reach too few members")
             with run(net / "n1"):
                 node.ready()
                 while not systemd.recv(1_000).startswith(b"READY=1\n"):

@@ -173,7 +173,7 @@ async def test_calls_time_out_if_the_group_decides_nothing():
     refusals = []
 
     async def call(function, timeout: float) -> None:
-        with pytest.raises(NotReady, match=f"{timeout:g} s opening a session|no read index in time") as refusal:
+        with pytest.raises(NotReady, match=f"{timeout:g} s opening a session|waiting for a read index") as refusal:
             await function(b"1", timeout=timeout)
         refusals.append(refusal)
 

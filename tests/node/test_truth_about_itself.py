@@ -50,7 +50,7 @@ async def test_a_leader_that_is_cut_off_says_so_everywhere_and_names_a_leader_wh
         status = await leader.status()
         assert (status.leader, status.activity.code) == (None, ActivityCode.NO_QUORUM)
         assert (metric(leader, "bftkit_leads"), metric(leader, "bftkit_ready")) == (0, 0)
-        with pytest.raises(NotReady, match="hears too few members") as error:
+        with pytest.raises(NotReady, match="can reach too few members") as error:
             await leader.query(b"", timeout=0.05)
         assert error.value.activity == status.activity
         cluster.network.heal()
@@ -138,7 +138,7 @@ async def test_a_node_that_executes_its_log_again_is_not_ready_says_how_far_it_i
                 try:
                     while not node.runtime.is_running:
                         await anyio.sleep(0.005)
-                    with pytest.raises(NotReady, match=r"executes its log again: \d+ of \d+ positions") as error:
+                    with pytest.raises(NotReady, match=r"is replaying its log: \d+ of \d+ positions") as error:
                         await node.query(b"", stale_ok=True)
                     activity = error.value.activity
                     assert activity.code is ActivityCode.REPLAYING

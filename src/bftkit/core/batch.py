@@ -242,7 +242,7 @@ def parse_body(header: bytes, blob: bytes | memoryview) -> BatchBody:
     try:
         parsed = _header_decoder.decode(header)
     except DECODE_ERRORS as error:
-        raise ValueError(f"batch header: {error}") from error
+        raise ValueError(f"malformed batch header: {error}") from error
     # Msgpack can encode one number in several ways. Replicas accept only the shortest one, so the
     # same header always has the same digest.
     if canonical(parsed) != header:
@@ -376,10 +376,10 @@ def ref_problem(ref: BatchRef, members: int, max_bytes: int) -> str | None:
     """
     # Engines use the origin as an index, see `PendingBatches.add`.
     if ref.origin >= members:
-        return "a batch names an origin that is no member"
+        return f"batch origin {ref.origin} is not a member"
     if not 0 < ref.size <= max_bytes:
-        return "a batch is empty or too large"
-    return "a control batch says that it holds reads" if ref.control and ref.reads else None
+        return f"a batch is empty or too large: {ref.size} bytes, expected 1 to {max_bytes}"
+    return "a control batch cannot contain reads" if ref.control and ref.reads else None
 
 
 def refs_problem(what: str, refs: Sequence[BatchRef], max_refs: int, members: int, max_bytes: int) -> str | None:
@@ -396,9 +396,9 @@ def refs_problem(what: str, refs: Sequence[BatchRef], max_refs: int, members: in
         An error message, or None if all references are valid.
     """
     if len(refs) > max_refs:
-        return f"{what} names too many batches"
+        return f"{what} refers to too many batches: {len(refs)}, the maximum is {max_refs}"
     if len(refs) > 1 and len({ref.digest for ref in refs}) != len(refs):
-        return f"{what} names a batch twice"
+        return f"{what} refers to the same batch twice"
     for ref in refs:
         problem = ref_problem(ref, members, max_bytes)
         if problem is not None:

@@ -185,9 +185,9 @@ def _exceeded(value: Any, kind: inspect.Type, field: str) -> Iterator[str]:
             yield f"{field} must be between {lowest:,} and {highest:,}"
     elif isinstance(kind, _Sized | inspect.VarTupleType) and isinstance(value, Sized):
         if kind.max_length is not None and len(value) > kind.max_length:
-            yield f"{field} has the length {len(value):,}, and the maximum is {kind.max_length:,}"
+            yield f"{field} has length {len(value):,}, but the maximum is {kind.max_length:,}"
         elif len(value) < (kind.min_length or 0):
-            yield f"{field} has the length {len(value):,}, and the minimum is {kind.min_length:,}"
+            yield f"{field} has length {len(value):,}, but the minimum is {kind.min_length:,}"
         elif isinstance(kind, inspect.VarTupleType) and isinstance(value, tuple):
             for item in value:
                 yield from _exceeded(item, kind.item_type, field)

@@ -71,13 +71,13 @@ def signers_problem(certificate: QuorumCertificate, membership: Sized, threshold
     """
     members = len(membership)
     if len(certificate.bitmap) != (members + 7) // 8:
-        return "the bit map of signers has the wrong length"
+        return "the signer bitmap has the wrong length for this group"
     mask = int.from_bytes(certificate.bitmap, "little")
     # Padding bits in the last byte would count towards the threshold, although no key exists to verify them.
     if mask >> members:
         return "a signer is not a member"
     if mask.bit_count() < threshold:
-        return f"{mask.bit_count()} signatures where {threshold} are needed"
+        return f"the certificate has {mask.bit_count()} signatures, but needs {threshold}"
     return None
 
 
@@ -97,7 +97,7 @@ def certificate_problem(certificate: QuorumCertificate, membership: Sized, thres
         return problem
     # `claims` would raise if the numbers of signers and signatures differed.
     if len(certificate.signatures) != int.from_bytes(certificate.bitmap, "little").bit_count():
-        return "signers and signatures differ in number"
+        return "the number of signatures does not match the number of signers"
     if any(len(signature) != SIGNATURE_BYTES for signature in certificate.signatures):
         return "a signature has the wrong length"
     return None

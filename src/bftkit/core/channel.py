@@ -49,7 +49,10 @@ class PriorityChannel(Generic[T]):
             raise ConfigurationError(f"a channel needs one capacity of at least 1 per priority, not {list(capacities)}")
         # Each priority is guaranteed a share of every drain, and all shares together must fit into one.
         if len(capacities) > min(limit, SHARE_DIVISOR):
-            raise ConfigurationError(f"a drain of {limit} items cannot serve {len(capacities)} priorities")
+            raise ConfigurationError(
+                f"a channel with limit={limit} cannot serve {len(capacities)} priorities; "
+                f"use at most {min(limit, SHARE_DIVISOR)}"
+            )
         self._capacities = tuple(capacities)
         self._limit = limit
         self._share = max(1, limit // SHARE_DIVISOR)

@@ -243,7 +243,7 @@ def empty_proof_problem(context: EngineContext, entry: CommitEntry) -> str | Non
     Returns:
         An error message, or None if the proof is empty.
     """
-    return None if entry.proof == CommitProof() else "this engine's decisions have no proof"
+    return None if entry.proof == CommitProof() else "unexpected commit proof: this engine does not use proofs"
 
 
 def certificate_claims(entry: CommitEntry) -> Iterable[MemberSignature]:
@@ -374,11 +374,11 @@ class EngineSpec(msgspec.Struct, frozen=True):
         # With these defaults, a replica would accept forged votes and decisions.
         is_byzantine = self.fault_model is FaultModel.BYZANTINE
         if (is_byzantine or self.signing) and self.claims is no_claims:
-            raise ValueError(f"{self.name} needs `claims`, or no signature of its messages is verified")
+            raise ValueError(f"{self.name} needs `claims`; otherwise its message signatures are never verified")
         if is_byzantine and self.commit_problem is empty_proof_problem:
-            raise ValueError(f"{self.name} needs `commit_problem`: a Byzantine member may invent decisions")
+            raise ValueError(f"{self.name} needs `commit_problem`: a Byzantine member could forge decisions")
         if is_byzantine and self.answers_reads:
-            raise ValueError(f"{self.name} cannot have `answers_reads`: a Byzantine engine has `voted_position`")
+            raise ValueError(f"{self.name} cannot set `answers_reads`: a BFT engine must use `voted_position`")
 
     def window_problem(self, context: EngineContext) -> str | None:
         """Check that the engine's window is large enough to reach the first checkpoint.
@@ -395,8 +395,8 @@ class EngineSpec(msgspec.Struct, frozen=True):
         if window >= interval:
             return None
         return (
-            f"{self.name} with {len(context.membership)} members and these options orders {window} positions at most "
-            f"between two checkpoints, and checkpoint_interval is {interval}"
+            f"{self.name} with {len(context.membership)} members and these options orders at most {window} positions "
+            f"between checkpoints, but checkpoint_interval is {interval}; lower it or change the options"
         )
 
     def leaders_problem(self, membership: Membership, options: Any) -> str | None:

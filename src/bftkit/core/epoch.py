@@ -310,7 +310,7 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         try:
             self.config.membership()
         except ValueError as error:
-            return f"the first epoch of the chain: {error}"
+            return f"the first epoch of the chain is invalid: {error}"
         return None
 
     def cluster_digest(self) -> bytes:

@@ -22,12 +22,12 @@ def encode_arguments(arguments: Mapping[str, Any] | None) -> EncodedArguments:
     try:
         data = canonical(msgspec.convert(arguments, dict[str, Any]))
     except OverflowError:
-        raise ConfigurationError("write a genesis argument of more than 64 bits as a string of digits") from None
+        raise ConfigurationError("a genesis argument exceeds 64 bits; write it as a string of digits") from None
     except (msgspec.MsgspecError, RecursionError, TypeError, UnicodeError) as error:
         raise ConfigurationError(f"the genesis arguments cannot be encoded: {error}") from None
     if len(data) > MAX_ARGUMENTS_BYTES:
         raise ConfigurationError(
-            f"the genesis arguments have {len(data):,} bytes, and may have {MAX_ARGUMENTS_BYTES:,}"
+            f"the genesis arguments are too large: {len(data):,} bytes, the maximum is {MAX_ARGUMENTS_BYTES:,}"
         )
     return data
 

@@ -112,8 +112,8 @@ def weights_problem(weights: Sequence[int], faults: int, successive: int) -> str
         return None
     silent = f"{faults} silent member{'s' * (faults > 1)}"
     return (
-        f"the weights {_listed(weights)} may let {silent} leave no {successive} successive views to the others: "
-        f"nothing would be decided; {_suggestion(weights, faults, successive)}"
+        f"the weights {_listed(weights)} could let {silent} stall the group, "
+        f"which needs {successive} consecutive live leaders; {_suggestion(weights, faults, successive)}"
     )
 
 
@@ -122,8 +122,8 @@ def _suggestion(weights: Sequence[int], faults: int, successive: int) -> str:
     for highest in range(max(weights) - 1, 0, -1):
         lower = [min(weight, highest) for weight in weights]
         if not _may_stop(lower, faults, successive):
-            return f"{_listed(lower)} would do"
-    return "no weights would do"
+            return f"use {_listed(lower)} instead"
+    return "no choice of weights avoids this"
 
 
 def _listed(weights: Sequence[int]) -> str:
@@ -192,7 +192,7 @@ def schedule_of(weights: Sequence[int], first_turn: int = 0) -> LeaderSchedule:
         ValueError: A weight is not between 1 and `MAX_WEIGHT`.
     """
     if not all(1 <= weight <= MAX_WEIGHT for weight in weights):
-        raise ValueError(f"a weight is not between 1 and {MAX_WEIGHT}")
+        raise ValueError(f"weights must be between 1 and {MAX_WEIGHT}, got {_listed(weights)}")
     if len(set(weights)) <= 1 and not first_turn:
         return RoundRobin(len(weights))
     order = weighted_order(weights)

@@ -11,9 +11,9 @@ HIGHEST: dict[str, int] = {field.name: field.type.__metadata__[0].le for field i
 """The maximum value of each limit, taken from the field types of `Limits`."""
 
 FIXED = {
-    "checkpoint_interval": "the places of checkpoints and the windows of engines follow from it",
-    "session_window": "commands that were refused for good as beyond the window could be executed after all",
-    "open_batches": "the windows of engines follow from it",
+    "checkpoint_interval": "checkpoint positions and engine windows depend on it",
+    "session_window": "commands that were permanently refused as outside the window could then be executed",
+    "open_batches": "engine windows depend on it",
 }
 """Limits that cannot be reconfigured, mapped to the reason."""
 
@@ -39,19 +39,19 @@ def longest_reply(limits: Limits) -> int:
 def limits_problems(limits: Limits) -> list[tuple[str, str]]:
     """Return the name and an error message for each limit that is too high or inconsistent with the others."""
     problems = [
-        (name, f"{getattr(limits, name):,} is more than the highest possible value, {highest:,}")
+        (name, f"{getattr(limits, name):,} exceeds the maximum of {highest:,}")
         for name, highest in HIGHEST.items()
         if getattr(limits, name) > highest and name != "max_command_bytes"  # checked against the batch size below
     ]
     batch = min(limits.max_batch_bytes, HIGHEST["max_batch_bytes"])
     if limits.max_command_bytes + ENVELOPE_BYTES > batch:
-        command = f"a command of {limits.max_command_bytes:,} bytes, with {ENVELOPE_BYTES} bytes around it,"
+        command = f"a command of {limits.max_command_bytes:,} bytes, plus {ENVELOPE_BYTES} bytes of overhead,"
         problems.append(("max_command_bytes", f"{command} does not fit into a batch of {batch:,} (max_batch_bytes)"))
     stored = max(limits.max_key_bytes + limits.max_row_bytes, min(limits.max_command_bytes, batch))
     for name in ("max_result_bytes", "max_answer_bytes"):
         if getattr(limits, name) < stored:
             message = (
-                f"{getattr(limits, name):,} is too little to read what can be stored, {stored:,} bytes "
+                f"{getattr(limits, name):,} is too small to return the largest storable value of {stored:,} bytes "
                 "(max_key_bytes and max_row_bytes together, or max_command_bytes)"
             )
             problems.append((name, message))

@@ -26,7 +26,7 @@ def name_problem(name: str) -> str | None:
     """
     if _NAME.fullmatch(name):
         return None
-    return "a name has 1 to 63 characters of a-z, 0-9, '.', '_' and '-', and starts with a letter or a digit"
+    return "a name must have 1 to 63 characters from a-z, 0-9, '.', '_' and '-', and start with a letter or a digit"
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -71,10 +71,10 @@ class Membership:
         self.quorum: Quorum = Quorum.of(fault_model, len(self.members))
         self._index_of_name = {member.name: index for index, member in enumerate(self.replicas)}
         if len(self._index_of_name) != len(self.replicas):
-            raise ValueError("two members have one name")
+            raise ValueError("two members have the same name; names must be unique")
         # If two members shared a key, one replica could vote twice.
         if len({member.public_key for member in self.replicas}) != len(self.replicas):
-            raise ValueError("two members have one key")
+            raise ValueError("two members have the same key; generate a key for each member")
         for member in self.replicas:
             problem = public_key_problem(member.public_key)
             if problem is not None:

@@ -19,7 +19,7 @@ def public_key_problem(public_key: bytes) -> str | None:
     curve point, no signature will verify against them.
     """
     if len(public_key) != PUBLIC_KEY_BYTES:
-        return f"a public key has {PUBLIC_KEY_BYTES} bytes, not {len(public_key)}"
+        return f"a public key must be {PUBLIC_KEY_BYTES} bytes, not {len(public_key)}"
     # RFC 8032 §5.1.2: the y coordinate in little-endian order, with the sign of x in the highest bit. An encoding of p
     # or more stands for y mod p.
     y = (int.from_bytes(public_key, "little") & ((1 << 255) - 1)) % _FIELD_PRIME

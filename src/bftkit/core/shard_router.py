@@ -48,7 +48,7 @@ def group_of(key: object, groups: int) -> int:
     elif isinstance(key, UUID):
         key = key.bytes
     if not isinstance(key, bytes):
-        raise TypeError(f"a key is str, bytes, int, UUID, or a tuple that begins with one, not {type(key).__name__}")
+        raise TypeError(f"a key must be str, bytes, int, UUID, or a tuple starting with one, not {type(key).__name__}")
     return int.from_bytes(sha256(key).digest()[:8]) % groups
 
 

@@ -94,7 +94,7 @@ class SignedMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
             TypeError: The subclass does not override this method.
         """
         # A defect of the engine, not of a peer: unsigned messages must not derive from this class.
-        raise TypeError(f"{type(self).__name__} does not say what it states")
+        raise TypeError(f"{type(self).__name__} must override statement(), because it is a SignedMessage")
 
 
 class MemberSignature(NamedTuple):

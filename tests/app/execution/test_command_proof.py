@@ -84,7 +84,7 @@ def test_nothing_else_in_the_proof_can_be_changed():
         changed(batch=msgspec.structs.replace(batch, blob=batch.blob[:-1]))
         == "the batch does not match the digest in the proof"
     )
-    assert changed(batch=proved(BATCH, signers=(0, 1))) == "2 signatures where 3 are needed"
+    assert changed(batch=proved(BATCH, signers=(0, 1))) == "the certificate has 2 signatures, but needs 3"
     for height in (0, 2, 2**53 - 1):
         path = msgspec.structs.replace(batch.path, height=height)
         moved = msgspec.structs.replace(batch, path=path)

@@ -68,7 +68,7 @@ def test_arguments_get_their_types_and_each_method_those_that_it_names():
         ({"supply": -1}, "the genesis of Mint refuses to start: a supply is not negative"),
         ({"supply": 0}, "the genesis of Mint raised ZeroDivisionError"),
         ({"supply": 1 << 70}, "as a string of digits"),
-        ({"supply": 1, "founder": bytes(70_000)}, "may have 65,536"),
+        ({"supply": 1, "founder": bytes(70_000)}, "the maximum is 65,536"),
     ],
 )
 async def test_a_cluster_with_wrong_arguments_does_not_start(arguments, problem):

@@ -69,7 +69,7 @@ def test_the_page_names_each_folder_with_its_machine_and_ports(prod):
         ("db4=http://host", "host:port"),
         ("db4=0.0.0.0", "0.0.0.0"),
         ("db1=host", "twice"),
-        ("../db4=host", "a name has"),
+        ("../db4=host", "a name must have"),
         ("client=host", "another folder"),
         ("operator-2=host", "another folder"),
         ("renewed=host", "another folder"),

@@ -63,7 +63,7 @@ def test_similar_keys_spread_evenly():
 
 @pytest.mark.parametrize("key", [None, True, 1.0, ["eve"], (None,)])
 def test_other_types_have_no_group(key):
-    with pytest.raises(TypeError, match="a key is str"):
+    with pytest.raises(TypeError, match="a key must be str"):
         ShardRouter(2).group_of(key)
 
 

@@ -18,7 +18,7 @@ __all__ = ["folder"]
         ({"peer_address": "127.0.0.1:7000"}, "members[3].peer_address", "is used twice"),
         ({"peer_address": "127.0.0.1:7101"}, "members[3].peer_address", "is used twice"),
         ({"client_address": "127.0.0.1:7003"}, "members[3].client_address", "is used twice"),
-        ({"name": "N3"}, "members[3].name", "a name has"),
+        ({"name": "N3"}, "members[3].name", "a name must have"),
         ({"weight": 0}, "members[3].weight", "at least 1"),
         ({"weight": 9}, "members[3].weight", "at most 8, not 9"),
         ({"client_address": "127.0.0.1:0"}, "members[3].client_address", "port from 1 to 65535"),
@@ -73,7 +73,7 @@ def test_weights_that_could_stop_the_group_are_refused(folder):
     }
     (problem,) = problems_in(folder, genesis=render_genesis(heavy), engines=engines)
     assert (problem.key, problem.severity) == ("members[0].weight", "error")
-    assert "3, 1, 1, 1 would do" in problem.message
+    assert "3, 1, 1, 1 instead" in problem.message
 
 
 def test_checkpoints_that_are_too_far_apart_for_the_engine_are_refused(folder):

@@ -85,7 +85,7 @@ async def test_a_malformed_request_closes_its_connection(runtime):
     channel = connected(runtime)
     runtime.clients.take_frames(channel, [Frame(FrameType.REQUEST, b"junk")])
     await wait_for(lambda: channel.reason)
-    assert (channel.reason.startswith("not a request"), runtime.failure) == (True, None)
+    assert (channel.reason.startswith("malformed request"), runtime.failure) == (True, None)
 
 
 async def test_only_client_and_admin_requests_are_accepted(runtime):

@@ -103,6 +103,6 @@ async def test_a_raft_leader_that_hears_no_majority_says_why_it_steps_down(monke
         events = leader.events()
         # Its own messages still arrive.
         monkeypatch.setattr(leader.runtime.member.ingress, "receive", lambda peer, frames: None)
-        await first(events, QuorumLost, lambda event: "no longer leads" in event.reason)
+        await first(events, QuorumLost, lambda event: "stepped down" in event.reason)
         other = next(node for node in cluster.nodes if node is not leader)
         assert (await other.submit(b"2", timeout=60)).result == b"3"

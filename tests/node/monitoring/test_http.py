@@ -159,7 +159,7 @@ async def test_a_node_without_a_quorum_is_live_and_says_why_it_is_not_ready() ->
         await cluster.stop("n1")
         await cluster.stop("n2")
         await _until(port, "/readyz", 503)
-        assert await _get(port, "/readyz") == (503, "it hears too few members: 1 of the 2 that a decision needs\n")
+        assert await _get(port, "/readyz") == (503, "it can reach too few members: 1 of the 2 that a decision needs\n")
         assert await _get(port, "/livez") == (200, "ok\n")
         await cluster.start("n1")
         await _until(port, "/readyz", 200)

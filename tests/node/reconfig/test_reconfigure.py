@@ -202,7 +202,7 @@ async def test_without_an_operators_key_nothing_changes():
     cluster = group_of()
     cluster.operator = None
     async with cluster:
-        with pytest.raises(Rejected, match="0 signatures where 1 are needed"):
+        with pytest.raises(Rejected, match="the certificate has 0 signatures, but needs 1"):
             await swap_engine(cluster.nodes[0], "hotstuff")
 
 

@@ -81,7 +81,7 @@ async def test_a_request_file_is_not_overwritten(tmp_path, capsys):
 async def test_unsafe_weights_are_refused_before_the_first_signature(tmp_path, capsys):
     async with loopback_net(tmp_path, "hotstuff", options={"rules": "three_chain"}) as net:
         assert await command(net, "cluster", "weigh", "n1", 8, "--out", tmp_path / "request.json") == CHECK_FAILED
-        assert "successive" in capsys.readouterr().err
+        assert "consecutive" in capsys.readouterr().err
 
 
 async def test_a_new_member_joins_with_two_requests(tmp_path):

@@ -43,4 +43,4 @@ def test_a_certificate_of_too_few_is_refused():
         tally.add(who, STATEMENT, signature_of(who, STATEMENT))
     made = tally.certificate(STATEMENT.content, 2)
     assert made is not None
-    assert "2 signatures where 3 are needed" in str(scheme.problem(context, made))
+    assert "the certificate has 2 signatures, but needs 3" in str(scheme.problem(context, made))

@@ -178,8 +178,8 @@ def weighted(*weights: int) -> Membership:
 def test_weights_must_leave_a_chain_to_those_who_are_alive():
     jolteon, three = HotStuffOptions(), HotStuffOptions(rules="three_chain")
     assert SPEC.leaders_problem(weighted(3, 1, 1, 1), jolteon) is None
-    assert "3, 1, 1, 1 would do" in str(SPEC.leaders_problem(weighted(8, 1, 1, 1), jolteon))
-    assert "2, 1, 1, 1 would do" in str(SPEC.leaders_problem(weighted(3, 1, 1, 1), three))
+    assert "3, 1, 1, 1 instead" in str(SPEC.leaders_problem(weighted(8, 1, 1, 1), jolteon))
+    assert "2, 1, 1, 1 instead" in str(SPEC.leaders_problem(weighted(3, 1, 1, 1), three))
     for members in range(4, 32):
         assert SPEC.leaders_problem(weighted(*[1] * members), three) is None
 
@@ -189,7 +189,7 @@ def test_the_collector_must_be_alive_unless_votes_are_broadcast_in_time():
     assert SPEC.leaders_problem(weighted(1, 1, 1, 1), slow) is None
     assert SPEC.leaders_problem(weighted(3, 1, 1, 1), slow) is not None
     three = msgspec.structs.replace(slow, rules="three_chain")
-    assert "no weights would do" in str(SPEC.leaders_problem(weighted(1, 1, 1, 1), three))
+    assert "no choice of weights avoids this" in str(SPEC.leaders_problem(weighted(1, 1, 1, 1), three))
 
 
 @pytest.mark.parametrize("leaders", ["reputation", "round_robin"])

@@ -67,7 +67,7 @@ BAD = [
     (AppendEntries(2, 0, 0, (entry(0),), 0, 1), OUT_OF_BOUNDS),
     (AppendEntries(1, 0, 0, (entry(1, A, B, C),), 0, 1), "too many batches"),
     (AppendEntries(1, 0, 0, (entry(1, A, A),), 0, 1), "twice"),
-    (AppendEntries(1, 0, 0, (LogEntry(1, (batch("x", origin=3),)),), 0, 1), "no member"),
+    (AppendEntries(1, 0, 0, (LogEntry(1, (batch("x", origin=3),)),), 0, 1), "not a member"),
     (AppendEntries(1, LARGEST_NUMBER - 1, 0, (entry(1),), 0, 1), "out of range"),
     (AppendEntries(1, 0, 0, (), -1, 1), OUT_OF_BOUNDS),
     (AppendAccepted(1, -1, 0), OUT_OF_BOUNDS),

@@ -37,9 +37,12 @@ REFUSED = {
     "another application": ({"application": "Bank"}, "the application of a running group cannot be changed"),
     "nothing": ({"engine": "scripted"}, "nothing would change"),
     "no members": ({"members": ()}, "at least one member"),
-    "a member twice": ({"members": (*MEMBERS, MEMBERS[0])}, "one name"),
+    "a member twice": ({"members": (*MEMBERS, MEMBERS[0])}, "the same name"),
     "a key that is none": ({"members": (*MEMBERS[:3], Member("n3", b"short"))}, "the minimum is 32"),
-    "a name that no node can have": ({"learners": (Member("n4\x1b[2K", KEYS[4].public_key),)}, "a name has 1 to 63"),
+    "a name that no node can have": (
+        {"learners": (Member("n4\x1b[2K", KEYS[4].public_key),)},
+        "a name must have 1 to 63",
+    ),
     "an operator twice": ({"operators": Operators((KEY, KEY))}, "listed twice"),
     "an operator without a key": ({"operators": Operators((b"short",))}, "the minimum is 32"),
     "an operator whose signatures bind nothing": ({"operators": Operators((bytes(32),))}, "small order"),
@@ -113,7 +116,7 @@ def test_a_request_needs_as_many_signatures_as_the_threshold():
     both = request_of(genesis, change, (second, OPERATOR)).authority
     assert authority_problem(genesis.config, change.statement(), both) is None
     one = request_of(genesis, change, (OPERATOR,)).authority
-    assert authority_problem(genesis.config, change.statement(), one) == "1 signatures where 2 are needed"
+    assert authority_problem(genesis.config, change.statement(), one) == "the certificate has 1 signatures, but needs 2"
     problem = authority_problem(genesis.config, cancel_statement(change.digest()), both)
     assert problem == "the operators' signatures are for a different request"
 

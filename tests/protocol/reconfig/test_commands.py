@@ -203,7 +203,7 @@ def test_malformed_control_batches_have_no_command(blob):
 
 def test_an_epoch_ends_only_when_all_are_ready_unless_some_may_be_missing():
     patient, impatient = sealed(A, range(3)), sealed(change_of(GENESIS, allow_missing=True), range(3))
-    assert control_problem(GENESIS, patient) == "3 signatures where 4 are needed"
+    assert control_problem(GENESIS, patient) == "the certificate has 3 signatures, but needs 4"
     assert control_problem(GENESIS, impatient) is None
 
 

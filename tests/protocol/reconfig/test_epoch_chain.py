@@ -79,11 +79,11 @@ BROKEN = {
     "nothing was ordered": (restarted(0, 8), "before anything was ordered"),
     "nothing was executed": (restarted(10, 0), "before anything was ordered"),
     "a short root": (restarted(10, 8, b"short"), OUT_OF_BOUNDS),
-    "too few signers": (link_from(FIRST, signers=(0, 1)), "2 signatures where 3 are needed"),
+    "too few signers": (link_from(FIRST, signers=(0, 1)), "2 signatures, but needs 3"),
     "a forged signature": (replace(LINK, certificate=forged(LINK.certificate)), "not valid"),
     "a signature that is missing": (
         replace(LINK, certificate=replace(LINK.certificate, signatures=LINK.certificate.signatures[:-1])),
-        "differ in number",
+        "number of signers",
     ),
     "a signature for another statement": (
         replace(LINK, certificate=signed(FIRST, FIRST.config, ELSEWHERE)),
@@ -97,7 +97,7 @@ BROKEN = {
     ),
     "too few successors": (
         replace(GROWTH, successors=signed(FIRST, LARGER, transition_statement(GROWTH.genesis().digest()), (0, 1, 4))),
-        "3 signatures where 4 are needed",
+        "3 signatures, but needs 4",
     ),
     "a forged successor": (replace(GROWTH, successors=forged(GROWTH.successors or GROWTH.certificate)), "not valid"),
     "another cluster": (link_from(FIRST, change_of(FIRST, next_config(FIRST, cluster="b"))), "another cluster"),
@@ -159,7 +159,7 @@ def test_a_signature_with_the_old_key_counts_among_the_next_members(model, membe
     link = rotated(genesis, tuple(range(last)), tuple(range(1, last)))
     assert verify_epoch_chain(genesis, [link], verify).config.epoch == 1
     without_the_state = rotated(genesis, tuple(range(1, members)), tuple(range(1, last)))
-    with pytest.raises(BrokenChain, match=f"{last - 1} signatures where {last} are needed"):
+    with pytest.raises(BrokenChain, match=f"{last - 1} signatures, but needs {last}"):
         verify_epoch_chain(genesis, [without_the_state], verify)
 
 
@@ -228,7 +228,7 @@ def test_no_other_configuration_follows_an_abandoned_epoch(fields, reason):
 def test_fewer_than_a_quorum_cannot_abandon_an_epoch():
     link = given_up()
     few = signed(DEAD.genesis(), DEAD.config, link.certificate.statement, (0, 1))
-    with pytest.raises(BrokenChain, match="2 signatures where 3"):
+    with pytest.raises(BrokenChain, match="2 signatures, but needs 3"):
         verify_epoch_chain(
             FIRST, [DEAD, replace(link, certificate=few, request=fallback_request(DEAD.config, few))], verify
         )

@@ -69,7 +69,9 @@ def test_every_change_to_a_proof_is_detected():
         "the batch does not match the digest in the proof": changed(proof, blob=b"\x90"),
         "the proof's hash chain does not lead to the checkpoint": changed(proof, path=changed(path, height=4)),
         "the checkpoint is not certified": changed(proof, checkpoint=CheckpointCertificate(checkpoint, None)),
-        "2 signatures where 3 are needed": changed(proof, checkpoint=CheckpointCertificate(checkpoint, thin)),
+        "the certificate has 2 signatures, but needs 3": changed(
+            proof, checkpoint=CheckpointCertificate(checkpoint, thin)
+        ),
         "a signature is not valid": changed(proof, checkpoint=CheckpointCertificate(checkpoint, forged)),
     }
     for problem, forgery in forgeries.items():

@@ -72,7 +72,7 @@ def test_a_leader_without_followers_reports_it_unless_its_epoch_is_over(epoch_is
         leader.replica.epoch_end.position = leader.replica.commits.position
     reports = only(QuorumLostReport, checks(leader, 30))
     assert leader.replica.engine.status().leader is None
-    assert any("no longer leads" in report.detail for report in reports) != epoch_is_over
+    assert any("stepped down" in report.detail for report in reports) != epoch_is_over
 
 
 def test_a_replica_that_has_missed_nothing_is_in_step_at_once():

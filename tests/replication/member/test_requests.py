@@ -140,7 +140,7 @@ def spoilt(**fields):
 
 LONG = b"x" * (LIMITS.max_command_bytes + 1)
 REFUSED = {
-    "opened with another's key": (open_session(KEYS[0]), "another key"),
+    "opened with another's key": (open_session(KEYS[0]), "does not match"),
     "forged opening": (msgspec.structs.replace(open_session(), nonce=b"y" * 16), "signature"),
     "forged envelope": (spoilt(signature=bytes(64)), "signature"),
     "changed commands": (spoilt(commands=msgspec.Raw(canonical([b"b"]))), "signature"),
@@ -148,16 +148,16 @@ REFUSED = {
     "signed with another's key": (envelope(SESSION, 1, [b"a"], key=KEYS[0]), "signature"),
     "sequence zero": (envelope(SESSION, 0, [b"a"]), OUT_OF_BOUNDS),
     "no command": (envelope(SESSION, 1, []), OUT_OF_BOUNDS),
-    "more than the window": (envelope(SESSION, 1, [b"a"], count=LIMITS.session_window + 1), "range"),
+    "more than the window": (envelope(SESSION, 1, [b"a"], count=LIMITS.session_window + 1), "session_window"),
     "negative acknowledgement": (envelope(SESSION, 1, [b"a"], -1), OUT_OF_BOUNDS),
     "not a list": (spoilt(commands=msgspec.Raw(b"\x01")), "list"),
     "not bytes": (spoilt(commands=msgspec.Raw(b"\x91\x01")), "list"),
     "nested": (spoilt(commands=msgspec.Raw(b"\x91" * 200 + b"\x90")), "list"),
-    "fewer than said": (envelope(SESSION, 1, [b"a"], count=2), "as many"),
-    "more than said": (envelope(SESSION, 1, [b"a", b"b"], count=1), "as many"),
+    "fewer than said": (envelope(SESSION, 1, [b"a"], count=2), "declares"),
+    "more than said": (envelope(SESSION, 1, [b"a", b"b"], count=1), "declares"),
     "too long": (envelope(SESSION, 1, [b"a", LONG]), "65 bytes, and the limit is 64"),
     "unknown session": (envelope((7, 7), 1, [b"a"]), "not known"),
-    "read with another's key": (read_request(key=KEYS[0]), "another key"),
+    "read with another's key": (read_request(key=KEYS[0]), "does not match"),
     "read with no name": (read_request(nonce=b""), OUT_OF_BOUNDS),
     "forged read": (msgspec.structs.replace(read_request(), nonce=b"y" * 16), "signature"),
     "another question": (msgspec.structs.replace(read_request(), request=b"x"), "signature"),
@@ -205,7 +205,7 @@ def test_a_session_counts_for_the_certificate_of_the_connection():
     rig, key, nonce = Rig(), CLIENT.public_key, bytes(16)
     signature = CLIENT.sign(open_session_statement(rig.requests.domain, key, nonce, b"victim"))
     refusals = rig.take(OpenSession(key, nonce, signature, b"victim"), OpenSession(key, nonce, signature))
-    assert ["another name" in busy.reason.text for busy in refusals] == [True, False]
+    assert ["session holder" in busy.reason.text for busy in refusals] == [True, False]
     assert rig.submitted == []
 
 

@@ -73,7 +73,7 @@ def test_a_lost_request_is_repeated_and_a_silent_signer_is_reported_until_it_ans
     driven = WithSigner()
     (request,) = only(SignRequest, driven.vote(1))
     assert only(SignRequest, driven.wait(SILENT_MS)) == [request] * (SILENT_MS // RETRY_MS)
-    assert driven.queue.explain() == ["It waits for signatures, because its signer does not answer."]
+    assert driven.queue.explain() == ["It is waiting for signatures because its signer does not answer."]
     late = driven.answer()
     driven.turn(late)
     driven.turn(late)

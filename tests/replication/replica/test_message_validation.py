@@ -99,7 +99,7 @@ REFUSED = {
     "a state of a later epoch than the chain leads to": (offer(LATER, CHAIN[:1]), "do not lead"),
     "a state of an earlier epoch than the chain leads to": (offer(FIRST, CHAIN[:1]), "do not lead"),
     "a state behind a broken chain": (offer(LATER, (CHAIN[0], CHAIN[0])), "does not follow"),
-    "a later state that too few certify": (offer(LATER, CHAIN[:2], range(2)), "2 signatures where 3"),
+    "a later state that too few certify": (offer(LATER, CHAIN[:2], range(2)), "2 signatures, but needs 3"),
     "a later state certified in this epoch": (offer(FIRST, CHAIN[:2], epoch=2), "invalid signature"),
 }
 
@@ -172,7 +172,7 @@ INVALID = {
     "with other requests": (parse_body(made().header, b"\x91\x01"), "signature from its origin"),
     "of another epoch": (relabelled(made(settings=THERE), epoch=0), "signature from its origin"),
     "no longer a control batch": (relabelled(control(GOOD), control=False), "signature from its origin"),
-    "of no member": (made(origin=4, by=4), "no member"),
+    "of no member": (made(origin=4, by=4), "not a member"),
     "too long": (made([bytes(HERE.limits.max_batch_bytes)]), "too large"),
     "too many requests": (made([b"\xc0"] * 200), "processing cost"),
     "too many commands": (made(count=1_000_000), "processing cost"),

@@ -17,7 +17,7 @@ def test_weights_with_which_one_silent_member_stops_the_others_are_refused(succe
     heavy = (msgspec.structs.replace(config.members[0], weight=8), *config.members[1:])
     genesis = Genesis(msgspec.structs.replace(config, members=heavy), EMPTY_CHECKPOINT)
     if refused:
-        with pytest.raises(ValueError, match="3, 1, 1, 1 would do"):
+        with pytest.raises(ValueError, match="3, 1, 1, 1 instead"):
             ReplicaSettings(0, spec, genesis, Options())
     else:
         assert ReplicaSettings(0, spec, genesis, Options()).context.leaders.leader(0) == 0

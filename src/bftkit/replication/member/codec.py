@@ -137,13 +137,13 @@ class PeerCodec:
         if envelope.group != self._group:
             return None
         if envelope.kind not in _FRAMES:
-            raise MalformedMessage(f"an envelope of unknown kind {envelope.kind}")
+            raise MalformedMessage(f"the envelope has unknown kind {envelope.kind}")
         if frame.type not in _FRAMES[envelope.kind]:
-            raise MalformedMessage(f"an envelope of kind {envelope.kind} in a frame of type {frame.type.name}")
+            raise MalformedMessage(f"envelope kind {envelope.kind} is not allowed in a frame of type {frame.type.name}")
         if envelope.kind == REPLICA_KIND:
             message = self.replica.decode(memoryview(envelope.body))
             if isinstance(message, BULK_MESSAGES) != (frame.type is FrameType.BULK):
-                raise MalformedMessage(f"{type(message).__name__} in a frame of type {frame.type.name}")
+                raise MalformedMessage(f"{type(message).__name__} is not allowed in a frame of type {frame.type.name}")
         elif envelope.epoch == settings.epoch:
             message = self.engine.decode(memoryview(envelope.body))
         else:

@@ -23,7 +23,7 @@ IDLE_SYNC_MS = 50
 FULL_DISK_RETRY_MS = 500
 """Delay before retrying a write to a full disk."""
 
-DISK_IS_FULL = "space on its disk: until there is some, it votes for nothing new and confirms nothing"
+DISK_IS_FULL = "space on its disk, and cannot vote or acknowledge anything until space is freed"
 """What a member with a full disk waits for, in `status` and `explain`."""
 
 HIGH_BYTES = 32 * 1024 * 1024
@@ -106,7 +106,7 @@ class Disk:
         context = self._context
         if self.is_full != (index is None):
             self.is_full = index is None
-            full, free = DiskFullReport(f"it waits for {DISK_IS_FULL}"), DiskHasSpaceReport("nothing was lost")
+            full, free = DiskFullReport(f"it is waiting for {DISK_IS_FULL}"), DiskHasSpaceReport("nothing was lost")
             context.effects.append(full if self.is_full else free)
         if index is None:
             # Nothing is lost: the outputs that depend on these records remain held.

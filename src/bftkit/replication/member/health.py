@@ -32,10 +32,10 @@ LONGEST_STEP_MS = 500
 """Cap on the time counted between two samples, so that a suspended process does not report false stalls."""
 
 CATCHING_UP = "it is catching up"
-HEARS_TOO_FEW = "it hears too few members"
+HEARS_TOO_FEW = "it can reach too few members"
 """Reasons, other than a stall, that a member gives clients for being unavailable."""
 
-_AWAITS_MARKS = "it waits for members to confirm that its log lacks none of its votes"
+_AWAITS_MARKS = "it is waiting for its peers to confirm that its log contains all of its votes"
 
 IN_STEP_CHECKS = 5
 """Number of consecutive checks that a lagging replica must pass to count as caught up.
@@ -218,7 +218,7 @@ class Health:
             self._had_quorum = False
             whom = f"only {', '.join(heard)}" if heard else "no other member"
             self._context.effects.append(
-                QuorumLostReport(f"it hears {whom}, and {quorum.quorum} members are needed to decide")
+                QuorumLostReport(f"it can reach {whom}, but {quorum.quorum} members are needed to decide")
             )
         self._had_quorum |= has_quorum
         return has_quorum
@@ -234,7 +234,7 @@ class Health:
         stepped_down = status.leader is None and self._led_in == place and self._replica.epoch_end.takes_commits
         if stepped_down and not settings.spec.view_for_each_position:
             self._context.effects.append(
-                QuorumLostReport("too few members have answered in time, so it no longer leads")
+                QuorumLostReport("it stepped down as leader because too few members responded in time")
             )
         self._led_in = place if status.leader == settings.own else None
         absent = status.leader if self._leadership.lacks_choice and self._led_in is None else None
@@ -265,23 +265,23 @@ class Health:
             (ActivityCode.STOPPED, self._requests.closed or replica.halted),
             (ActivityCode.STALLED, self._stall and f"it is stalled: {self._stall}"),
             (ActivityCode.STALLED, "" if self._signing is None else self._signing.vote_problem()),
-            (ActivityCode.DISK_FULL, f"it waits for {DISK_IS_FULL}" if self._disk.is_full else ""),
+            (ActivityCode.DISK_FULL, f"it is waiting for {DISK_IS_FULL}" if self._disk.is_full else ""),
             (ActivityCode.STATES_DIFFER, replica.checkpoints.divergence),
             (ActivityCode.NO_QUORUM, self._skip_gate.reason()),
         ):
             if text:
                 return Activity(code, text)
         if replica.state_transfer.installing is not None:
-            return Activity(ActivityCode.FETCHING_SNAPSHOT, "it installs a snapshot that it has fetched")
+            return Activity(ActivityCode.FETCHING_SNAPSHOT, "it is installing a snapshot")
         if (download := replica.state_transfer.download) is not None:
             done, total = download.received, download.head.chunks
             return Activity(
-                ActivityCode.FETCHING_SNAPSHOT, f"it fetches a snapshot: {done} of {total} chunks", done, total
+                ActivityCode.FETCHING_SNAPSHOT, f"it is fetching a snapshot: {done} of {total} chunks", done, total
             )
         if replica.commits.executed < self.replays_to and not replica.commits.lacks_state:
             done, total = replica.commits.executed - self._replays_from, self.replays_to - self._replays_from
             return Activity(
-                ActivityCode.REPLAYING, f"it executes its log again: {done} of {total} positions", done, total
+                ActivityCode.REPLAYING, f"it is replaying its log: {done} of {total} positions", done, total
             )
         return None
 
@@ -303,7 +303,10 @@ class Health:
             (ActivityCode.IN_DOUBT, self._unusable_state()),
             (ActivityCode.LEARNING, "" if settings.has_vote else "it is a learner, and has no vote yet"),
             (ActivityCode.IN_DOUBT, _AWAITS_MARKS if replica.incarnations.awaits_marks else ""),
-            (ActivityCode.CHANGING_EPOCH, "" if replica.epoch_end.takes_commits else "it waits for the next epoch"),
+            (
+                ActivityCode.CHANGING_EPOCH,
+                "" if replica.epoch_end.takes_commits else "it is waiting for the next epoch",
+            ),
             (ActivityCode.NO_LEADER, "" if self._leadership.is_led else "it knows of no leader that a quorum follows"),
         ):
             if text:

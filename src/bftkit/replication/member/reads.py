@@ -34,13 +34,11 @@ ORDER_AFTER_MS = 1_000
 A voted position may remain undecided until the log advances.
 """
 
-NO_READ_INDEX = Reason.unavailable(
-    "the engine has confirmed no read index in time: the replica may be cut off from its group"
-)
+NO_READ_INDEX = Reason.unavailable("timed out waiting for a read index: the replica may be cut off from its group")
 """The refusal sent when a read times out."""
 
-OTHER_EPOCH = Reason.unavailable("the replica is in another epoch than the client")
-VOTES_UNKNOWN = Reason.unavailable("the replica does not know yet what its votes may have decided")
+OTHER_EPOCH = Reason.unavailable("the replica and the client are in different epochs")
+VOTES_UNKNOWN = Reason.unavailable("the replica cannot determine a read index from its votes yet")
 
 
 class Read(msgspec.Struct, frozen=True):

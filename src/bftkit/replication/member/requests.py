@@ -300,7 +300,7 @@ class ClientRequests(ABC):
             except DECODE_ERRORS as error:
                 client.requests.clear()
                 if client.connection is not None:
-                    self._context.effects.append(Disconnect(client.connection, f"not a request: {error}"))
+                    self._context.effects.append(Disconnect(client.connection, f"malformed request: {error}"))
                 return
             self._context.counters.requests += 1
             key, place = request_key(request), request_id(request)
@@ -342,9 +342,9 @@ class ClientRequests(ABC):
             if problem:
                 return problem
         elif request.public_key != signer:
-            return Reason.invalid("the request is signed with another key than the connection")
+            return Reason.invalid("the request's key does not match the connection's key")
         elif isinstance(request, OpenSession) and request.holder != holder:
-            return Reason.invalid("the session is requested in another name than that of the certificate")
+            return Reason.invalid("the session holder does not match the name in the client certificate")
         elif isinstance(request, ReadRequest):
             size, limits = len(request.request or b""), self._limits
             if size > limits.max_command_bytes:
@@ -358,13 +358,15 @@ class ClientRequests(ABC):
     def _envelope_problem(self, signer: bytes, envelope: SignedCommands) -> Reason | None:
         limits = self._limits
         if envelope.count > limits.session_window:
-            return Reason.invalid("the sequences are out of range")
+            return Reason.invalid(
+                f"the request has {envelope.count} commands, but session_window is {limits.session_window}"
+            )
         try:
             commands = decode_commands(envelope.commands)
         except DECODE_ERRORS:
             return Reason.invalid("the commands are not a list of byte strings")
         if len(commands) != envelope.count:
-            return Reason.invalid("the envelope does not hold as many commands as it says")
+            return Reason.invalid(f"the request declares {envelope.count} commands, but contains {len(commands)}")
         problem = length_problem(envelope, commands, limits) or check_problem(self._check, commands)
         if problem:
             return problem

@@ -194,7 +194,7 @@ class SigningQueue:
     def _invalid(self, request: SignRequest, answer: SignAnswer) -> str:
         """Return why a signer's response is invalid, or "". A bad signature would make this member look faulty."""
         if len(answer.results) != len(request.statements):
-            return "its answer does not fit the request"
+            return "its response has the wrong number of results"
         settings, verify = self._context.settings, self._verifier.verify
         key = settings.membership.public_key(settings.own)
         for statement, result in zip(request.statements, answer.results, strict=True):
@@ -227,7 +227,7 @@ class SigningQueue:
 
     def _enter(self, state: SignerState, problem: str) -> None:
         if state is not self._state:
-            self._context.effects.append(SignerReport(problem or "its signer signs again", state))
+            self._context.effects.append(SignerReport(problem or "its signer has recovered", state))
         self._state, self.problem = state, problem
 
     def vote_problem(self) -> str:
@@ -246,10 +246,10 @@ class SigningQueue:
 
     def explain(self) -> list[str]:
         """Return diagnostics for operators if the signer is not ready or has recently refused a statement."""
-        sentences = [f"It waits for signatures, because {self.problem}."] if self.problem else []
+        sentences = [f"It is waiting for signatures because {self.problem}."] if self.problem else []
         if self._refusal and self._context.now - self._refused_at < EXPLAINED_MS:
             sentences.append(
-                f"Its signer has refused a vote: {self._refusal}. If that goes on, another node has used the signer, "
-                "or this node's data were restored."
+                f"Its signer has refused a vote: {self._refusal}. If this persists, another node has used the signer, "
+                "or this node's data was restored from a backup."
             )
         return sentences

@@ -48,5 +48,5 @@ class SkipGate:
 
     def reason(self) -> str:
         """Explain to operators why execution is blocked; return an empty string if it is not."""
-        reason = f"it waits for a quorum of members with the same node.skip before it executes height {self.height}"
+        reason = f"it is waiting for a quorum of members with the same node.skip before executing height {self.height}"
         return reason if self.held else ""

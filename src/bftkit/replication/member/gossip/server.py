@@ -142,7 +142,7 @@ class GossipServer:
     def connect(self, connection: Connection, records: Sequence[bytes] = ()) -> None:
         """Register an observer's connection. `records` are the members' encoded address records."""
         for other in [other for other in self.visitors if other.holder == connection.holder]:
-            self._close(other, "the observer has connected again")
+            self._close(other, "the observer has reconnected")
         self.visitors[connection] = _Visitor(connection, records)
         guests = [visitor for visitor in self.visitors.values() if visitor not in self._holders]
         if len(guests) > MAX_GUESTS:
@@ -166,12 +166,12 @@ class GossipServer:
                 return
             visitor.received_bytes += ITEM_BYTES + len(payload)
             if visitor.received_bytes > RECEIVED_BYTES:
-                self._close(connection, "the observer sends too much", is_fault=True)
+                self._close(connection, "the observer exceeded its rate limit", is_fault=True)
                 return
             try:
                 self._take(visitor, TO_SOURCE.decode(payload))
             except MalformedMessage as error:
-                self._close(connection, f"a malformed message: {error}", is_fault=True)
+                self._close(connection, f"received a malformed message: {error}", is_fault=True)
 
     def _take(self, visitor: _Visitor, message: object) -> None:
         if (asked := (SenderRole.OBSERVER, type(message).__name__)) not in ALLOWED:
@@ -242,7 +242,7 @@ class GossipServer:
                 longest, since = next(iter(self._holders.items()))
                 if self._context.now < since + TENURE_MS:
                     return
-                self._close(longest.connection, "another observer has its turn")
+                self._close(longest.connection, "the slot was reassigned to a waiting observer")
             del self._claims[visitor]
             self._holders[visitor] = self._context.now
 
