@@ -15,7 +15,7 @@ from time import perf_counter_ns
 from typing import Final, NoReturn
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from nacl._sodium import ffi, lib  # type: ignore[import-untyped]
+from nacl._sodium import ffi, lib  # type: ignore[import-not-found]
 
 from bftkit.core.ids import PUBLIC_KEY_BYTES, SIGNATURE_BYTES
 from bftkit.core.statement import SignedBytes
