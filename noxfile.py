@@ -31,8 +31,8 @@ THIS_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 """The interpreter that runs nox. It runs every test, whatever its version."""
 PURE = ["core", "app", "protocol"]
 """The test folders that the other installed interpreters run: quick ones, which depend most on the interpreter."""
-LANES = [("tests",), ("lint", "typing", "examples"), ("docs", "package", "pure")]
-"""Lanes run at the same time, the sessions of one lane in turn: `examples` uses the cache of `typing`."""
+JOBS = [("tests",), ("lint", "typing", "examples"), ("docs", "package", "pure")]
+"""Jobs run at the same time, the sessions of one job in turn: `examples` uses the cache of `typing`."""
 HUNT = "tests/mutants/test_mutants.py::test_a_mutant_is_found_by_a_rule"
 """The test that does what the session `mutants` does."""
 
@@ -135,24 +135,24 @@ def fast(session: nox.Session) -> None:
 def full(session: nox.Session) -> None:
     """Run tests, and meanwhile lint, typing, examples, docs, package and pure, whose output follows when they end."""
 
-    def passes(lane: tuple[str, ...]) -> bool:
+    def passes(job: tuple[str, ...]) -> bool:
         command = [
             sys.executable,
             "-m",
             "nox",
             "--sessions",
-            *lane,
+            *job,
             "--",
-            *(session.posargs if lane == LANES[0] else ()),
+            *(session.posargs if job == JOBS[0] else ()),
         ]
-        output = None if lane == LANES[0] else subprocess.PIPE
+        output = None if job == JOBS[0] else subprocess.PIPE
         done = subprocess.run(command, stdout=output, stderr=subprocess.STDOUT, text=True, check=False)
         sys.stderr.write(done.stdout or "")
         return done.returncode == 0
 
-    with ThreadPoolExecutor(len(LANES)) as threads:
-        passed = dict(zip(LANES, threads.map(passes, LANES), strict=True))
-    if red := [" or ".join(lane) for lane in LANES if not passed[lane]]:
+    with ThreadPoolExecutor(len(JOBS)) as threads:
+        passed = dict(zip(JOBS, threads.map(passes, JOBS), strict=True))
+    if red := [" or ".join(job) for job in JOBS if not passed[job]]:
         session.error(f"failed: {'; '.join(red)}")
 
 

@@ -92,7 +92,7 @@ def test_a_shifted_header_makes_another_batch():
         (proof.header[:-1], proof.header[-1:] + proof.blob),
     ):
         problem = inclusion_problem(GENESIS, changed(proof, header=header, blob=blob), verify)
-        assert (problem or "").startswith("batch header: ")
+        assert (problem or "").startswith("malformed batch header: ")
 
 
 def test_the_start_of_an_epoch_serves_as_a_checkpoint():
