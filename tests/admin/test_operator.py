@@ -335,7 +335,7 @@ async def test_a_request_that_another_one_overtakes_is_refused_for_good(tmp_path
                 await anyio.sleep(0.01)
         monkeypatch.undo()
         await first.take_back()
-        with pytest.raises(Rejected, match="came too late"):
+        with pytest.raises(Rejected, match="arrived too late"):
             node.runtime.changes.order(command)
 
 

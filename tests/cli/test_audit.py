@@ -44,10 +44,15 @@ def test_a_valid_log_is_found_from_any_of_its_folders(tmp_path, capsys):
     ("damage", "file", "line", "problem"),
     [
         (lambda lines: [*lines[:3], lines[3].replace(b"done", b"gone"), *lines[4:]], 4, 1, "Invalid enum value"),
-        (lambda lines: [*lines[:3], lines[3].replace(b"change 4", b"change 5"), *lines[4:]], 4, 1, "it was changed"),
+        (
+            lambda lines: [*lines[:3], lines[3].replace(b"change 4", b"change 5"), *lines[4:]],
+            4,
+            1,
+            "the entry was changed",
+        ),
         (lambda lines: [*lines[:4], *lines[5:]], 4, 2, "entry 6 follows entry 4"),
         (lambda lines: [*lines[:4], lines[5], lines[4], *lines[6:]], 4, 2, "entry 6 follows entry 4"),
-        (lambda lines: [*lines[:2], lines[2][:99], *lines[3:]], 1, 3, "its end is missing"),
+        (lambda lines: [*lines[:2], lines[2][:99], *lines[3:]], 1, 3, "the file is truncated"),
     ],
 )
 def test_the_first_invalid_line_is_reported(tmp_path, capsys, damage, file, line, problem):

@@ -178,7 +178,7 @@ def test_a_signer_of_another_user_is_restarted_unless_its_guard_is_lost(systemd)
     give(folder, "bftkit-signer")
     systemd(f"start {unit} bftkit@n0")
     systemd(f"kill -s STOP {unit}")
-    until(lambda: systemd.logged("n0", "its signer listens") == 2)
+    until(lambda: systemd.logged("n0", "signer is listening") == 2)
     systemd(f"kill -s HUP {unit}")
     systemd("restart bftkit@n0")
     assert systemd(f"show --value -p NRestarts {unit}") == "1"

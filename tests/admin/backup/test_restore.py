@@ -139,9 +139,9 @@ async def test_a_damaged_or_truncated_file_changes_nothing(tmp_path, origin):
     flipped = [data[:at] + bytes((data[at] ^ 1,)) + data[at + 1 :] for at in places]
     for damaged in (*flipped, *(data[:length] for length in places), data + b"\0"):
         file.write_bytes(damaged)
-        with pytest.raises(ConfigurationError, match=r"is no usable backup: .*(damaged|cut short)"):
+        with pytest.raises(ConfigurationError, match=r"is not a usable backup: .*(damaged|truncated)"):
             BackupFile(file)
-    with pytest.raises(ConfigurationError, match="is no usable backup"):
+    with pytest.raises(ConfigurationError, match="is not a usable backup"):
         restore_backup(file, net.folder)
     file.write_bytes(encode_preamble(MAGIC, VERSION + 1) + data[PREAMBLE_BYTES:])
     with pytest.raises(UnsupportedFormat, match="newer"):
@@ -154,7 +154,7 @@ async def test_a_file_with_tiny_chunks_is_refused_before_they_fill_the_memory(tm
     state = b"".join(backup.chunks())
     head = MerkleTree(len(state), 1, [sha256(bytes((byte,))).digest() for byte in state]).head
     manifest = replace(backup.manifest, head=head)
-    assert manifest.snapshot_problem() == "its size is impossible"
+    assert manifest.snapshot_problem() == "its size is invalid"
     file.write_bytes(manifest.encode() + state)
     with pytest.raises(ConfigurationError, match="it is damaged"):
         BackupFile(file)
@@ -182,7 +182,7 @@ async def test_an_altered_backup_is_refused_by_its_certificate_or_by_each_node(t
     file.write_bytes(replace(manifest, head=head).encode() + state)
     net = restored_net(file, tmp_path / "new")
     start = net.folder / "n0" / START_FILE
-    with pytest.raises(ConfigurationError, match=r"not the one that \[start\] of the genesis file names"):
+    with pytest.raises(ConfigurationError, match=r"does not match \[start\] in the genesis file"):
         await Node.open(str(net.folder / "n0"), KeyValue())
     start.unlink()
     with pytest.raises(ConfigurationError, match="is missing: copy the backup there"):

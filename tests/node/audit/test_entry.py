@@ -83,7 +83,7 @@ def test_no_field_can_be_changed(name):
     assert str(follow(lines)).startswith("2: ")
     # With a correct digest for the changed line, the next line names the old one.
     lines[1] = b'%s,"digest":"%s"}\n' % (changed[:-1], sha256(changed).hexdigest().encode())
-    assert str(follow(lines)).startswith(("2: ", "3: it does not hold the digest"))
+    assert str(follow(lines)).startswith(("2: ", "3: the entry does not contain the digest"))
 
 
 def test_no_byte_can_be_changed():
@@ -101,15 +101,15 @@ def test_no_line_can_be_left_out_moved_repeated_or_taken_from_another_log():
     assert follow([lines[0], lines[2], lines[1], lines[3]]) == "2: entry 3 follows entry 1"
     assert follow([*lines[:2], *lines[1:]]) == "3: entry 2 follows entry 2"
     other = lines_of(4, object="something else")
-    assert follow([*lines[:2], *other[2:]]) == "3: it does not hold the digest of the line before it"
+    assert follow([*lines[:2], *other[2:]]) == "3: the entry does not contain the digest of the previous line"
     torn = lines[1][:-20]
     assert follow([lines[0], torn]) == "2: it does not end with its digest"
 
 
 def test_a_first_entry_has_none_before():
     line, _ = encode_line(replace(entry(1), sequence=1, previous="ab" * 32))
-    assert follow([line]) == "1: it is the first entry, but names one before it"
-    assert follow([encode_line(entry(1))[0]]) == "1: its sequence is 0"
+    assert follow([line]) == "1: the first entry refers to a previous entry"
+    assert follow([encode_line(entry(1))[0]]) == "1: invalid sequence number 0"
 
 
 def test_a_torn_line_is_distinguished_from_a_changed_one():

@@ -23,7 +23,7 @@ DETAILS = {"kind": "vote", "view": 1, "position": 1, "contents": ["aa", "bb"], "
     ("actor", "details", "problem"),
     [
         (ACCUSED, {}, "has not signed both statements"),
-        (Actor("member", "n9"), {}, "n9 is no member of epoch 0"),
+        (Actor("member", "n9"), {}, "n9 is not a member of epoch 0"),
         (ACCUSED, {"view": 1 << 80}, "cannot be read"),
         (ACCUSED, {"contents": ["aa", 7]}, "cannot be read"),
         (ACCUSED, {"contents": ["aa", "aa"]}, "do not contradict each other"),

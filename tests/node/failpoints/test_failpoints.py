@@ -53,7 +53,7 @@ def test_a_text_arms_several_failpoints():
     ("text", "says"),
     [
         ("wal.before_fsync", "name=action"),
-        ("wal.before_fsinc=kill", "is it wal.before_fsync"),
+        ("wal.before_fsinc=kill", "did you mean wal.before_fsync"),
         ("wal.before_fsync=explode", "not one of kill"),
         ("wal.before_fsync=sleep", "milliseconds"),
         ("wal.before_fsync=kill=3", "takes no number"),
@@ -74,7 +74,7 @@ def test_the_error_about_a_wrong_entry_names_the_problem(text, says):
 def test_names_are_unique_and_well_formed():
     with pytest.raises(ConfigurationError, match="already"):
         register("wal.before_fsync", "Again.")
-    with pytest.raises(ConfigurationError, match="cannot be the name"):
+    with pytest.raises(ConfigurationError, match="invalid failpoint name"):
         register("Somewhere", "Nowhere.")
     assert failpoint("wal.before_fsync").sentence.endswith(".")
 
@@ -288,7 +288,7 @@ def test_a_node_with_a_wrong_failpoint_does_not_start(tmp_path):
         check=False,
     )
     assert done.returncode == 2
-    assert "is it wal.before_fsync" in done.stderr
+    assert "did you mean wal.before_fsync" in done.stderr
 
 
 def test_an_unarmed_failpoint_costs_one_lookup():

@@ -91,7 +91,7 @@ async def test_a_change_is_accepted_or_refused_with_a_reason():
         while not node.runtime.replica.changes.state.over:
             await node.submit(b"1")
         ok, reason = await ask(prepare(genesis, given_up, [cluster.operator]))
-        assert (ok, "taken back" in reason) == (False, True), "though it was not under way"
+        assert (ok, "was cancelled" in reason) == (False, True), "though it was not under way"
         over = [await admin_answer(node, AdminRequest(1, IsChangeClosed(each.digest()))) for each in (given_up, change)]
         assert [answer.body for answer in over] == [b"true", b"false"]
         assert await ask(command) == (True, "")

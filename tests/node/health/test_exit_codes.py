@@ -60,7 +60,7 @@ def test_a_volume_that_is_not_there_yet_through_the_command_line(member):
     (member / "data").symlink_to("/no/such/volume")
     command = [sys.executable, "-m", "bftkit", "node", "run", member]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.returncode, "has no target" in done.stderr) == (1, True)
+    assert (done.returncode, "broken symbolic link" in done.stderr) == (1, True)
 
 
 def test_a_clock_that_is_not_set_yet(member):

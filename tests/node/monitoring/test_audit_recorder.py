@@ -172,7 +172,7 @@ async def test_recorded_evidence_can_be_verified():
 
 async def test_an_audit_log_belongs_to_one_node():
     shared = AuditParts()
-    with pytest.raises(StorageError, match=r"the audit log is that of node n[0-3] of cluster in-memory"):
+    with pytest.raises(StorageError, match=r"the audit log belongs to node n[0-3] of cluster in-memory"):
         async with Cluster.in_memory(4, Sum, adapt=lambda parts: replace(parts, audit=shared)):
             pass
 

@@ -34,10 +34,10 @@ def test_each_place_is_logged_once_a_minute_with_its_traceback(caplog):
         log.note(failed(6, int, "five"))
     messages = [record.getMessage() for record in caplog.records]
     assert [message.partition(": ")[2] or message for message in messages] == [
-        "the command at 7/0 has raised ValueError",
-        "the command at 7/5 has raised ValueError",
-        "a query has raised KeyError",
-        "the command at 7/6 has raised ValueError; 4 more since the last message",
+        "the command at 7/0 raised ValueError",
+        "the command at 7/5 raised ValueError",
+        "a query raised KeyError",
+        "the command at 7/6 raised ValueError; 4 more since the last message",
     ]
     assert all(record.exc_info for record in caplog.records)
 
@@ -48,4 +48,4 @@ def test_an_exception_that_cannot_be_formatted_is_logged_without_its_traceback(c
             return {"__traceback__": None}[name]
 
     FailureLog("n0", Hands()).note(FailedCall(7, 0, Detailed()))
-    assert "has raised Detailed; its traceback" in caplog.text
+    assert "raised Detailed; its traceback" in caplog.text

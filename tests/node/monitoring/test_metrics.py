@@ -166,7 +166,7 @@ async def test_series_that_would_collide_are_refused():
         for wrong, words in (
             (registry, "another n0 of cluster in-memory"),
             (taken, "bftkit_height"),
-            (80, "not into 80"),
+            (80, "not 80"),
         ):
             with pytest.raises(ConfigurationError, match=words):
                 other.nodes[0].export_metrics(wrong)

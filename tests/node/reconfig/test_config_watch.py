@@ -131,5 +131,5 @@ async def test_a_request_during_another_change_is_proposed_after_it(tmp_path, re
                 await anyio.sleep(0.01)
             tasks.cancel_scope.cancel()
         assert node.runtime.settings.spec.name == "hotstuff"
-    assert "another change comes first (waits for " in logged[0]["detail"]
+    assert "another change is in progress (waits for " in logged[0]["detail"]
     assert [record["event"] for record in logged] == ["cluster_change", "cluster_change", "cluster_changed"]

@@ -307,7 +307,7 @@ async def test_a_change_that_waits_for_a_member_can_be_taken_back():
             assert under_way is not None
             assert cluster.operator is not None
             node.runtime.changes.order(cancel(cluster.genesis, under_way.change.digest(), [cluster.operator]))
-        assert refusals == ["the change was cancelled, or has lapsed"]
+        assert refusals == ["the change was cancelled or has expired"]
         assert (await node.submit(b"1")).result == b"1"
         assert node.runtime.settings.epoch == 0
 
@@ -323,7 +323,7 @@ async def test_a_change_that_a_member_is_not_ready_for_is_taken_back_in_time(mon
         await cluster.stop("n3")
         node = cluster.nodes[0]
         for at in (0, datetime.now(UTC) + timedelta(hours=1)):
-            with pytest.raises(Rejected, match="members to be ready for epoch 1: n3; the change is taken back"):
+            with pytest.raises(Rejected, match="members to be ready for epoch 1: n3; the change was cancelled"):
                 await swap(node, "hotstuff", timeout=0.2, at=at)
         with pytest.raises(Rejected, match="may decide nothing for 0 to"):
             await swap(node, "hotstuff", fall_back_after_s=math.inf)

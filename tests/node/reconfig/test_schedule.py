@@ -189,9 +189,11 @@ async def test_a_node_without_a_key_logs_the_command_for_a_missed_entry(tmp_path
         wish = EngineProposal(engine="hotstuff", not_before_ms=86_400_000, why="who knows")
         await proposer_of(net.nodes["n0"], has_key=False).propose(wish)
     by_height, by_time = (record["detail"] for record in logged)
-    assert by_time.endswith("for its operators: bftkit engine swap hotstuff --at 1970-01-02T00:00:00+00:00")
-    assert by_height.startswith("the genesis file has it from height 3 on")
-    assert by_height.endswith("for its operators: bftkit engine swap hotstuff --at 2")
+    assert by_time.endswith(
+        "must request this reconfiguration: bftkit engine swap hotstuff --at 1970-01-02T00:00:00+00:00"
+    )
+    assert by_height.startswith("the genesis file schedules it from height 3")
+    assert by_height.endswith("must request this reconfiguration: bftkit engine swap hotstuff --at 2")
 
 
 @pytest.mark.anyio

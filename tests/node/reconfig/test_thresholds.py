@@ -115,4 +115,4 @@ async def test_a_pending_change_is_cancelled_with_the_same_threshold(tmp_path, c
         assert await sign_and_submit(net, other) == FINE
         await net.until_not_changing()
         assert await command(net, "engine", "submit", file) == CHECK_FAILED
-        assert "this request was taken back" in capsys.readouterr().err
+        assert "this request was cancelled" in capsys.readouterr().err

@@ -57,7 +57,9 @@ def test_a_folder_without_permissions_is_an_error(tmp_path):
     folder = tmp_path / "data"
     folder.mkdir(mode=0o500)
     if os.geteuid():
-        with pytest.raises(ConfigurationError, match=r"may not read and write there; it is user .* with mode 500"):
+        with pytest.raises(
+            ConfigurationError, match=r"lacks read and write access; it is owned by user .* with mode 500"
+        ):
             open_data_folder(folder)
         return
     # Root may write everywhere; another user may not even see a folder below one of root's.

@@ -73,7 +73,7 @@ def test_an_incomplete_bundle_is_overwritten():
 
 
 def test_an_incomplete_or_damaged_bundle_is_refused(tmp_path):
-    with pytest.raises(ConfigurationError, match="no folder"):
+    with pytest.raises(ConfigurationError, match="not a directory"):
         Bundle.open(tmp_path / "nothing")
     folder = tmp_path / keep_bundle(FileStorage(tmp_path), report(), {"batches": [b"content"]})
     for damage in (b"\\0\\0\\0\\x07c0ntent", b"\\xff", b""):

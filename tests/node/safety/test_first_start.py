@@ -88,5 +88,5 @@ async def test_a_folder_that_is_copied_again_from_its_template_freezes_and_the_o
             with pytest.raises(DiskRolledBack, match=r"has run before with another log.*bftkit cluster replace"):
                 async with node_of(template) as copy:
                     await copy.runtime.freezer.begun.wait()
-                    assert (await copy.status()).waiting_for == "an operator: its data folder was emptied"
+                    assert (await copy.status()).waiting_for == "an operator: its data directory was emptied"
             await first.ready()

@@ -111,7 +111,7 @@ async def test_bad_input_and_many_connections_end_only_connections(node):
                 with pytest.raises((anyio.EndOfStream, anyio.BrokenResourceError)):
                     await stream.receive()
         for hello in (SignerHello("n1", 0), SignerHello("n0", 1)):
-            with pytest.raises(ChannelLost, match="the signer of n0"):
+            with pytest.raises(ChannelLost, match="serves member n0"):
                 await opened.enter_async_context(dial_signer(node.config.signer, hello))
         oldest, *others = [await opened.enter_async_context(node.connection()) for _ in range(MOST_CONNECTIONS + 1)]
         with pytest.raises((anyio.IncompleteRead, anyio.BrokenResourceError)):

@@ -312,7 +312,7 @@ async def test_damage_that_a_running_node_finds_stops_it_and_the_next_start_repa
         cluster.network.heal()
         with pytest.raises(StateDamaged):
             await cluster.stop("n1")
-        assert "an earlier run has found damage" in (await cluster.start("n1")).runtime.damage
+        assert "an earlier run found damage" in (await cluster.start("n1")).runtime.damage
         await disks.check("n1")
         assert await disks["n1"].within(PATIENCE_S).call(Bank.audit) == disks.deposits
         assert not list(tmp_path.glob("n1/state/*.damaged"))

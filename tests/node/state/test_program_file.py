@@ -139,7 +139,7 @@ async def test_a_body_with_other_results_stops_the_start(tmp_path, program, comm
             await cluster.within(PATIENCE_S).call(Bank.audit)
         roots = await disks.roots()
         await cluster.stop("n0")
-        await refused_twice(disks, program, "has changed, .* other results .* `accept_other_results = true`")
+        await refused_twice(disks, program, "has changed, .* different results .* `accept_other_results = true`")
         await cluster.start("n0")
         assert await disks.roots() == roots
 
@@ -151,7 +151,7 @@ async def test_a_member_with_another_body_sends_nothing_to_its_peers(tmp_path):
         await disks.deposit(20)
         await disks.settle()
         await cluster.stop("n3")
-        await refused_twice(disks, OtherState, "other results", "n3")
+        await refused_twice(disks, OtherState, "different results", "n3")
         await cluster.start("n3")
         await disks.deposit(16)
         await disks.check("n3")
@@ -175,7 +175,7 @@ async def test_other_results_are_accepted_on_request(tmp_path):
         await disks.deposit(2)
         before = await disks.roots()
         await cluster.stop("n0")
-        await refused_twice(disks, OtherState, "other results")
+        await refused_twice(disks, OtherState, "different results")
         disks.program, disks.settings = OtherState, {"accept_other_results": True}
         await cluster.start("n0")
         accepted = await disks.roots()
@@ -203,7 +203,7 @@ async def test_accepting_other_results_repairs_members_with_different_states(tmp
         assert len({(await node.status()).state_root for node in cluster.nodes}) == 4
         for name in ("n0", "n1", "n2", "n3"):
             await cluster.stop(name)
-        await refused_twice(disks, Bank, "other results")
+        await refused_twice(disks, Bank, "different results")
         disks.program, disks.settings = Bank, {"accept_other_results": True}
         for name in ("n0", "n1", "n2", "n3"):
             await cluster.start(name)
@@ -342,6 +342,6 @@ async def test_the_earlier_program_starts_after_one_with_wider_types_and_other_r
         await disks.open(3)
         await disks.deposit(2)
         await cluster.stop("n0")
-        await refused_twice(disks, StampedRows, "other results")
+        await refused_twice(disks, StampedRows, "different results")
         await cluster.start("n0")
         await disks.check("n0")

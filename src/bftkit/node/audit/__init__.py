@@ -1,1 +1,1 @@
-"""Record who has changed the cluster or a node in an audit log with a hash chain, and verify such logs."""
+"""The hash-chained audit log, which records who changed the cluster or a node. Start with `entry.py`."""

@@ -1,8 +1,8 @@
-"""Audit log entries and the hash chain: `AuditChain` chains each one to the hash of the one before, and verifies it.
+"""Audit log entries and the hash chain that links them.
 
-An entry is a line of JSON that ends with the SHA-256 digest of the line without it, and holds the digest of the line
-before as `previous`. To change, remove or insert a line one has to rewrite all lines after it. An operator who keeps a
-copy of the last digest can also detect that lines are missing at the end. Nothing here reads a file or a clock.
+An entry is a line of JSON. Its last field is the SHA-256 digest of the rest of the line, and its `previous` field is
+the digest of the preceding line. Changing, removing or inserting a line therefore requires rewriting all later lines.
+An operator who keeps a copy of the last digest can also detect truncation. This module performs no I/O.
 """
 
 import re
@@ -27,32 +27,32 @@ Result = Literal["done", "accepted", "refused", "failed"]
 
 
 class AuditAction(Enum):
-    """The kinds of entries."""
+    """The type of event that an audit entry records."""
 
     STARTED = "node.started"
-    """The node has started; with the digests of its files."""
+    """The node started. The entry lists the digests of its configuration files."""
     STOPPED = "node.stopped"
-    """The node has stopped, in order or because of a failure. After a crash or a kill this entry is missing."""
+    """The node shut down cleanly or failed. A node that crashes or is killed does not write this entry."""
     SNAPSHOT_READ = "snapshot.read"
-    """An operator has begun to fetch a snapshot, and with it the whole state, for a backup."""
+    """An operator started a backup by downloading a snapshot, which contains the entire state."""
     FILE_CHANGED = "file.changed"
     """A configuration file or a certificate has changed since the previous start."""
     ENGINE_REQUESTED = "engine.wished"
-    """The genesis file names another engine since it was edited while the node runs."""
+    """The engine in the genesis file was edited while the node was running."""
     CHANGE_SUBMITTED = "change.asked"
-    """A client has submitted a change request of the operators to this node."""
+    """A client submitted an operator's reconfiguration request to this node."""
     CHANGE_ORDERED = "change.ordered"
-    """The group has ordered a change request of the operators."""
+    """The group ordered an operator's reconfiguration request."""
     CHANGE_CANCELLED = "change.cancelled"
-    """The group has ordered that a change is cancelled."""
+    """The group ordered the cancellation of a reconfiguration."""
     CHANGE_COMMITTED = "change.sealed"
-    """The group has ordered the end of the epoch; the members of the next one are ready."""
+    """The group ordered the end of the epoch because the next epoch's members are ready."""
     CHANGE_EXPIRED = "change.lapsed"
-    """A change has expired because its members were not ready in time."""
+    """A reconfiguration expired because its members were not ready in time."""
     EPOCH_BEGUN = "epoch.begun"
-    """An epoch with another configuration has begun: engine, members, keys or operators."""
+    """A new epoch began, with a different engine, members, keys or operators."""
     MEMBER_ACCUSED = "member.accused"
-    """A member has signed two contradicting statements (equivocation); both are in the entry."""
+    """A member equivocated. The entry contains the two conflicting signed statements."""
     BATCH_INVALID = "batch.invalid"
     """A member has signed a batch with a malformed or forged request; its signature is in the entry."""
     DISK_ROLLED_BACK = "disk.set_back"
@@ -62,7 +62,7 @@ class AuditAction(Enum):
     LOG_CUT = "audit.cut"
     """The last line was torn by a crash and is replaced by this entry."""
     LOG_DAMAGED = "audit.damaged"
-    """The newest file has an invalid line. It is left unchanged, and the log continues in a new file."""
+    """The newest file contains an invalid line. The file is preserved, and the log continues in a new file."""
     LOG_SHORTENED = "audit.shortened"
     """The oldest file is removed after this entry."""
     LOG_MISSED = "audit.missed"
@@ -99,13 +99,13 @@ def control_of(action: AuditAction) -> str:
 
 
 class Actor(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Who did something, as far as it is proved: by a key, a certificate, an account of the machine or an address."""
+    """The party responsible for an action, identified by a key, certificate, system account or address."""
 
     kind: Literal["operator", "member", "client", "admin", "user", "address", "node"]
     name: str = ""
     """The name in the certificate or in the configuration, the account, or the address."""
     key: str = ""
-    """Ed25519 public key in hexadecimal digits, if the actor has proved to hold the private one."""
+    """Hex-encoded Ed25519 public key, if the actor proved possession of the private key."""
 
 
 class Anchor(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -116,11 +116,11 @@ class Anchor(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Digest of the genesis of the epoch."""
     height: Annotated[int, msgspec.Meta(ge=0)]
     log_root: str
-    """Digest of the replicated log up to that height; empty if this node lacks it."""
+    """Digest of the replicated log up to `height`; empty if the digest is unavailable."""
 
 
 class Event(NamedTuple):
-    """What happened. The recorder adds time, node and anchor to make an entry of it."""
+    """An auditable event. The recorder turns it into an entry by adding the time, node and anchor."""
 
     action: AuditAction
     object: str
@@ -131,34 +131,34 @@ class Event(NamedTuple):
 
 
 class AuditEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One entry. `AuditChain.link` fills in `sequence`, `id` and `previous` when it is written."""
+    """An audit log entry. `AuditChain.link` fills in `sequence`, `id` and `previous` when it is written."""
 
     format: Literal[1] = 1
     sequence: int = 0
-    """Place in the log, counted from 1."""
+    """Sequence number in the log, starting at 1."""
     id: str = ""
     """A UUID, unique among the entries of all nodes."""
     time: Annotated[datetime, msgspec.Meta(tz=True)]
-    """When it happened by the clock of the node, in UTC (RFC 3339)."""
+    """Time of the event according to the node's clock, in UTC (RFC 3339)."""
     cluster: str
     group: int | msgspec.UnsetType = msgspec.UNSET
-    """Only in a sharded cluster."""
+    """Group number; set only in a sharded cluster."""
     node: str
-    """The node that has recorded it."""
+    """Name of the node that recorded the entry."""
     action: AuditAction
     object: str
     """What the action applies to."""
     actors: tuple[Actor, ...] = ()
-    """Who did it: several if operators have signed together, none if unknown."""
+    """The parties that performed the action: several for a jointly signed request, none if unknown."""
     outcome: Result = "done"
     reason: str = ""
-    """Why it was refused or failed."""
+    """Why the action was refused or failed."""
     control: str
     """The control that requires this entry, see `CONTROLS`."""
     details: dict[str, Any] = {}
     anchor: Anchor
     previous: str = ""
-    """Digest of the entry before."""
+    """Digest of the previous entry."""
 
 
 def about_log(
@@ -181,11 +181,11 @@ def about_log(
 
 
 class ChainedEntry(NamedTuple):
-    """An entry with its place in the chain."""
+    """An entry together with its digest."""
 
     entry: AuditEntry
     digest: str
-    """SHA-256 of its line without the digest; the next entry names it as `previous`."""
+    """SHA-256 of the entry's line, excluding the digest field. The next entry stores it as `previous`."""
 
 
 class AuditChain:
@@ -197,10 +197,10 @@ class AuditChain:
         self.last: ChainedEntry | None = None
         """The newest valid entry."""
         self.sequence: int = 0
-        """Number of the newest line. Lines of a damaged file keep their numbers although they are not valid."""
+        """Sequence number of the newest line. Invalid lines in a damaged file also consume sequence numbers."""
 
     def link(self, entry: AuditEntry, unique_id: str) -> tuple[bytes, ChainedEntry]:
-        """Return the next line with its newline, and its entry for `advance`, once the line is durable."""
+        """Return the encoded line and the chained entry. Call `advance` once the line is durable."""
         entry = msgspec.structs.replace(
             entry,
             sequence=self.sequence + 1,
@@ -211,9 +211,12 @@ class AuditChain:
         return line, ChainedEntry(entry, digest)
 
     def take(self, line: bytes) -> AuditEntry:
-        """Return the entry of the next line, given without its newline; BrokenLine if it does not follow the last one.
+        """Verify the next line, given without its newline, and return its entry.
 
-        The first line may be any: the files before it may have been removed.
+        The chain may start at any sequence number, because older files may have been removed.
+
+        Raises:
+            BrokenLine: the line is invalid or does not follow the previous entry.
         """
         chained = decode_line(line)
         problem = _first_problem(chained.entry) if self.last is None else _next_problem(self.last, chained.entry)
@@ -223,14 +226,14 @@ class AuditChain:
         return chained.entry
 
     def advance(self, chained: ChainedEntry) -> None:
-        """Make this the last entry."""
+        """Make `chained` the head of the chain."""
         self.last, self.sequence = chained, chained.entry.sequence
 
 
 def _first_problem(entry: AuditEntry) -> str | None:
     if entry.sequence == 1 and entry.previous != FIRST_DIGEST:
-        return "it is the first entry, but names one before it"
-    return None if entry.sequence >= 1 else f"its sequence is {entry.sequence}"
+        return "the first entry refers to a previous entry"
+    return None if entry.sequence >= 1 else f"invalid sequence number {entry.sequence}"
 
 
 def _next_problem(last: ChainedEntry, entry: AuditEntry) -> str | None:
@@ -238,14 +241,14 @@ def _next_problem(last: ChainedEntry, entry: AuditEntry) -> str | None:
     if entry.sequence != before.sequence + 1:
         return f"entry {entry.sequence} follows entry {before.sequence}"
     if entry.previous != last.digest:
-        return "it does not hold the digest of the line before it"
+        return "the entry does not contain the digest of the previous line"
     if (entry.cluster, entry.node) != (before.cluster, before.node):
-        return f"it is of node {entry.node} of {entry.cluster}, the one before of {before.node} of {before.cluster}"
+        return f"the entry is from node {entry.node} of {entry.cluster}; expected {before.node} of {before.cluster}"
     return anchors_problem(before.anchor, entry.anchor, in_order=True)
 
 
 def anchors_problem(one: Anchor, other: Anchor, *, in_order: bool = False) -> str | None:
-    """Return why two anchors contradict each other, or None; `in_order` if the second one was recorded later."""
+    """Return why two anchors conflict, or None. Set `in_order` if `other` was recorded after `one`."""
     if in_order and (other.epoch < one.epoch or other.height < one.height):
         return f"height {other.height} of epoch {other.epoch} follows height {one.height} of epoch {one.epoch}"
     if one.epoch == other.epoch and one.genesis != other.genesis:
@@ -259,12 +262,12 @@ def anchors_problem(one: Anchor, other: Anchor, *, in_order: bool = False) -> st
 
 
 class BrokenLine(ValueError):
-    """A line is no valid entry, or does not follow from the one before."""
+    """A line is not a valid entry, or does not follow the previous entry."""
 
     def __init__(self, reason: str, *, is_entry: bool) -> None:
         super().__init__(reason)
         self.is_entry = is_entry
-        """Whether the line is an entry that was changed or moved, and not a torn line."""
+        """True if the line is a modified or misplaced entry; False if it cannot be parsed, as after a torn write."""
 
 
 _DIGEST = re.compile(rb',"digest":"([0-9a-f]{64})"\}')
@@ -273,24 +276,24 @@ _entries = msgspec.json.Decoder(AuditEntry)
 
 
 def encode_line(entry: AuditEntry) -> tuple[bytes, str]:
-    """Return the line of an entry with its newline, and its digest."""
+    """Encode an entry, and return the newline-terminated line and its digest."""
     body = msgspec.json.encode(entry)
     digest = sha256(body).hexdigest()
     return b'%s,"digest":"%s"}\n' % (body[:-1], digest.encode()), digest
 
 
 def decode_line(line: bytes) -> ChainedEntry:
-    """Return the entry of a line, given without its newline; BrokenLine if it is none, or its digest is wrong."""
+    """Decode a line, given without its newline. Raises BrokenLine if it is malformed or its digest is wrong."""
     found = _DIGEST.fullmatch(line, max(0, len(line) - _DIGEST_BYTES))
     if found is None:
-        raise BrokenLine("it does not end with its digest", is_entry=False)
+        raise BrokenLine("the line does not end with its digest", is_entry=False)
     # The digest covers the entry without its last field, so the object has to be closed again.
     body = line[:-_DIGEST_BYTES] + b"}"
     try:
         entry = _entries.decode(body)
     except DECODE_ERRORS as error:
-        raise BrokenLine(f"it is not an audit entry: {error}", is_entry=False) from error
+        raise BrokenLine(f"the line is not an audit entry: {error}", is_entry=False) from error
     digest = sha256(body).hexdigest()
     if digest != found[1].decode():
-        raise BrokenLine("it was changed: its digest does not match", is_entry=True)
+        raise BrokenLine("the entry was changed: its digest does not match", is_entry=True)
     return ChainedEntry(entry, digest)

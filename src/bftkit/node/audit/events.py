@@ -1,4 +1,4 @@
-"""Turn reconfigurations and evidence of Byzantine behaviour into audit events: who, what, and with which outcome."""
+"""Build audit events from reconfigurations and from evidence of Byzantine behaviour."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from hashlib import sha256
@@ -27,10 +27,10 @@ from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.protocol.wire.auth import verify
 
 Difference = dict[str, Any]
-"""One difference between two configurations: `object`, and its value `before` and `after`, None if it has none."""
+"""A changed configuration item: its name (`object`) and its values `before` and `after` (None if absent)."""
 
 _SHOWN = 16
-"""Hexadecimal digits of a digest in text for people."""
+"""Number of hex digits shown in an abbreviated digest."""
 _options = msgspec.msgpack.Decoder(dict[str, bool | int | float | str | None])
 
 
@@ -41,7 +41,7 @@ def start_anchor(genesis: Genesis) -> Anchor:
 
 
 def epoch_begun(before: EpochConfig, link: EpochTransition) -> Event:
-    """Return the event of a new epoch, with what differs from the configuration before."""
+    """Return the event for a new epoch, including the differences from the previous configuration."""
     signers = members_of(before, link.certificate)
     details = {
         "after_height": link.start.height,
@@ -56,14 +56,13 @@ def epoch_begun(before: EpochConfig, link: EpochTransition) -> Event:
 
 
 def log_followed(config: EpochConfig, followed: Followed) -> Event | None:
-    """Return the event of a change command in the replicated log, or None if the command has no effect.
+    """Return the event for a reconfiguration command in the log, or None if the command had no effect.
 
-    `config` is the configuration of the epoch that has ordered it.
+    `config` is the configuration of the epoch that ordered the command.
     """
     height, command, before, after = followed
     if command is None:
-        # A change that was open before this height and is not any more has expired, unless it has led to the next
-        # epoch.
+        # A change that closes at this height without starting a new epoch has expired.
         if before.open is None or after.open is not None or after.epoch != before.epoch:
             return None
         digest = before.open.change.digest()
@@ -75,7 +74,7 @@ def log_followed(config: EpochConfig, followed: Followed) -> Event | None:
             event = request_event(AuditAction.CHANGE_ORDERED, config, command)
             if after.open is not None and after.open.prepared_at == height:
                 return event
-            reason = "another change was under way, or this one had expired"
+            reason = "another change was in progress, or this one had expired"
             return (
                 None if _is_known(before, request.change.digest()) else event._replace(outcome="refused", reason=reason)
             )
@@ -85,8 +84,8 @@ def log_followed(config: EpochConfig, followed: Followed) -> Event | None:
         case ReportEvidence():
             return None  # a member records evidence when it finds it
         case CommitChange(_, change, ready):
-            # Another member's copy of the command may have come before. And any member can sign a commit for a change
-            # of its own invention, and order it at the height at which the real one expires.
+            # Ignore commits that had no effect. Another member's copy may have been ordered first, or a Byzantine
+            # member may have ordered a commit for a fabricated change at the height where the real change expires.
             if after == before or (after.open is None and after.epoch == before.epoch):
                 return log_followed(config, followed._replace(command=None))
             if before.open is None or before.open.ends_at:
@@ -106,7 +105,7 @@ def _is_over(state: ChangeState, change: bytes) -> bool:
 
 
 def request_event(action: AuditAction, config: EpochConfig, command: ProposeChange | CancelChange) -> Event:
-    """Return the event of a valid change request of the operators, in an epoch with this configuration."""
+    """Return the event for a valid operator request. `config` is the current epoch's configuration."""
     if isinstance(command, CancelChange):
         actors = operators_of(config, command.authority)
         return Event(action, _name(command.change), actors, details={"change": command.change.hex()})
@@ -127,14 +126,14 @@ def _name(change: bytes) -> str:
 
 
 def operators_of(config: EpochConfig, authority: QuorumCertificate) -> tuple[Actor, ...]:
-    """Return the operators that have signed something in an epoch, or the members that did for their application."""
+    """Return the signers of a request: operators, or members if the application made the request."""
     if authority.statement.kind == REQUEST_KIND:
         return members_of(config, authority)
     return tuple(Actor("operator", key=config.operators.keys[signer].hex()) for signer in authority.signers)
 
 
 def members_of(config: EpochConfig, certificate: QuorumCertificate) -> tuple[Actor, ...]:
-    """Return the members of an epoch that have signed something."""
+    """Return the members that signed a certificate."""
     members = config.membership().members
     return tuple(Actor("member", members[each].name, members[each].public_key.hex()) for each in certificate.signers)
 
@@ -169,7 +168,7 @@ def _facts(config: EpochConfig) -> Iterator[tuple[str, Any]]:
 
 
 def _options_of(config: EpochConfig) -> dict[str, Any]:
-    """Return the options of an engine by name, or all of them encoded if one is not a plain value."""
+    """Return the engine options by name, or as a single hex string if any option is not a scalar."""
     try:
         return _options.decode(config.options)
     except DECODE_ERRORS:
@@ -180,7 +179,7 @@ def _options_of(config: EpochConfig) -> dict[str, Any]:
 
 
 def member_accused(config: EpochConfig, evidence: Evidence) -> Event:
-    """Return the event of an equivocation, with the two contradicting statements that a member has signed."""
+    """Return the event for an equivocation, including both conflicting statements."""
     member = config.membership().replicas[evidence.signer]
     kind, view, position = evidence.first.slot
     details = {
@@ -195,7 +194,7 @@ def member_accused(config: EpochConfig, evidence: Evidence) -> Event:
 
 
 def batch_invalid(config: EpochConfig, height: int, body: BatchBody) -> Event:
-    """Return the event of an invalid batch, with what its origin has signed. The log has the batch at this height."""
+    """Return the event for the invalid batch at `height`, including the header that its origin signed."""
     member = config.membership().replicas[body.ref.origin]
     details = {"height": height, "header": body.header.hex(), "blob": sha256(body.blob).hexdigest()}
     actor = Actor("member", member.name, member.public_key.hex())
@@ -224,14 +223,14 @@ def evidence_problem(genesis: Genesis, actor: Actor, details: Mapping[str, Any])
     """Return why an audit entry does not prove that a member of this epoch has equivocated, or None."""
     keys = {member.name: member.public_key for member in genesis.config.membership().replicas}
     if actor.name not in keys or keys[actor.name].hex() != actor.key:
-        return f"{actor.name} is no member of epoch {genesis.config.epoch} with this key"
+        return f"{actor.name} is not a member of epoch {genesis.config.epoch} with this key"
     try:
         slot = details["kind"], details["view"], details["position"]
         contents, signatures = ([bytes.fromhex(each) for each in details[name]] for name in ("contents", "signatures"))
         signed = [statement_bytes(genesis.domain(), Statement(*slot, content)) for content in contents]
     except (KeyError, TypeError, ValueError, OverflowError):
         return "the two statements cannot be read"
-    # Two signatures of the same statement are no equivocation: members repeat their messages.
+    # Signing the same statement twice is not equivocation: members retransmit messages.
     if len(set(contents)) != 2 or len(signatures) != 2:
         return "the two statements do not contradict each other"
     if not all(map(verify, [keys[actor.name]] * 2, signed, signatures)):

@@ -1,10 +1,11 @@
-"""The files of a node's audit log: entries are appended one by one, each durable before the next is written.
+"""Audit log storage. Each entry is synced to disk before the next is written.
 
-A crash can therefore tear only the last line, which no caller was told is written. Any other damage has another cause:
-the file stays as it is, for people to examine, and the log continues in a new file with an entry about it.
+A crash can therefore tear only the last line, which was never acknowledged. Any other damage cannot result from a
+crash, so the file is preserved for inspection and the log continues in a new file with an entry that describes the
+damage.
 
-Files are named after the sequence of their first entry. If there are too many, the oldest is removed after an entry
-that holds its name and the digest of its last line.
+Each file is named after the sequence number of its first entry. When there are too many files, the log records the
+oldest file's name and final digest, and then removes that file.
 """
 
 import re
@@ -33,17 +34,17 @@ from bftkit.node.audit.entry import (
 )
 
 DIRECTORY = "audit"
-"""The folder of the files in a storage."""
+"""Directory of the audit log, relative to the storage root."""
 FILE_BYTES = 1024 * 1024
-"""Longest file; the next entry begins another one."""
+"""Maximum file size. An entry that does not fit starts a new file."""
 TORN_CHARACTERS = 2_000
-"""Characters of a torn line that are kept in the entry about it."""
+"""Maximum number of characters of a torn line to quote in the entry that replaces it."""
 _NAME = re.compile(r"([0-9]{12})\.jsonl")
 _UUID_VERSION = 4
 
 
 def first_sequence(name: str) -> int | None:
-    """Return the sequence of the first entry in a file, from its name; None if it is no file of an audit log."""
+    """Parse the first sequence number from a file name. Return None if it is not an audit log file."""
     found = _NAME.fullmatch(name)
     return int(found[1]) if found is not None else None
 
@@ -72,9 +73,9 @@ class AuditFile:
         self._names = [name for name in storage.list(DIRECTORY) if first_sequence(name) is not None]
         self._chain = AuditChain()
         self.finding: AuditFinding | None = None
-        """Damage behind the last valid entry. The next `append` records it first."""
+        """Damage after the last valid entry. The next `append` records it first."""
         self._valid = b""
-        """The newest file up to its last valid line, until it is written anew; empty to begin another file."""
+        """Valid prefix of the newest file, kept until the file is rewritten. If empty, a new file is started."""
         if self._names:
             self._examine(self._names[-1])
         self._size = len(self._valid)
@@ -95,13 +96,13 @@ class AuditFile:
             found = self.finding
             self._write(about_log(entry, found.action, found.file, found.details, found.reason))
             self.finding = None
-        # The entry about a removed file may itself begin another one.
+        # Recording a removal may itself start a new file, hence the loop.
         while self._keep_files and len(self._names) > self._keep_files:
             self._remove_oldest(entry)
         return self._write(entry)
 
     def close(self) -> None:
-        """Release the file."""
+        """Close the file."""
         if self._file is not None:
             self._file.close()
 
@@ -121,7 +122,7 @@ class AuditFile:
     def _examine(self, name: str) -> None:
         """Verify the newest file up to its end, or to the first line that is not valid."""
         data, size = self._read(name), 0
-        lines, reason = data.split(b"\n"), "it is incomplete"
+        lines, reason = data.split(b"\n"), "the line is incomplete"
         for line in lines[:-1]:
             try:
                 self._chain.take(line)
@@ -130,7 +131,7 @@ class AuditFile:
                 break
             size += len(line) + 1
         rest = data[size:]
-        # A file gets its name with its first line in it. So one without a valid line was not torn by a crash.
+        # Files are created atomically with their first line, so a crash cannot leave a file without a valid line.
         is_torn = self.last is not None and not any(map(_is_entry, rest.split(b"\n")))
         if rest or self.last is None:
             details: dict[str, Any] = {"line": data.count(b"\n", 0, size) + 1, "bytes": len(rest)}
@@ -142,7 +143,7 @@ class AuditFile:
         if self.last is not None and (is_torn or not rest):
             self._valid = data[:size]
         else:
-            # No number is used twice, so that the next file gets a name of its own.
+            # Never reuse a sequence number, so that the next file gets a unique name.
             self._chain.sequence = (first_sequence(name) or 1) - 1 + max(1, len(lines) - 1)
 
     def _read(self, name: str) -> bytes:
@@ -155,8 +156,8 @@ class AuditFile:
         unique_id = UUID(bytes=self._storage.random_bytes(16), version=_UUID_VERSION)
         line, chained = self._chain.link(entry, str(unique_id))
         if self._file is None and self._valid:
-            # Write the newest file anew instead of appending to it. This cuts a torn line, and does not rely on what
-            # was read: if a sync failed in the previous run, the page cache holds lines that are not on the disk.
+            # Rewrite the newest file instead of appending to it. This drops a torn line. It also handles a failed sync
+            # in the previous run, after which the page cache may hold lines that never reached the disk.
             self._begin(self._names[-1], (self._valid, line))
         elif self._file is None or self._size + len(line) > self._file_bytes:
             self._begin(f"{chained.entry.sequence:012d}.jsonl", (line,))
@@ -203,7 +204,7 @@ class AuditFile:
 
 
 def _is_entry(line: bytes) -> bool:
-    """Return whether a line is an entry, even one that was changed."""
+    """Return whether a line parses as an entry, even if its digest is wrong."""
     try:
         decode_line(line)
     except BrokenLine as broken:

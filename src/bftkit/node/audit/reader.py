@@ -1,4 +1,4 @@
-"""Find and read audit logs in folders, and owners and digests of the files that the log watches; nothing is written."""
+"""Locate and read audit logs, and look up the owners and digests of watched files."""
 
 from collections.abc import Iterator, Mapping
 from hashlib import sha256
@@ -10,9 +10,10 @@ from bftkit.node.audit.file import DIRECTORY, first_sequence
 
 
 def audit_logs(path: Path) -> list[Path]:
-    """Return the audit logs at a path: the folder of a cluster, a node, its data or a log, or a single file.
+    """Return the audit logs at `path`, which is a log file or a cluster, node, data or audit directory.
 
-    ConfigurationError if there is none.
+    Raises:
+        ConfigurationError: no audit log was found.
     """
     if path.is_file():
         return [path]
@@ -21,12 +22,12 @@ def audit_logs(path: Path) -> list[Path]:
         places += sorted(path.glob(f"{data}group-*/{DIRECTORY}"))
     found = [place for place in places if _files(place)]
     if not found:
-        raise ConfigurationError(f"there is no audit log in {path}: name the data folder of a node")
+        raise ConfigurationError(f"there is no audit log in {path}: specify a node's data directory")
     return found
 
 
 def read_log(log: Path) -> Iterator[tuple[str, bytes]]:
-    """Yield name and content of each file of a log, oldest first; ConfigurationError if one cannot be read."""
+    """Yield each log file's name and content, oldest first. Raises ConfigurationError if a file is unreadable."""
     for file in [log] if log.is_file() else _files(log):
         try:
             yield file.name, file.read_bytes()

@@ -1,25 +1,25 @@
-"""Limit how often events that others can cause are recorded, so that they cannot fill the audit log."""
+"""Rate-limit remotely triggered events so that they cannot flood the audit log."""
 
 from collections import OrderedDict
 from collections.abc import Hashable
 
 PERIOD_MS = 3_600_000
-"""The same event is recorded once in this time."""
+"""Period within which identical events are recorded only once."""
 KINDS = 64
-"""Different events that are recorded in this time."""
+"""Maximum number of distinct events recorded per period."""
 
 
 class Throttle:
-    """The events that were recorded within the last `PERIOD_MS`."""
+    """A rate limiter that tracks the events recorded within the last `PERIOD_MS`."""
 
     def __init__(self) -> None:
         self._recorded: OrderedDict[Hashable, int] = OrderedDict()
         self.left_out: int = 0
-        """Events that were not recorded. The caller adds the number to the next entry, and resets it."""
+        """Number of suppressed events. The caller reports the count in the next entry and resets it."""
 
     def allows(self, event: Hashable, now_ms: int) -> bool:
         """Return whether to record an event now."""
-        # The events are in the order of their times, so those that have expired come first.
+        # Events are stored in chronological order, so expired events come first.
         while self._recorded and now_ms - next(iter(self._recorded.values())) >= PERIOD_MS:
             self._recorded.popitem(last=False)
         if event in self._recorded or len(self._recorded) >= KINDS:

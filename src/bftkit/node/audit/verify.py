@@ -1,7 +1,7 @@
-"""Verify audit logs: the hash chain of each, and that all agree with each other and with the chain of epochs.
+"""Verify each audit log's hash chain, and cross-check the logs against each other and the epoch chain.
 
 The hash chain shows that a line was changed, removed or moved. An attacker who can write to the disk can replace the
-whole log with another one that is valid by itself. But each entry holds digests of the replicated log and of the epoch,
+whole log with a self-consistent forgery. However, each entry holds digests of the replicated log and of the epoch,
 which the logs of the other members hold too.
 """
 
@@ -28,17 +28,17 @@ class LogVerdict(msgspec.Struct, kw_only=True):
     file: str | None = None
     """The file with the first invalid line."""
     line: int | None = None
-    """Number of that line in the file, counted from 1."""
+    """Line number of the first invalid line, starting at 1."""
     node: str | None = None
-    """The node that has written the log."""
+    """Name of the node that wrote the log."""
     entries: int = 0
     """Number of valid entries."""
     first: int | None = None
-    """Sequence of the first entry; if it is not 1, older files were removed."""
+    """Sequence number of the first entry; greater than 1 if older files were removed."""
     digest: str | None = None
     """Digest of the last valid entry."""
     unfinished_bytes: int = 0
-    """Length of a line at the end that a crash has torn; the node replaces it at its next start."""
+    """Length of a torn final line left by a crash. The node replaces the line at its next start."""
 
 
 class History:
@@ -46,7 +46,7 @@ class History:
 
     def __init__(self) -> None:
         self._anchors: dict[tuple[str, int], tuple[Anchor, str]] = {}
-        """For each epoch and each height the first anchor that names it, and the log or chain that it is from."""
+        """The first anchor seen for each epoch and each height, with its source."""
         self._chain: list[Genesis] = []
 
     def add_chain(self, first: Genesis, links: Sequence[EpochTransition]) -> None:
@@ -56,7 +56,7 @@ class History:
             self._note(start_anchor(genesis), CHAIN)
 
     def problem(self, entry: AuditEntry, log: str) -> str | None:
-        """Return how an entry contradicts the history so far, or None and add it to the history."""
+        """Return how an entry conflicts with the history, or None. A consistent anchor is added to the history."""
         anchor = entry.anchor
         for place in _places(anchor):
             # Without a known anchor the entry is compared with itself, which yields no problem.
@@ -100,16 +100,16 @@ def _places(anchor: Anchor) -> tuple[tuple[str, int], ...]:
 
 
 def verify_log(log: str, files: Iterable[tuple[str, bytes]], history: History, noted: set[str]) -> LogVerdict:
-    """Verify a log, given as names and contents of its files in order, up to the first invalid line.
+    """Verify a log up to its first invalid line. `files` yields each file's name and content, in order.
 
-    `noted` holds digests that the user has kept a copy of. Those found in the log are removed from it, so the rest is
-    in no log: their lines were removed.
+    `noted` holds digests that the user saved earlier. Digests found in the log are removed from the set; any that
+    remain after all logs are verified belong to deleted lines.
     """
     verdict, chain = LogVerdict(log=log), AuditChain()
     for file, number, line, is_whole in _lines(files):
         if verdict.unfinished_bytes:
             # Only the newest file may end with a torn line: the node replaces it there.
-            verdict.problem = "its end is missing"
+            verdict.problem = "the file is truncated"
             break
         verdict.file, verdict.line = file, number
         if not is_whole:

@@ -10,17 +10,17 @@ from bftkit.node.audit.entry import AuditAction, AuditEntry, about_log
 from bftkit.node.audit.file import AuditFile
 
 MOST_WAITING = 1024
-"""Entries that may wait. More are dropped and counted, and the log records how many."""
+"""Maximum number of queued entries. Additional entries are dropped, and their count is recorded."""
 FULL_DISK_RETRY_S = 0.5
 """Pause before the next attempt to write to a full disk."""
 
 
 class AuditWriter:
-    """A queue of entries, and the file that they are written to."""
+    """Queues audit entries and writes them to the log in the background."""
 
     def __init__(self, file: AuditFile) -> None:
         self.file = file
-        """The log. Other parts may read from it, but not write."""
+        """The underlying log. Other components must treat it as read-only."""
         self.missed: int = 0
         """Entries dropped since the last one that was queued."""
         self._waiting: deque[AuditEntry] = deque()
@@ -29,11 +29,11 @@ class AuditWriter:
 
     @property
     def depth(self) -> int:
-        """Number of entries that wait."""
+        """Number of queued entries."""
         return len(self._waiting)
 
     def put(self, entry: AuditEntry) -> None:
-        """Queue an entry, or drop and count it if `MOST_WAITING` wait already."""
+        """Queue an entry, or drop and count it if the queue is full."""
         if len(self._waiting) >= MOST_WAITING:
             self.missed += 1
             return
@@ -57,7 +57,7 @@ class AuditWriter:
                 await anyio.sleep(FULL_DISK_RETRY_S)
 
     def close(self) -> None:
-        """Write the entries that still wait, unless the disk has failed, and release the file. Call it after `run`."""
+        """Flush queued entries, unless the disk has failed, and close the file. Call this after `run` has ended."""
         try:
             if not self._has_failed:
                 self._write()

@@ -1,1 +1,1 @@
-"""Backups at a node: serving snapshots to operators, the file of a backup, and the start from one."""
+"""Backups: the file format, serving snapshots to operators, and starting from a backup. Start with `file.py`."""

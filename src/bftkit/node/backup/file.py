@@ -1,4 +1,4 @@
-"""The file of a backup: one snapshot with everything that proves it.
+"""The backup file format: a snapshot and the certificates needed to verify it.
 
 ::
 
@@ -40,29 +40,29 @@ from bftkit.protocol.wire.auth import verify
 MAGIC = b"bftback\0"
 VERSION = 3
 LONGEST_CHUNK_BYTES = 512 * 1024
-"""A chunk and its Merkle path must fit into one frame."""
+"""Maximum chunk size. A chunk and its Merkle path must fit into one frame."""
 SHORTEST_CHUNK_BYTES = 64 * 1024
-"""A reader keeps a digest of each chunk, so tiny ones would take more memory than the whole state."""
+"""Minimum chunk size. Readers keep a digest per chunk, so tiny chunks could use more memory than the state itself."""
 _LENGTH_BYTES = 8
 _LONGEST_MANIFEST_BYTES = 1 << 28
 
 
 class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What a backup holds, and the signatures that prove it."""
+    """Describes the contents of a backup and carries the signatures that certify them."""
 
     first: Genesis
     """Genesis of the first epoch of the cluster."""
     links: WholeChain
     certificate: CheckpointCertificate
     head: MerkleRoot
-    """Identity of the state's bytes."""
+    """Merkle root and size of the serialized state."""
     saved_at: Annotated[datetime, msgspec.Meta(tz=True)]
     is_certified: bool = True
-    """False if the state comes from executing the log of one member: no quorum has signed its checkpoint then."""
+    """False if the state was rebuilt from a single member's log, so that no quorum signed its checkpoint."""
 
     @property
     def checkpoint(self) -> Checkpoint:
-        """Return height and roots of the state."""
+        """Return the checkpoint, which holds the state's height and roots."""
         return self.certificate.checkpoint
 
     @property
@@ -72,7 +72,7 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def is_typed(self) -> bool:
-        """Return whether the state is that of a typed application, whose bytes the checkpoint covers."""
+        """Return whether the state belongs to a typed application, whose checkpoint commits to the serialized state."""
         return is_stream_of(self.checkpoint, self.head)
 
     def chain_problem(self) -> str | None:
@@ -86,9 +86,9 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return problem
 
     def snapshot_problem(self) -> str | None:
-        """Return why the checkpoint is not certified in a valid chain, or the state's size is impossible; or None."""
+        """Return why the snapshot's size or checkpoint certificate is invalid, or None."""
         if self.head.size < 1 or not SHORTEST_CHUNK_BYTES <= self.head.chunk_bytes <= LONGEST_CHUNK_BYTES:
-            return "its size is impossible"
+            return "its size is invalid"
         return certification_problem(self.genesis, self.certificate, verify) if self.is_certified else None
 
     def library_state(self, chunks: Iterable[bytes]) -> tuple[ChangeState, SessionTable, LastBlock]:
@@ -109,24 +109,24 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return header.changes, sessions, header.last_block
 
     def encode(self) -> bytes:
-        """Return the beginning of the file, up to the state."""
+        """Return the file header: everything that precedes the state."""
         data = canonical(self)
         return encode_preamble(MAGIC, VERSION) + len(data).to_bytes(_LENGTH_BYTES, "big") + data + sha256(data).digest()
 
 
 class BackupFile:
-    """A backup on the disk whose bytes and signatures are verified.
+    """A backup file whose checksums and signatures have been verified.
 
-    Only a state machine of bytes can compute the root of its own part, so the caller compares that one with the
-    checkpoint.
+    For a byte-level state machine, only the application can compute the state root. The caller must compare that root
+    with the checkpoint.
     """
 
     def __init__(self, path: Path) -> None:
-        """Read the whole file once.
+        """Open the file and verify its entire content.
 
         Raises:
-            ConfigurationError: it cannot be read, is no backup, is damaged or cut short, or is not certified.
-            UnsupportedFormat: another version of bftkit has written it.
+            ConfigurationError: the file is unreadable, not a backup, damaged, truncated or not certified.
+            UnsupportedFormat: the file was written by an incompatible version of bftkit.
         """
         self.path = path
         try:
@@ -148,7 +148,7 @@ class BackupFile:
             raise self._unusable(str(error)) from error
 
     def start_block(self, height: int, *, reset_time: bool) -> LastBlock:
-        """Return the last block as a restored cluster has it, at the height that the cluster starts from.
+        """Return the backup's last block, renumbered to the starting height of the restored cluster.
 
         With `reset_time`, its time is no later than the moment at which the backup was saved.
         """
@@ -157,14 +157,14 @@ class BackupFile:
         return LastBlock(msgspec.structs.replace(header, height=height, time_ms=time_ms), self._last_block.hash)
 
     def sessions_root_with(self, changes: ChangeState, last_block: LastBlock) -> bytes:
-        """Return the sessions root that the state has with other pending reconfigurations and another last block."""
+        """Compute the sessions root after replacing the pending reconfigurations and the last block."""
         if not self.manifest.is_typed:
             return sessions_root_of(self.sessions, changes, last_block)
         library = LibraryRows.from_stream(self.chunks(), self.manifest.checkpoint)
         return library._replace(height=last_block.header.height, changes=changes, last_block=last_block).sessions_root()
 
     def schema(self) -> Schema | None:
-        """Return the schema in force in the state; None unless the application is typed. This reads the whole file."""
+        """Return the active schema, or None if the application is not typed. This reads the whole file."""
         data = row_in_stream(self.chunks(), SCHEMA_ROW) if self.manifest.is_typed else None
         return None if data is None else decode_schema(data)
 
@@ -173,11 +173,11 @@ class BackupFile:
         with self.path.open("rb") as file:
             size, preamble = os.fstat(file.fileno()).st_size, file.read(PREAMBLE_BYTES)
             if not check_preamble(preamble, MAGIC, VERSION, str(self.path)):
-                raise self._unusable("`bftkit snapshot save` has not written it, or its beginning is damaged")
+                raise self._unusable("it was not written by `bftkit snapshot save`, or its header is damaged")
             length = int.from_bytes(file.read(_LENGTH_BYTES), "big")
             state_at = PREAMBLE_BYTES + _LENGTH_BYTES + length + DIGEST_BYTES
             if state_at > size or length > _LONGEST_MANIFEST_BYTES:
-                raise self._unusable("it is cut short, or its beginning is damaged")
+                raise self._unusable("it is truncated, or its header is damaged")
             data = file.read(length)
             if sha256(data).digest() != file.read(DIGEST_BYTES):
                 raise self._unusable("its manifest is damaged")
@@ -187,12 +187,12 @@ class BackupFile:
             raise self._unusable(f"its manifest is damaged: {error}") from error
         expected = state_at + manifest.head.size
         if size != expected or manifest.head.chunk_bytes < SHORTEST_CHUNK_BYTES:
-            fault = "cut short" if size < expected else "damaged"
-            raise self._unusable(f"it is {fault}: it has {size:,} bytes, and was written with {expected:,}")
+            fault = "truncated" if size < expected else "damaged"
+            raise self._unusable(f"it is {fault}: found {size:,} bytes, expected {expected:,}")
         return manifest, state_at
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield the state; raise ConfigurationError after the last chunk if one of them is damaged.
+        """Yield the state in chunks. Raises ConfigurationError after the last chunk if any chunk is damaged.
 
         The reader of a typed state verifies each node itself.
         """
@@ -206,4 +206,4 @@ class BackupFile:
             raise self._unusable("its state is damaged")
 
     def _unusable(self, problem: str) -> ConfigurationError:
-        return ConfigurationError(f"{self.path} is no usable backup: {problem}")
+        return ConfigurationError(f"{self.path} is not a usable backup: {problem}")

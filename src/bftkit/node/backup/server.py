@@ -1,7 +1,7 @@
-"""Serve snapshots to operators who make a backup.
+"""Serve snapshots to operators for backups.
 
-A snapshot holds the whole state, with the results that clients have not fetched. So an operator must sign the request.
-The signature covers the key of the connection: another client that sees the request cannot reuse it.
+A snapshot contains the entire state, including results that clients have not fetched, so requests require an operator's
+signature. The signature covers the connection's key, which prevents other clients from replaying the request.
 """
 
 from collections import deque
@@ -38,20 +38,20 @@ _DOWNLOADS_KEPT = 16
 
 
 def _permission_bytes(first: Genesis, asker: bytes) -> bytes:
-    # In the domain of the first epoch, so that a download may go on after a reconfiguration.
+    # Sign in the first epoch's domain so that a download can continue across a reconfiguration.
     return statement_bytes(first.domain(), Statement(BACKUP_KIND, 0, 0, digest_of(BACKUP_KIND, asker)))
 
 
 def signed_snapshot_request(first: Genesis, asker: bytes, key: PrivateKey) -> GetSnapshot:
-    """Return a request for the present snapshots; `asker` is the public key of the client that sends it."""
+    """Return a request for the current snapshots; `asker` is the public key of the client that sends it."""
     return GetSnapshot(key.public_key, key.sign(_permission_bytes(first, asker)))
 
 
 class SnapshotList(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The durable snapshots of a node, and what it needs for a newer one."""
+    """A node's durable snapshots, and its progress towards a requested newer snapshot."""
 
     snapshots: Annotated[tuple[tuple[CheckpointCertificate, MerkleRoot], ...], Meta(max_length=2)]
-    """The newest one first."""
+    """Certificate and Merkle root of each snapshot, newest first."""
     positions_missing: Number
     """Positions that must be decided before the checkpoint at which the node takes the requested snapshot."""
 
@@ -61,7 +61,7 @@ BACKUP_CHUNKS: Codec[ServedChunk] = Codec(ServedChunk)
 
 
 class BackupServer:
-    """Answers the requests of operators for the snapshots of one node."""
+    """Handles operators' snapshot requests for a node."""
 
     def __init__(self, parts: NodeComponents, driver: MemberDriver, state: StateKeeper, audit: AuditRecorder) -> None:
         self._first = parts.first_genesis
@@ -70,14 +70,15 @@ class BackupServer:
         self._state = state
         self._audit = audit
         self._downloads: deque[tuple[bytes, bytes, int]] = deque(maxlen=_DOWNLOADS_KEPT)
-        """Client, operator and height of the latest downloads that the audit log has."""
+        """Client, operator and height of recent downloads that are already in the audit log."""
         self.served_at: datetime | None = None
-        """When this run has last served the end of a snapshot."""
+        """When the node last served the final chunk of a snapshot; None if it has not since startup."""
 
     async def answer(self, request: GetSnapshot, asker: ClientConnection | None) -> bytes:
-        """Return the encoded answer to a request; `asker` is None for the node's own program, which needs no signature.
+        """Return the encoded response. `asker` is None for in-process requests, which need no signature.
 
-        Raises Rejected if no operator has signed it, or the chunk is not here.
+        Raises:
+            Rejected: the request lacks a valid operator signature, or the chunk is unavailable.
         """
         if asker is not None:
             problem = self._authority_problem(request, asker.public_key)
@@ -94,7 +95,7 @@ class BackupServer:
         return BACKUP_CHUNKS.encode(await self._chunk(request.height, request.chunk))
 
     def _authority_problem(self, request: GetSnapshot, asker: bytes) -> str:
-        """Return why a request lacks the authority of an operator of the present epoch; empty if it has that."""
+        """Return why a request is not authorized by a current operator, or an empty string."""
         if request.operator not in self._driver.replica.settings.genesis.config.operators.keys:
             return "only operators of the group may fetch its state"
         is_valid = verify(request.operator, _permission_bytes(self._first, asker), request.signature)
@@ -119,9 +120,9 @@ class BackupServer:
             try:
                 chunk = await anyio.to_thread.run_sync(self._state.serve, height, number)
             except StorageError as error:
-                raise Rejected(f"its snapshot cannot be read: {error}") from error
+                raise Rejected(f"the snapshot cannot be read: {error}") from error
         if head is None or chunk is None:
-            raise Rejected(f"its snapshot of height {height} is replaced or damaged")
+            raise Rejected(f"the snapshot at height {height} was replaced or is damaged")
         if number == head.chunks - 1:
             self.served_at = self._clock.wall_time()
         return chunk

@@ -1,4 +1,4 @@
-"""The first start of a member of a restored cluster: verify the backup against the genesis, and make it a snapshot."""
+"""Bootstrap a member of a restored cluster: verify the backup against the genesis and install it as a snapshot."""
 
 from pathlib import Path
 
@@ -11,16 +11,16 @@ from bftkit.node.backup.file import BackupFile
 from bftkit.node.state.keeper import Restored, StateKeeper
 
 START_FILE = "start.backup"
-"""Name of the backup beside the genesis file of a member."""
+"""Name of the backup file, which is stored next to the member's genesis file."""
 
 
 def install_start(executor: Executor, state: StateKeeper, genesis: Genesis, path: Path) -> Restored:
     """Restore the executor from the backup that a genesis names, and save that state as the first snapshot.
 
-    The state gets the epoch and the height of the genesis, and loses the pending reconfigurations of its origin.
+    The state takes its epoch and height from the genesis. Pending reconfigurations in the backup are discarded.
 
     Raises:
-        ConfigurationError: the file is missing or damaged, or holds another state. No snapshot is written then.
+        ConfigurationError: the file is missing or damaged, or holds a different state. No snapshot is written.
         ApplicationError: the state machine cannot restore the state.
     """
     start = genesis.start
@@ -35,7 +35,7 @@ def install_start(executor: Executor, state: StateKeeper, genesis: Genesis, path
     head = state.start_from(certificate, last_block, backup.chunks) if is_same_kind else None
     if head is None:
         raise ConfigurationError(
-            f"the state in {path} is not the one that [start] of the genesis file names: it is another backup, it was "
-            f"altered, or {application_name(executor.application)} is not the program that has made it"
+            f"the state in {path} does not match [start] in the genesis file: this is the wrong backup, it was "
+            f"altered, or it was not created by {application_name(executor.application)}"
         )
     return Restored(certificate, head, ())

@@ -1,1 +1,1 @@
-"""Inject faults into a running node at failpoints, which are named places in the code; for tests."""
+"""Failpoints: named locations where tests inject faults into a running node. Start with `failpoints.py`."""

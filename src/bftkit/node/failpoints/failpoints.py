@@ -4,10 +4,10 @@ A process is configured by an environment variable::
 
     BFTKIT_FAILPOINT="wal.before_fsync=kill@3; shard.before_send=sleep=20%0.1; seed=7"
 
-Each entry has a name, an action, and optionally a condition: `@3` is only the third time that the place is reached,
-`@3+` the third and every later time, `%0.1` one time in ten, drawn from the seed (0 by default).
+Each entry has a name, an action, and optionally a condition: `@3` triggers on the third hit only,
+`@3+` on the third and all later hits, and `%0.1` with probability 0.1, using the seed (0 by default).
 
-The code at a failpoint calls a `Hit` with its name. That is `pass_by`, which does nothing, unless a failpoint is armed.
+The code at a failpoint calls a `Hit` with its name. If no failpoint is armed, the `Hit` is `pass_by`, a no-op.
 The simulator passes a function of its own.
 """
 
@@ -47,42 +47,42 @@ class Action(Enum):
     KILL = "kill"
     """Kill the process, as `kill -9` does."""
     EXIT = "exit"
-    """`exit=CODE`: exit at once with this code, without any cleanup."""
+    """`exit=CODE`: exit immediately with this code, without any cleanup."""
     ERROR = "error"
-    """Raise the error of a failing disk."""
+    """Raise StorageError to simulate a disk failure."""
     FULL = "full"
-    """Raise the error of a full disk; only at failpoints before a step that needs space."""
+    """Raise StorageFull to simulate a full disk. Valid only before a step that needs disk space."""
     SLEEP = "sleep"
-    """`sleep=MS`: block the thread for so many milliseconds."""
+    """`sleep=MS`: block the thread for MS milliseconds."""
     STOP = "stop"
     """Stop the process until it receives SIGCONT."""
 
 
 _NUMBERS = {Action.EXIT: ("a code", 255), Action.SLEEP: ("milliseconds", LONGEST_SLEEP_MS)}
-"""For actions with a number: its meaning, and its greatest value."""
+"""Description and maximum value of the argument, for actions that take one."""
 
 
 class Armed(msgspec.Struct, frozen=True):
-    """An armed failpoint: its action, and the condition for it."""
+    """An armed failpoint with its action and trigger condition."""
 
     name: str
     action: Action
     number: int = 0
-    """The exit code, or the milliseconds."""
+    """The action's argument: an exit code, or a duration in milliseconds."""
     first: int = 1
-    """The first hit at which it acts, counted from 1."""
+    """The first hit that triggers the action, starting at 1."""
     again: bool = True
-    """Whether it also acts at later hits."""
+    """Whether later hits also trigger the action."""
     chance: float = 1.0
-    """Probability with which it acts at such a hit."""
+    """Probability that an eligible hit triggers the action."""
 
 
 Act = Callable[[Armed], None]
-"""Performs every action except those that raise an error of the disk."""
+"""Callback that performs all actions other than injected disk errors."""
 
 
 def act_on_process(armed: Armed) -> None:
-    """Kill, end, delay or stop this process."""
+    """Kill, exit, delay or suspend the current process."""
     match armed.action:
         case Action.KILL:
             os.kill(os.getpid(), signal.SIGKILL)
@@ -95,10 +95,14 @@ def act_on_process(armed: Armed) -> None:
 
 
 class Failpoints:
-    """All armed failpoints, with the number of their hits. Any thread may call `hit`."""
+    """The armed failpoints and their hit counts. `hit` is thread-safe."""
 
     def __init__(self, armed: Iterable[Armed], *, seed: int = 0, act: Act = act_on_process) -> None:
-        """Arm failpoints; ConfigurationError if one is unknown, armed twice, or does not support its action."""
+        """Arm the given failpoints.
+
+        Raises:
+            ConfigurationError: a failpoint is unknown, is armed twice, or does not support its action.
+        """
         self._act = act
         self._lock = threading.Lock()
         self._armed: dict[str, Armed] = {}
@@ -131,7 +135,7 @@ class Failpoints:
         if armed.action is Action.ERROR:
             raise StorageError(f"injected I/O error at the failpoint {name}")
         if armed.action is Action.FULL:
-            raise StorageFull(f"injected lack of space at the failpoint {name}")
+            raise StorageFull(f"injected disk-full error at the failpoint {name}")
         self._act(armed)
 
     def _is_due(self, armed: Armed) -> bool:
@@ -151,7 +155,7 @@ _ENTRY = re.compile(
 
 
 def parse_failpoints(text: str, *, act: Act = act_on_process) -> Failpoints:
-    """Return the failpoints that a text like the environment variable arms; ConfigurationError if it is wrong."""
+    """Parse a string in the format of `BFTKIT_FAILPOINT`. Raises ConfigurationError if it is invalid."""
     armed, seed = [], 0
     for entry in filter(None, map(str.strip, text.split(";"))):
         key, _, value = entry.partition("=")
@@ -165,7 +169,7 @@ def parse_failpoints(text: str, *, act: Act = act_on_process) -> Failpoints:
 def _parse(entry: str) -> Armed:
     match = _ENTRY.fullmatch(entry)
     if match is None:
-        raise _wrong(entry, "write name=action, optionally followed by @HIT, @HIT+ or %PROBABILITY")
+        raise _wrong(entry, "expected name=action, optionally followed by @HIT, @HIT+ or %PROBABILITY")
     known = failpoint(match["name"].strip())
     word = match["action"].strip()
     if word not in [action.value for action in Action]:
@@ -190,7 +194,7 @@ def _parse(entry: str) -> Armed:
 def _whole(entry: str, what: str, text: str, least: int, most: int) -> int:
     text = text.strip()
     if not (text.isascii() and text.isdecimal()) or not least <= int(text) <= most:
-        raise _wrong(entry, f"{what} is a whole number from {least} to {most}, not {text!r}")
+        raise _wrong(entry, f"{what} must be an integer from {least} to {most}, not {text!r}")
     return int(text)
 
 
@@ -198,7 +202,7 @@ def _probability(entry: str, text: str | None) -> float:
     if text is None:
         return 1.0
     if not re.fullmatch(r"\s*(0?\.\d+|1(\.0*)?)\s*", text) or not float(text):
-        raise _wrong(entry, f"%PROBABILITY is above 0 and at most 1, like %0.25, not {text!r}")
+        raise _wrong(entry, f"%PROBABILITY must be above 0 and at most 1, like %0.25, not {text!r}")
     return float(text)
 
 

@@ -31,7 +31,7 @@ _WORDS = {
     "read": "read",
     "remove_database": "remove",
 }
-"""Operations with failpoints, and the word for each in their names."""
+"""Maps each storage operation to the term used in its failpoint names."""
 
 
 def _names(moment: str) -> dict[tuple[str, str], str]:
@@ -52,8 +52,7 @@ class StorageFailpoints:
     def __init__(self, hit: Hit) -> None:
         self._hit = hit
         self._changed: dict[str, str] = {}
-        """For each directory the kind of file that was last created, renamed or removed there: what its next sync
-        covers."""
+        """Per directory, the kind of file last created, renamed or removed. It selects the next sync's failpoint."""
 
     def before(self, operation: str, path: str) -> None:
         """Hit the failpoint before an operation, if it has one."""
@@ -105,7 +104,7 @@ class FailpointStorage:
         self._poisoned: set[str] = set()
 
     def open_append(self, path: str) -> AppendFile:
-        """Open a file for appending; StorageError if a sync of it has failed at a failpoint."""
+        """Open a file for appending. Raises StorageError if a sync failure was injected for the file earlier."""
         # The wrapped storage would open the file, as it knows nothing of the injected error.
         if path in self._poisoned:
             raise StorageError(f"cannot open {path!r}: an earlier sync of it failed", path)
@@ -150,7 +149,7 @@ class FailpointStorage:
         self._points.after("make_directory", path)
 
     def sync_directory(self, path: str) -> None:
-        """Make durable which files a directory holds."""
+        """Make a directory's entries durable."""
         self._points.before("sync_directory", path)
         self.storage.sync_directory(path)
         self._points.after("sync_directory", path)
@@ -204,7 +203,7 @@ class _FailpointDatabase:
 
 
 class _FailpointFile:
-    """An open file of a `FailpointStorage`. After an error at a sync it cannot be used any more, see `AppendFile`."""
+    """An open file in a `FailpointStorage`. Like any `AppendFile`, it is unusable after a failed sync."""
 
     def __init__(self, file: AppendFile, path: str, points: StorageFailpoints, poisoned: set[str]) -> None:
         self._file = file
@@ -234,12 +233,12 @@ class _FailpointFile:
             raise
 
     def truncate(self, size: int) -> None:
-        """Cut the file to `size` bytes."""
+        """Truncate the file to `size` bytes."""
         self._check()
         self._file.truncate(size)
 
     def close(self) -> None:
-        """Release the file."""
+        """Close the file."""
         self._file.close()
 
     def _check(self) -> None:

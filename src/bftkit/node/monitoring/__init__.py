@@ -1,1 +1,1 @@
-"""Measures a node, and records its important events in an audit log."""
+"""Node observability: metrics, health probes, events, traces and audit recording. Start with `metrics.py`."""

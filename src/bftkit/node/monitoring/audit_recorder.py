@@ -1,9 +1,8 @@
-"""Events of a node that go into its audit log: reconfigurations, requests for them, evidence and refused connections.
+"""Record reconfigurations, operator requests, evidence and refused connections in a node's audit log.
 
-The event loop creates the entries, each with the height that the node had executed by then, and a thread writes them.
-Events in the replicated log are recorded exactly once, with their height: after a crash, the node executes the heights
-again whose entries were not durable. Only if a snapshot covers such a height is its entry lost; the epoch chain then
-still shows the reconfiguration.
+The event loop creates each entry and stamps it with the executed height; a thread writes it. Events from the replicated
+log are recorded exactly once: after a crash, the node replays the heights whose entries were not durable. An entry is
+lost only if a snapshot already covers its height, and the epoch chain still shows the reconfiguration in that case.
 """
 
 from datetime import UTC
@@ -43,7 +42,7 @@ from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.rollback.incarnation import ProgressMark
 
 REASON_CHARACTERS = 1_000
-"""Longest recorded reason: an unauthenticated peer may have chosen the text."""
+"""Maximum length of a recorded reason, which may contain text from an unauthenticated peer."""
 
 
 class AuditRecorder:
@@ -53,7 +52,7 @@ class AuditRecorder:
     """Epoch, height and log digest of the last entry; set by `begin`."""
 
     def __init__(self, parts: NodeComponents, replica: Replica, executor: Executor) -> None:
-        """Open the log at its end; StorageError if it belongs to another node."""
+        """Open the audit log for appending. Raises StorageError if it belongs to another node."""
         self._name = parts.settings.name
         self._replica = replica
         self._executor = executor
@@ -69,7 +68,7 @@ class AuditRecorder:
         file = AuditFile(parts.audit.storage, keep_files=parts.audit.keep_files)
         last = file.last.entry if file.last is not None else None
         if last is not None and (last.cluster, last.node) != (self._cluster, self._name):
-            raise StorageError(f"the audit log is that of node {last.node} of cluster {last.cluster}")
+            raise StorageError(f"the audit log belongs to node {last.node} of cluster {last.cluster}")
         self._writer = AuditWriter(file)
 
     def begin(self) -> None:
@@ -102,7 +101,7 @@ class AuditRecorder:
         await self._writer.run()
 
     def close(self, failure: BaseException | None) -> None:
-        """Record the end of the node and write all waiting entries; StorageError if that fails."""
+        """Record the shutdown and flush all queued entries. Raises StorageError if writing fails."""
         event = Event(AuditAction.STOPPED, self._name)
         if failure is not None:
             event = event._replace(outcome="failed", reason=str(failure) or type(failure).__name__)
@@ -110,7 +109,7 @@ class AuditRecorder:
         self._writer.close()
 
     def head(self) -> AuditHead | None:
-        """Return sequence and digest of the last durable entry, and the count of waiting ones; None without any."""
+        """Return the last durable entry's sequence number and digest, and the queue depth; None if the log is empty."""
         last, waiting = self._writer.file.last, self._writer.depth
         return None if last is None else AuditHead(last.entry.sequence, last.digest, waiting)
 
@@ -123,7 +122,7 @@ class AuditRecorder:
             if event is not None and followed.height > self._recorded:
                 self._executed = followed.height
                 event = event._replace(details={"height": followed.height, **event.details})
-                # A Byzantine member may propose refused commands without end, so they are throttled.
+                # A Byzantine member may propose refused commands indefinitely, so they are throttled.
                 (self._record_once if event.outcome == "refused" else self._record)(event)
         for height, body in result.invalid:
             if height > self._recorded and decode_header(body.header).signature:
@@ -147,7 +146,7 @@ class AuditRecorder:
     # -- local events -----------------------------------------------------------------------------
 
     def asked(self, command: ProposeChange | CancelChange, problem: str | None, asker: ClientConnection | None) -> None:
-        """Record an operators' request to this node; `asker` is None if the node's own program has made it."""
+        """Record an operator request to this node. `asker` is None for in-process requests."""
         by = Actor("user", account()) if asker is None else _actor_of(asker)
         if problem is not None:
             # Do not name the operators: the signatures may be forged.
@@ -157,7 +156,7 @@ class AuditRecorder:
         self._record_once(event._replace(actors=(*event.actors, by), outcome="accepted"))
 
     def snapshot_read(self, height: int, operator: bytes, problem: str, asker: ClientConnection) -> None:
-        """Record that a client fetches the snapshot of a height; `problem` is the reason of a refusal."""
+        """Record a snapshot download. A non-empty `problem` is the reason why the request was refused."""
         by = _actor_of(asker)
         if problem:
             self._record_once(Event(AuditAction.SNAPSHOT_READ, self._name, (by,), "refused", problem))
@@ -166,7 +165,7 @@ class AuditRecorder:
         self._record(Event(AuditAction.SNAPSHOT_READ, self._name, actors, "accepted", details={"height": height}))
 
     def wished(self, wish: EngineProposal, *, is_proposed: bool) -> None:
-        """Record that the genesis file names another engine now."""
+        """Record that the engine in the genesis file was edited."""
         event = Event(AuditAction.ENGINE_REQUESTED, f"engine {wish.engine}", self._owner(GENESIS_FILE), "accepted")
         if not is_proposed:
             event = event._replace(outcome="refused", reason="this node holds no operator's key")
@@ -203,7 +202,7 @@ class AuditRecorder:
     # -- entries ----------------------------------------------------------------------------------
 
     def _record_once(self, event: Event, about: Any = None) -> None:
-        """Record an event that others can cause at will; repetitions are recorded once in a while."""
+        """Record a remotely triggered event, rate-limiting duplicates."""
         throttle = self._throttles.setdefault((event.action, event.outcome), Throttle())
         if throttle.allows(about or (event.object, event.actors, event.reason), self._parts.clock.now_ms()):
             left_out, throttle.left_out = throttle.left_out, 0

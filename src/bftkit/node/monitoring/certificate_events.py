@@ -1,4 +1,4 @@
-"""Report what happens to a node's TLS certificate: its expiry is near, it is renewed, or new files are unusable."""
+"""Publish events when a node's TLS certificate nears expiry, is renewed, or is replaced by unusable files."""
 
 from collections.abc import Callable
 
@@ -9,7 +9,7 @@ from bftkit.node.events import CertificateExpires, CertificateRefused, Certifica
 
 
 async def watch_certificate(watch: CertificateWatch | None, publish: Callable[[NodeEvent], None]) -> None:
-    """Run the watch until cancelled; return at once for a node without TLS."""
+    """Watch the certificate until cancelled. Return immediately if the node does not use TLS."""
     if watch is None:
         return
     async with anyio.create_task_group() as tasks:

@@ -1,4 +1,4 @@
-"""Give the metrics of nodes to `prometheus_client`. No other module imports it, and this one is imported on demand."""
+"""Export node metrics through `prometheus_client`. Only this module imports that library, and it is loaded lazily."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -15,38 +15,38 @@ from bftkit.node.monitoring.metrics import LIVE, METRICS, NODE_LABELS, Distribut
 from bftkit.node.monitoring.metrics_source import MetricsSource, MetricValues
 
 PATIENCE_S = 2.0
-"""How long a collection waits for the event loops of its nodes. A node that is later only shows `bftkit_live 0`."""
+"""How long a scrape waits for the nodes' event loops. A node that times out reports only `bftkit_live 0`."""
 
 _Labels = tuple[str, str, str]
 
 
 class NodeCollector(Collector):
-    """All nodes of one registry: a registry takes each name of a metric from one collector only."""
+    """Collects from all nodes in a registry, because a registry allows only one collector per metric name."""
 
     def __init__(self) -> None:
         self._sources: dict[_Labels, MetricsSource] = {}
         self._lock = threading.Lock()
 
     def add(self, source: MetricsSource) -> None:
-        """Collect from a node until it stops; raises ConfigurationError if another one has its labels."""
+        """Collect from a node until it stops; raises ConfigurationError if another node has the same labels."""
         with self._lock:
             self._drop_ended()
             if self._sources.setdefault(source.labels, source) is not source:
                 cluster, group, name = source.labels
                 raise ConfigurationError(
-                    f"this registry has the metrics of another {name} of cluster {cluster}, group {group}; "
-                    "give each of the two a registry of its own"
+                    f"this registry already has metrics for another {name} of cluster {cluster}, group {group}; "
+                    "use a separate registry for each node"
                 )
 
     def _drop_ended(self) -> None:
         self._sources = {labels: source for labels, source in self._sources.items() if not source.has_ended}
 
     def describe(self) -> Iterator[Metric]:
-        """Yield every metric without values, so that the registry can refuse names that it has already."""
+        """Yield every metric without values, so that the registry can detect duplicate names."""
         return (_family(metric, {}) for metric in METRICS)
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the present values of all running nodes."""
+        """Yield the current values of all running nodes."""
         with self._lock:
             self._drop_ended()
             sources = list(self._sources.values())
@@ -84,7 +84,7 @@ def export(source: MetricsSource, registry: CollectorRegistry | None) -> None:
     """Add a node to a registry, or to the global one; see `bftkit.Node.export_metrics`."""
     registry = REGISTRY if registry is None else registry
     if not isinstance(registry, CollectorRegistry):
-        raise ConfigurationError(f"metrics go into a CollectorRegistry of prometheus_client, not into {registry!r}")
+        raise ConfigurationError(f"registry must be a prometheus_client.CollectorRegistry, not {registry!r}")
     with _registering:
         collector = _collectors.get(registry)
         if collector is None:
@@ -92,13 +92,13 @@ def export(source: MetricsSource, registry: CollectorRegistry | None) -> None:
             try:
                 registry.register(collector)
             except ValueError as error:
-                raise ConfigurationError(f"the registry has a metric with a name of bftkit's: {error}") from error
+                raise ConfigurationError(f"a metric in the registry conflicts with bftkit's: {error}") from error
             _collectors[registry] = collector
     collector.add(source)
 
 
 def page_of(source: MetricsSource) -> Callable[[], bytes]:
-    """Return a function that makes the page of one node and its process, in the text format of Prometheus."""
+    """Return a function that renders node and process metrics in the Prometheus text format."""
     registry = CollectorRegistry()
     export(source, registry)
     ProcessCollector(registry=registry)
@@ -106,7 +106,7 @@ def page_of(source: MetricsSource) -> Callable[[], bytes]:
 
 
 class _Collected(Collector):
-    """Metrics that were read already."""
+    """A collector that returns precomputed metrics."""
 
     def __init__(self, families: list[Metric]) -> None:
         self._families = families
@@ -116,7 +116,7 @@ class _Collected(Collector):
 
 
 def page_of_observer(labels: dict[str, str], values: list[tuple[str, str, float]]) -> bytes:
-    """Return the page of an observer and its process, from the name, meaning and value of each metric."""
+    """Render observer and process metrics. `values` holds each metric's name, help text and value."""
     families = list(ProcessCollector(registry=None).collect())
     for name, text, value in values:
         family = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(
@@ -128,7 +128,7 @@ def page_of_observer(labels: dict[str, str], values: list[tuple[str, str, float]
 
 
 def page_of_groups(nodes: dict[_Labels, MetricValues], workers: dict[int, int]) -> bytes:
-    """Return the page of a machine of a sharded cluster; `workers` has the process id of each by its number."""
+    """Render the metrics of one machine in a sharded cluster. `workers` maps worker numbers to process IDs."""
     families = {metric.name: family for metric in METRICS if (family := _family(metric, nodes)).samples}
     for number, pid in workers.items():
         for own in ProcessCollector(pid=partial(int, pid), registry=None).collect():

@@ -1,4 +1,4 @@
-"""Sends the events of a node to its log and to the listeners in its program."""
+"""Log node events and deliver them to in-process listeners."""
 
 import logging
 from collections import deque
@@ -12,15 +12,15 @@ from bftkit.host.log_lines import defect_in, log_event
 from bftkit.node.events import Committed, Missed, NodeEvent, Started, Stopped
 
 MOST_WAITING = 1024
-"""Events that wait for a slow listener. Each further one replaces the oldest."""
+"""Maximum number of events queued per listener. When the queue is full, the oldest event is dropped."""
 
 _LOGGER = logging.getLogger("bftkit.node")
 
 
 class EventStream:
-    """The events of a node from now on, for one listener: ``async for event in node.events()``.
+    """An asynchronous iterator over a node's future events: ``async for event in node.events()``.
 
-    It ends after `Stopped`. A listener that is too slow gets `Missed` in place of the oldest events.
+    Iteration ends after `Stopped`. A listener that falls behind receives `Missed` in place of the oldest events.
     """
 
     def __init__(self) -> None:
@@ -43,7 +43,11 @@ class EventStream:
         return self._waiting.popleft()
 
     def put(self, event: NodeEvent) -> None:
-        """Add an event; never waits."""
+        """Queue an event without blocking.
+
+        Args:
+            event: The event to deliver. Consecutive `Committed` events are merged.
+        """
         last = self._waiting[-1] if self._waiting else None
         if isinstance(event, Committed) and isinstance(last, Committed):
             self._waiting[-1] = Committed(event.height, last.commands + event.commands)
@@ -59,11 +63,11 @@ class EventStream:
 
 
 class NodeEvents:
-    """Logs the events of one node, and sends them to all listeners; no method waits."""
+    """Logs a node's events and broadcasts them to all listeners without blocking."""
 
     def __init__(self, node: str) -> None:
         self._node = node
-        # A listener ends by dropping its stream, as with any iterator: there is nothing to close.
+        # A listener unsubscribes by dropping its stream, as with any iterator: there is nothing to close.
         self._streams: WeakSet[EventStream] = WeakSet()
         self._last: Stopped | None = None
         self._has_started = False
@@ -75,7 +79,7 @@ class NodeEvents:
         self._send(event)
 
     def log(self, event: NodeEvent) -> None:
-        """Only log an event; any thread may call this."""
+        """Log an event without notifying listeners. This method is thread-safe."""
         name = str(event.__struct_config__.tag)
         log_event(_LOGGER, event.level, self._node, name, event, **msgspec.structs.asdict(event))
 
@@ -85,7 +89,7 @@ class NodeEvents:
             self._send(Committed(height, commands))
 
     def stopped(self, reason: str, error: BaseException | None = None) -> None:
-        """Log and send `Stopped`, because of an exception or in order.
+        """Log and broadcast `Stopped` after a clean shutdown or a failure.
 
         A failed start is not logged: its caller gets the exception.
         """
@@ -98,7 +102,7 @@ class NodeEvents:
         self._send(self._last)
 
     def listen(self) -> EventStream:
-        """Return a stream of the events from now on; of a stopped node, the last event."""
+        """Return a stream of future events. If the node has stopped, the stream yields only `Stopped`."""
         stream = EventStream()
         if self._last is None:
             self._streams.add(stream)

@@ -1,4 +1,4 @@
-"""Log commands and queries that raised an exception: their clients see only its type."""
+"""Log exceptions raised by commands and queries. Clients see only the exception type."""
 
 import logging
 import traceback
@@ -9,19 +9,19 @@ from bftkit.host.clock import Clock
 from bftkit.host.log_lines import log_event
 
 PAUSE_MS = 60_000
-"""Shortest time between two tracebacks of the same kind of exception: clients may cause any number of them."""
+"""Minimum interval between tracebacks for the same exception, which clients can trigger at any rate."""
 
 _logger = logging.getLogger("bftkit.application")
 
 
 class FailureLog:
-    """Logs exceptions of commands and queries with their tracebacks: once a minute for each place in the code."""
+    """Logs tracebacks from commands and queries, at most once a minute per exception type and source line."""
 
     def __init__(self, node: str, clock: Clock) -> None:
         self._node = node
         self._clock = clock
         self._latest: dict[tuple[str, str], tuple[int, int]] = {}
-        """For each type and place: when it was logged, and how often it has happened since."""
+        """Per exception type and source line: the time last logged, and the number of occurrences since."""
 
     def note(self, failed: FailedCall) -> None:
         """Log a failure, unless the same one was logged a short while ago."""
@@ -35,7 +35,7 @@ class FailureLog:
         which = "a check" if failed.is_check else "a query"
         if failed.index is not None:
             which = f"the {'command' if failed.index >= 0 else 'hook or timer'} at {failed.height}/{failed.index}"
-        text = f"{which} has raised {kind}{f'; {more} more since the last message' if more else ''}"
+        text = f"{which} raised {kind}{f'; {more} more since the last message' if more else ''}"
         about = {"height": failed.height, "index": failed.index, "kind": kind}
         error: BaseException | None = failed.error
         try:
@@ -45,7 +45,7 @@ class FailureLog:
         log_event(_logger, logging.WARNING, self._node, "command_failed", text, error, **about)
 
     def note_skip(self, entries: str) -> None:
-        """Log the value of `node.skip`: a mistake in it undoes commands."""
+        """Warn that `node.skip` is set, because a wrong value undoes commands."""
         log_event(_logger, logging.WARNING, self._node, "skips_entries", f"does not execute {entries}: see node.skip")
 
     def note_large_field(self, field: str, size: int) -> None:
@@ -54,7 +54,7 @@ class FailureLog:
         log_event(_logger, logging.WARNING, self._node, "large_field", text, field=field, bytes=size)
 
     def note_pending_upgrade(self, changes: list[str], version: int) -> None:
-        """Log that the program is newer than the schema in force."""
+        """Log that the program is newer than the active schema."""
         text = (
             f"its program {', '.join(changes)}. Until `bftkit cluster upgrade {version}`, new calls are refused, and "
             "new fields and attributes are not stored"
@@ -62,8 +62,8 @@ class FailureLog:
         log_event(_logger, logging.WARNING, self._node, "upgrade_pending", text)
 
     def note_unchecked_results(self) -> None:
-        """Log that the node would not notice a changed program."""
-        text = "accepts other results than before: remove `accept_other_results` once the members agree again"
+        """Warn that replay results are not being compared with those of the previous program."""
+        text = "accepts changed replay results: remove `accept_other_results` once the members agree again"
         log_event(_logger, logging.WARNING, self._node, "accepts_other_results", text)
 
 

@@ -7,25 +7,25 @@ from itertools import pairwise
 from bftkit.errors import ConfigurationError
 
 GREATEST_VALUE = (1 << 63) - 1
-"""A log-linear histogram counts greater values as this one."""
+"""Maximum value in a log-linear histogram. Larger values are clamped."""
 
 
 class Histogram:
-    """Counts of values in fixed buckets. There is no lock: one thread at a time records.
+    """A histogram with fixed buckets. It is not thread-safe.
 
     Raises:
-        ConfigurationError: the bounds do not rise, or there are none.
+        ConfigurationError: the bounds are empty or not strictly increasing.
     """
 
     __slots__ = ("bounds", "counts", "total")
 
     def __init__(self, bounds: Sequence[int]) -> None:
         if not bounds or any(lower >= upper for lower, upper in pairwise(bounds)):
-            raise ConfigurationError(f"the bounds of a histogram must rise, unlike {list(bounds)}")
+            raise ConfigurationError(f"histogram bounds must be non-empty and increasing, got {list(bounds)}")
         self.bounds: tuple[int, ...] = tuple(bounds)
-        """Greatest value of each bucket; one more bucket counts the values above."""
+        """Inclusive upper bound of each bucket. An additional overflow bucket counts larger values."""
         self.counts: list[int] = [0] * (len(bounds) + 1)
-        """Values per bucket, not cumulated."""
+        """Non-cumulative count for each bucket."""
         self.total: int = 0
         """Sum of all values."""
 
@@ -41,7 +41,7 @@ class Histogram:
 
 
 class LogLinearHistogram:
-    """Counts of integers over many orders of magnitude, with a bounded relative error; for quantiles.
+    """A histogram for estimating quantiles over many orders of magnitude with bounded relative error.
 
     Values below ``2 ** (precision_bits + 1)`` are counted exactly, greater ones in ``2 ** precision_bits`` equal steps
     for each doubling, so that a reported value exceeds the true one by less than one part in ``2 ** precision_bits``.
@@ -55,13 +55,13 @@ class LogLinearHistogram:
 
     def __init__(self, precision_bits: int = 8) -> None:
         if not 1 <= precision_bits <= 14:
-            raise ConfigurationError(f"the precision of a histogram is 1 to 14 bits, not {precision_bits}")
+            raise ConfigurationError(f"histogram precision must be 1 to 14 bits, not {precision_bits}")
         self.precision_bits: int = precision_bits
         self._counts: list[int] = []
         self.count: int = 0
         """How many values were recorded."""
         self.greatest: int = 0
-        """The greatest value, exact; 0 if there is none."""
+        """The exact maximum recorded value, or 0 if the histogram is empty."""
 
     def record(self, value: int, times: int = 1) -> None:
         """Count a value `times` times."""
@@ -77,7 +77,7 @@ class LogLinearHistogram:
         self.count += times
 
     def quantile(self, share: float) -> int:
-        """Return a value that this share of all values does not exceed: 0.5 for the median; 0 if there are none."""
+        """Return an upper bound on the given quantile (0.5 for the median), or 0 if the histogram is empty."""
         # Round up in integers: 0.999 * 1,000 as a float may exceed 999, and the rank would be 1,000.
         rank = max(1, -(-round(share * 1_000_000) * self.count // 1_000_000))
         seen = 0

@@ -1,4 +1,4 @@
-"""HTTP server of a node for its supervisor and for Prometheus: `/livez`, `/readyz` and `/metrics`."""
+"""The HTTP endpoints for health probes and Prometheus: `/livez`, `/readyz` and `/metrics`."""
 
 import logging
 import socket
@@ -20,16 +20,16 @@ T = TypeVar("T")
 _LOGGER = logging.getLogger("bftkit.node")
 
 REQUEST_BYTES = 8192
-"""Largest request head."""
+"""Maximum size of the request line and headers."""
 
 REQUEST_TIMEOUT_S = 5.0
-"""Longest time for a request and its response."""
+"""Timeout for reading a request and sending the response."""
 
 _METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class MonitoringServer:
-    """Answers GET and HEAD for the three paths, and other requests with an error; closes the connection after each."""
+    """A minimal HTTP server for the monitoring endpoints. It serves one GET or HEAD request per connection."""
 
     def __init__(
         self,
@@ -39,14 +39,21 @@ class MonitoringServer:
         why_not_ready: Callable[[], str | Awaitable[str]],
         node: str = "",
     ) -> None:
-        """Prepare to listen at "host:port"; `page` returns the metrics, the others a reason or an empty text."""
+        """Configure the server to listen at "host:port".
+
+        `page` renders the metrics. Each probe callback returns a failure reason, or an empty string if healthy.
+        """
         self._listen_address = listen_address
         self._page = page
         self._probes = {b"/livez": why_not_live, b"/readyz": why_not_ready}
         self._node = node
 
     async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Listen until cancelled, as soon as the machine has the address; ConfigurationError if it is in use."""
+        """Serve until cancelled, first waiting for the address to be assigned to this machine.
+
+        Raises:
+            ConfigurationError: the address is in use.
+        """
         is_waiting = False
         while True:
             try:
@@ -59,7 +66,7 @@ class MonitoringServer:
             except AddressMissing as error:
                 if not is_waiting:
                     log_event(
-                        _LOGGER, logging.WARNING, self._node, "waits_for_address", f"{error}; metrics wait for it"
+                        _LOGGER, logging.WARNING, self._node, "waits_for_address", f"{error}; will retry for metrics"
                     )
                 task_status.started()
                 is_waiting, task_status = True, TASK_STATUS_IGNORED
@@ -94,7 +101,7 @@ class MonitoringServer:
         if path == b"/metrics":
             return _response("200 OK", await _result(self._page()), _METRICS_TYPE)
         if path not in self._probes:
-            return _response("404 Not Found", b"there are only /livez, /readyz and /metrics\n")
+            return _response("404 Not Found", b"not found; try /livez, /readyz or /metrics\n")
         if reason := await _result(self._probes[path]()):
             return _response("503 Service Unavailable", f"{reason}\n".encode())
         return _response("200 OK", b"ok\n")

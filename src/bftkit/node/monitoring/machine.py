@@ -12,13 +12,13 @@ from bftkit.replication.replica.replica import Replica
 
 @cache
 def host_digest() -> str:
-    """Return a digest of this boot of the kernel, which containers share; without Linux, of the host name."""
+    """Identify the host by a digest of the Linux boot ID, which containers share, or else of the host name."""
     identity = (boot_id() or socket.gethostname()).encode()
     return sha256(b"bftkit/host\x00" + identity).hexdigest()[:12]
 
 
 def machine_report(parts: NodeComponents, replica: Replica) -> MachineReport:
-    """Return the report from what the node has measured already: a hanging disk does not delay it."""
+    """Build the machine report from cached measurements, so that a hung disk cannot delay it."""
     disk, measured = None, replica.log_budget.disk
     if measured is not None:
         used = measured.log_bytes + measured.snapshot_bytes

@@ -1,7 +1,7 @@
-"""The list of a node's metrics, each with the function that reads it from the node's parts.
+"""Definitions of all node metrics, each with a function that reads its value.
 
-The parts only keep plain numbers, so a command pays nothing for the export. Values are in seconds and bytes. Only the
-two `_info` metrics have labels that a reconfiguration or an upgrade changes: all other series continue.
+Components keep only plain numbers, so exporting adds no per-command cost. Values are in seconds and bytes. Only the two
+`_info` metrics change their labels after a reconfiguration or an upgrade; all other series are continuous.
 """
 
 from collections.abc import Callable, Mapping
@@ -26,35 +26,35 @@ _MS, _US = 1_000, 1_000_000
 """Milliseconds and microseconds in a second."""
 
 _USUAL_REFUSALS = (RefusalCode.INVALID, RefusalCode.OVERLOADED, RefusalCode.UNAVAILABLE, RefusalCode.CHECKED)
-"""These series begin at 0, so that `rate` also sees their first refusals."""
+"""Refusal codes whose series are initialized to 0, so that PromQL's `rate` sees the first refusal."""
 
 
 class Distribution(NamedTuple):
     """A copy of a histogram, in seconds."""
 
     buckets: list[tuple[str, int]]
-    """Each upper bound with the number of values up to it."""
+    """Upper bound and cumulative count of each bucket."""
     total: float
 
 
 Value = float | Distribution
 Series = Mapping[tuple[str, ...], Value]
-"""The values of one metric, by the values of its own labels."""
+"""The samples of one metric, keyed by its metric-specific label values."""
 
 
 class NodeMetric(NamedTuple):
-    """One metric of a node."""
+    """The definition of a node metric."""
 
     name: str
     kind: Literal["counter", "gauge", "histogram"]
     text: str
     read: Callable[[NodeView], Series]
     labels: tuple[str, ...] = ()
-    """Its labels besides `NODE_LABELS`."""
+    """Label names in addition to `NODE_LABELS`."""
 
 
 def counters_of(node: NodeView) -> dict[str, int]:
-    """Return the events in a node since its start, by name."""
+    """Return the node's counters since startup, by name."""
     others = {"commands": node.apply_loop.commands, "reads": node.reads.count}
     return msgspec.structs.asdict(node.member.counters) | msgspec.structs.asdict(node.driver.counters) | others
 
@@ -158,16 +158,16 @@ def _dropped(link: LinkStatistics) -> int:
 
 LIVE = _gauge(
     "bftkit_live",
-    "1 if the node's event loop answers and the node is not frozen.",
+    "1 if the node's event loop is responsive and the node is not frozen.",
     lambda node: not node.freezer.is_frozen,
 )
 
 _HEALTH = (
     LIVE,
-    _gauge("bftkit_ready", "1 if a read succeeds.", lambda node: node.member.health.activity() is None),
+    _gauge("bftkit_ready", "1 if the node can serve reads.", lambda node: node.member.health.activity() is None),
     _gauge(
         "bftkit_available",
-        "1 if the node hears a quorum, has caught up, and neither its disk nor a command hangs.",
+        "1 if the node can reach a quorum, has caught up, and is not stalled on its disk or on a command.",
         lambda node: not node.member.health.problem,
     ),
     _gauge(
@@ -177,18 +177,18 @@ _HEALTH = (
     ),
     _gauge(
         "bftkit_waiting",
-        "1 if the node waits for something, such as votes, a leader or free disk space; 0 if it is idle.",
+        "1 if the node is waiting for something, such as votes, a leader or free disk space; 0 if it is idle.",
         lambda node: bool(
             node.replica.status().waiting_for or node.replica.mempool.known_commands or node.member.disk.is_full
         ),
     ),
     _gauge(
         "bftkit_tolerated_failures",
-        "Members that may still stop, of those that this node hears and that vote; -1 without a quorum.",
+        "Number of additional voting members that can fail before this node loses its quorum; -1 without a quorum.",
         lambda node: node.member.leadership.tolerated_failures,
     ),
-    _gauge("bftkit_members", "Members with a vote.", lambda node: len(node.replica.settings.membership)),
-    _gauge("bftkit_quorum", "Members that decide.", lambda node: node.replica.settings.membership.quorum.quorum),
+    _gauge("bftkit_members", "Number of voting members.", lambda node: len(node.replica.settings.membership)),
+    _gauge("bftkit_quorum", "Size of a quorum.", lambda node: node.replica.settings.membership.quorum.quorum),
 )
 
 _CONSENSUS = (
@@ -196,7 +196,7 @@ _CONSENSUS = (
     _gauge("consensus_current_round", "Term, view or round of the engine.", lambda node: node.replica.engine.view),
     _histogram(
         "consensus_head_finality_delay_seconds",
-        "From the creation of a batch of this node until it is final.",
+        "Time from creation to finality for batches created by this node.",
         lambda node: node.driver.finality_delays_ms,
         _MS,
     ),
@@ -210,15 +210,15 @@ _CONSENSUS = (
     ),
     _gauge(
         "bftkit_leads",
-        "1 if the node names itself as the leader.",
+        "1 if the node considers itself the leader.",
         lambda node: node.member.leadership.leader == node.replica.settings.name,
     ),
     _counter(
         "bftkit_leader_changes_total",
-        "Times that the node has named a leader, after another one or after none.",
+        "Number of times this node has recognized a new leader.",
         lambda node: node.member.leadership.leaders_named,
     ),
-    _gauge("bftkit_epoch", "The epoch; each reconfiguration begins one.", lambda node: node.replica.settings.epoch),
+    _gauge("bftkit_epoch", "Current configuration epoch.", lambda node: node.replica.settings.epoch),
     NodeMetric(
         "bftkit_engine_info",
         "gauge",
@@ -243,15 +243,15 @@ _CONSENSUS = (
 _CLIENTS = (
     _gauge("bftkit_clients", "Connected clients.", lambda node: node.member.requests.clients),
     _gauge("bftkit_observers", "Observers that this member serves.", lambda node: len(node.member.observers.served)),
-    _counted("requests", "Requests of clients."),
+    _counted("requests", "Client requests received."),
     _counted("commands", "Commands executed."),
     _counted("reads", "Reads that this node answered without the log."),
     _gauge(
         "bftkit_waiting_commands",
-        "Commands that this node has accepted, and that are not decided yet.",
+        "Commands accepted by this node but not yet decided.",
         lambda node: node.replica.mempool.known_commands,
     ),
-    NodeMetric("bftkit_refusals_total", "counter", "Requests for the log that were refused.", _refusals, ("reason",)),
+    NodeMetric("bftkit_refusals_total", "counter", "Requests refused before ordering.", _refusals, ("reason",)),
     _counter(
         "bftkit_refused_connections_total", "Connections that either side refused.", lambda node: node.audit.refusals
     ),
@@ -259,24 +259,24 @@ _CLIENTS = (
 
 _PEERS = (
     _gauge("bftkit_peers", "Connected members.", lambda node: sum(node.replica.peers.connected)),
-    NodeMetric("bftkit_peer_up", "gauge", "1 if the peer is connected and answers.", _peers_up, ("peer",)),
-    _of_pings("bftkit_peer_round_trip_seconds", "Round trip of the last ping.", lambda ping: ping.round_trip_ms),
+    NodeMetric("bftkit_peer_up", "gauge", "1 if the peer is connected and responsive.", _peers_up, ("peer",)),
+    _of_pings("bftkit_peer_round_trip_seconds", "Latest ping round-trip time.", lambda ping: ping.round_trip_ms),
     _of_pings(
         "bftkit_peer_clock_offset_seconds",
-        "How far the peer's clock is ahead of this node's, by its own word; exact to half of the round trip.",
+        "How far the peer's reported clock is ahead of this node's, accurate to half the round-trip time.",
         lambda ping: ping.clock_offset_ms,
     ),
     _of_links("bftkit_peer_connections_total", "counter", "Connections to the peer.", lambda link: link.connects),
     _of_links("bftkit_peer_sent_bytes_total", "counter", "Bytes sent.", lambda link: link.bytes_sent),
     _of_links("bftkit_peer_received_bytes_total", "counter", "Bytes received.", lambda link: link.bytes_received),
     _of_links("bftkit_peer_dropped_total", "counter", "Messages for the peer that were never sent.", _dropped),
-    _of_links("bftkit_peer_outbox_bytes", "gauge", "Bytes that wait to be sent.", lambda link: link.outbox_bytes),
+    _of_links("bftkit_peer_outbox_bytes", "gauge", "Bytes queued for sending.", lambda link: link.outbox_bytes),
     _counted("received", "Messages received from peers."),
     _counted("messages_sent", "Messages sent to peers."),
-    _counted("rejected", "Invalid messages of peers."),
-    _counted("foreign", "Messages of another group or epoch."),
-    _counted("surplus", "Redundant votes of peers, dropped without verification."),
-    _counted("throttled", "Pauses in reading from a member because it has caused more than its share of work."),
+    _counted("rejected", "Invalid messages received from peers."),
+    _counted("foreign", "Messages received for a different group or epoch."),
+    _counted("surplus", "Redundant votes from peers, dropped without verification."),
+    _counted("throttled", "Times that reading from a member was paused because it exceeded its share of work."),
     _counted("dropped", "Frames dropped because the outbox was full or closed."),
     _counted("oversized", "Messages that were too large for a frame."),
     _gauge(
@@ -287,12 +287,12 @@ _PEERS = (
 )
 
 _DISK = (
-    _histogram("bftkit_sync_seconds", "Syncs of the log.", lambda node: node.driver.sync_times_us, _US),
-    _counted("fsyncs", "Syncs of the log that succeeded."),
+    _histogram("bftkit_sync_seconds", "Duration of log syncs.", lambda node: node.driver.sync_times_us, _US),
+    _counted("fsyncs", "Successful log syncs."),
     _counted("disk_full", "Syncs that failed because the disk was full."),
-    _counted("deferred", "Messages and requests dropped while the disk lagged; their senders repeat them."),
-    _gauge("bftkit_gate_depth", "Outputs that wait for the disk.", lambda node: node.member.disk.gate.depth),
-    _of_disk("bftkit_disk_free_bytes", "Free space on the disk of the data folder.", "free_bytes"),
+    _counted("deferred", "Messages and requests dropped while the disk lagged; their senders retry them."),
+    _gauge("bftkit_gate_depth", "Outputs waiting for a log sync.", lambda node: node.member.disk.gate.depth),
+    _of_disk("bftkit_disk_free_bytes", "Free space on the data directory's file system.", "free_bytes"),
     _of_disk("bftkit_log_bytes", "Size of the log on the disk.", "log_bytes"),
     _of_disk("bftkit_state_bytes", "Size of the database and the snapshots on the disk.", "snapshot_bytes"),
     _gauge("bftkit_snapshot_bytes", "Size of the newest snapshot.", lambda node: node.replica.commits.state_bytes),
@@ -303,7 +303,7 @@ _DISK = (
     ),
     _gauge(
         "bftkit_backup_timestamp_seconds",
-        "When the node last served the end of a backup; 0 if it has not since its start.",
+        "When the node last finished serving a backup; 0 if it has not since startup.",
         lambda node: 0 if node.backups.served_at is None else node.backups.served_at.timestamp(),
     ),
 )
@@ -311,19 +311,19 @@ _DISK = (
 _WORK = (
     _histogram(
         "bftkit_event_loop_pause_seconds",
-        "How late the event loop runs a timer that is due ten times a second.",
+        "Event loop lag, sampled ten times a second.",
         lambda node: node.health.loop_pauses_ms,
         _MS,
     ),
-    _counted("turns", "Turns of the member."),
+    _counted("turns", "Turns (iterations of the member's processing loop) completed."),
     _counter(
         "bftkit_turn_seconds_total",
-        "Time that turns took, with the syncs and commands that ran within them.",
+        "Time spent in turns, including inline syncs and command execution.",
         lambda node: node.driver.counters.turn_us / _US,
     ),
     _counted("steps", "Inputs that the replica has handled."),
     _counted("signatures", "Statements signed."),
-    _counted("verified", "Signatures checked in messages of peers, also those found in the cache."),
+    _counted("verified", "Signatures verified in peer messages, including cache hits."),
     NodeMetric(
         "bftkit_shard_messages_total",
         "counter",
@@ -331,29 +331,33 @@ _WORK = (
         _shard_messages,
         ("shard",),
     ),
-    _of_stages("bftkit_stage_depth", "gauge", "Items that wait at a stage.", "depth"),
-    _of_stages("bftkit_stage_items_total", "counter", "Items that a stage has taken.", "items"),
-    _of_stages("bftkit_stage_lists_total", "counter", "Lists in which a stage has taken its items.", "lists"),
+    _of_stages("bftkit_stage_depth", "gauge", "Items queued at a stage.", "depth"),
+    _of_stages("bftkit_stage_items_total", "counter", "Items dequeued by a stage.", "items"),
+    _of_stages("bftkit_stage_lists_total", "counter", "Batches of items dequeued by a stage.", "lists"),
     _of_stages(
         "bftkit_stage_waited_seconds_total",
         "counter",
-        "Upper bound of the time for which the first item of each list had waited.",
+        "Upper bound on the total queueing time of the first item in each dequeued batch.",
         "waited_us",
         _US,
     ),
-    _of_stages("bftkit_stage_worked_seconds_total", "counter", "Time for which a stage was at work.", "worked_us", _US),
+    _of_stages("bftkit_stage_worked_seconds_total", "counter", "Time that a stage spent working.", "worked_us", _US),
 )
 
 _SIGNER = (
-    _of_signer("bftkit_signer_up", "1 if the signer signs in time; absent without one.", lambda it: not it.problem),
-    _of_signer("bftkit_signer_waiting", "Statements that wait for the signer.", lambda it: it.waiting),
-    _of_signer("bftkit_signer_refusals_total", "Statements that its guard has refused.", lambda it: it.refusals),
-    _of_signer("bftkit_signer_answers_total", "Its answers to requests with statements.", lambda it: it.answers),
-    _of_signer("bftkit_signer_seconds_total", "Time that those answers took.", lambda it: it.total_latency_ms / _MS),
+    _of_signer(
+        "bftkit_signer_up", "1 if the signer is responsive; absent without a signer.", lambda it: not it.problem
+    ),
+    _of_signer("bftkit_signer_waiting", "Statements waiting to be signed.", lambda it: it.waiting),
+    _of_signer("bftkit_signer_refusals_total", "Statements refused by the signer's guard.", lambda it: it.refusals),
+    _of_signer("bftkit_signer_answers_total", "Signing requests answered by the signer.", lambda it: it.answers),
+    _of_signer(
+        "bftkit_signer_seconds_total", "Total latency of signing requests.", lambda it: it.total_latency_ms / _MS
+    ),
 )
 
 WITHOUT_SIGNER: dict[str, Series] = {LIVE.name: {(): 1}, "bftkit_ready": {(): 0}, "bftkit_signer_up": {(): 0}}
-"""All values of a node whose start waits for its signer."""
+"""The metrics that a node reports while it waits for its signer at startup."""
 
 METRICS = (*_HEALTH, *_CONSENSUS, *_CLIENTS, *_PEERS, *_DISK, *_SIGNER, *_WORK)
-"""All metrics of a node, in the order of the page and of the reference."""
+"""All node metrics, in the order used by `/metrics` and the reference documentation."""

@@ -1,4 +1,4 @@
-"""Read the metrics of one node for any thread: only the node's event loop touches its parts, between two turns."""
+"""Thread-safe access to a node's metrics. Values are always read on the node's event loop, between turns."""
 
 import threading
 from collections.abc import Callable
@@ -13,32 +13,32 @@ from bftkit.node.view import NodeView
 from bftkit.replication.replica.settings import ReplicaSettings
 
 MetricValues = dict[str, Series]
-"""All values of a node at one moment, by the name of the metric; empty if the node does not run."""
+"""A sample of all of a node's metrics, keyed by name; empty if the node is not running."""
 
 
 class MetricsSource:
-    """The metrics of one run of one node."""
+    """Provides a node's metrics from startup to shutdown."""
 
     def __init__(self, settings: ReplicaSettings) -> None:
         config = settings.genesis.config
         self.labels: tuple[str, str, str] = config.cluster, str(config.group), settings.name
         """The values of `NODE_LABELS`."""
         self.before_start: MetricValues = {}
-        """The values until `open`."""
+        """The values to report until `open` is called."""
         self._node: NodeView | None = None
         self._has_stopped = False
         self._forks = fork_count()
 
     def open(self, node: NodeView) -> None:
-        """Take the parts of the node; call it in the node's event loop."""
+        """Attach to a running node. Must be called on the node's event loop."""
         loop: Any = anyio.lowlevel.current_token().native_token
-        # Trio's method, or that of asyncio. anyio has none that returns before the loop has made the call.
+        # Use the native Trio or asyncio method, because anyio's equivalent blocks until the callback has run.
         self._call_soon: Callable[..., object] = getattr(loop, "run_sync_soon", None) or loop.call_soon_threadsafe
         self._thread = threading.get_ident()
         self._node = node
 
     def close(self) -> None:
-        """Release the parts of a node that has stopped."""
+        """Detach from a stopped node."""
         self._node, self._has_stopped = None, True
 
     @property
@@ -47,7 +47,7 @@ class MetricsSource:
         return self._has_stopped or self._forks != fork_count()
 
     def request(self) -> Future[MetricValues]:
-        """Begin to read the values, from any thread; in that of the event loop they are there at once."""
+        """Request the current values from any thread. On the event loop's thread, the future completes immediately."""
         future = Future[MetricValues]()
         if self._node is None:
             future.set_result({} if self._has_stopped else self.before_start)
@@ -66,5 +66,5 @@ class MetricsSource:
         node = self._node
         try:
             future.set_result({} if node is None else {metric.name: metric.read(node) for metric in METRICS})
-        except Exception as error:  # for the thread that collects; trio would end the program's event loop
+        except Exception as error:  # pass it to the collecting thread; raising here would crash Trio's event loop
             future.set_exception(error)

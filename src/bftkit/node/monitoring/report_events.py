@@ -1,4 +1,4 @@
-"""Turn what the replica reports into events of its node."""
+"""Translate replica reports into node events."""
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.membership import Membership
@@ -11,17 +11,17 @@ from bftkit.replication.replica import reports
 from bftkit.replication.signer.messages import SignerState
 
 QUIET_MS = 60_000
-"""For how long a repeated report becomes no event: a member could send any number of bad messages."""
+"""How long duplicate reports are suppressed. A Byzantine member can send any number of invalid messages."""
 
 REASONS_PER_ADDRESS = 8
-"""Refusals of one address that become events within `QUIET_MS`, each with another reason."""
+"""Maximum number of distinct refusal reasons reported per address within `QUIET_MS`."""
 
 MOST_SUBJECTS = 1_000
-"""Members and addresses whose last report is known."""
+"""Maximum number of members and addresses tracked for duplicate suppression."""
 
 
 class ReportEvents:
-    """Returns the event for each report of one replica."""
+    """Maps a replica's reports to node events and suppresses duplicates."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -29,7 +29,7 @@ class ReportEvents:
         """When the misbehaviour of a member, or the refusal of an address, last became an event."""
 
     def event(self, report: reports.Report, membership: Membership, position: int) -> events.NodeEvent | None:  # noqa: PLR0911  # a table
-        """Return the event for a report, or None; `position` is the last one that is decided here."""
+        """Return the event for a report, or None; `position` is the last locally decided position."""
         match report:
             case LeaderReport():
                 return events.LeaderChanged(report.leader, report.view)
@@ -45,7 +45,7 @@ class ReportEvents:
                 return events.StatesDiffer(report.height, report.detail)
             case reports.BehindReport():
                 return events.FellBehind(report.detail)
-            # Under load a member reaches the others many times before it keeps up with them.
+            # Under load, a member may catch up and fall behind again many times.
             case reports.CaughtUpReport() if report.certificate is not None or self._is_due(("caught up", None)):
                 return events.ReachedOthers(position)
             case reports.DiskScarceReport():
@@ -69,7 +69,7 @@ class ReportEvents:
         return None
 
     def refusal(self, address: str, reason: str) -> events.PeerRefused | None:
-        """Return the event for a refused connection; None if it repeats one, or its address has caused too many."""
+        """Return the event for a refused connection, or None if it is a duplicate or the address is rate-limited."""
         now, repeated = self._clock.now_ms(), (f"refused: {reason}", address)
         if repeated in self._reported_ms and now < self._reported_ms[repeated] + QUIET_MS:
             return None
@@ -80,7 +80,7 @@ class ReportEvents:
         return None
 
     def misbehaviour(self, member: str | None, reason: str) -> events.PeerMisbehaved | None:
-        """Return the event for a faulty member or observer; None if it has caused one lately."""
+        """Return the event for a faulty member or observer; None if it was reported recently."""
         return events.PeerMisbehaved(member, reason) if self._is_due(("misbehaved", member)) else None
 
     def _is_due(self, subject: tuple[str, str | None]) -> bool:
@@ -94,5 +94,5 @@ class ReportEvents:
 
 
 def _name(membership: Membership, member: ReplicaIndex | None) -> str | None:
-    """Return a member's name; None if the report names none, or one of an epoch that has ended since."""
+    """Return a member's name, or None if the index is absent or out of range for the current epoch."""
     return membership.name(member) if member is not None and member < len(membership.replicas) else None

@@ -1,4 +1,4 @@
-"""Waiting and working time of a stage, which takes waiting items in lists.
+"""Measure the queueing time and busy time of a stage that processes lists of items.
 
 The clock is read two or three times for each list and never for an item, so the cost is small under load.
 """
@@ -7,31 +7,31 @@ from time import perf_counter_ns
 
 
 class StageTimes:
-    """Sums since the node started; the difference of two readings covers the time between them."""
+    """Cumulative statistics for a stage. Subtract two readings to get the values for an interval."""
 
     __slots__ = ("_at_work", "_oldest", "_taken", "items", "lists", "waited_ns", "worked_ns")
 
     def __init__(self) -> None:
         self.items: int = 0
-        """Items taken."""
+        """Number of items dequeued."""
         self.lists: int = 0
-        """Lists taken."""
+        """Number of lists dequeued."""
         self.waited_ns: int = 0
-        """Time for which the first item of each list has waited; an upper bound if it came while the stage worked.
+        """Total queueing time of the first item in each list; an upper bound if it arrived while the stage was busy.
 
-        Items that a full list leaves behind count from then on, so this never grows faster than the clock.
+        The timer restarts for items that did not fit into a list, so this value never grows faster than real time.
         """
         self.worked_ns: int = 0
-        """Time for which the stage was at work and could take nothing else."""
+        """Total time that the stage was busy."""
         self._oldest = self._taken = perf_counter_ns()
         self._at_work = False
 
     def first(self) -> None:
-        """Call it when an item arrives at an empty queue."""
+        """Record that an item arrived at an empty queue."""
         self._oldest = perf_counter_ns()
 
     def take(self, items: int) -> None:
-        """Call it when the stage takes a list of items and begins to work."""
+        """Record that the stage dequeued a list of items and started processing it."""
         now = perf_counter_ns()
         self.items += items
         self.lists += 1
@@ -40,7 +40,7 @@ class StageTimes:
         self._at_work = True
 
     def resume(self) -> bool:
-        """Call it when the stage begins work that came through no queue; returns False if it is at work already."""
+        """Record the start of work that bypassed the queue. Return False if the stage is already busy."""
         if self._at_work:
             return False
         self._taken = perf_counter_ns()
@@ -48,7 +48,7 @@ class StageTimes:
         return True
 
     def done(self) -> None:
-        """Call it when the stage has finished its work."""
+        """Record that the stage finished its work."""
         if self._at_work:
             self._at_work = False
             self.worked_ns += perf_counter_ns() - self._taken

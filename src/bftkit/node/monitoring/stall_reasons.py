@@ -1,16 +1,16 @@
-"""The words in which a node reports a stall."""
+"""Messages that describe why a node is stalled."""
 
 
 def disk_stall(seconds: float) -> str:
-    """Say that a sync of the log does not end."""
+    """Describe a log sync that has not returned."""
     return f"its disk hangs: a sync of the log has not returned for {seconds:.0f} s"
 
 
 def command_stall(height: int, index: int, seconds: float) -> str:
-    """Say that the state machine does not return from a command."""
+    """Describe a command that has not returned."""
     return f"command {height}/{index} has not returned for {seconds:.0f} s"
 
 
 def loop_stall(function: str, seconds: float) -> str:
-    """Say that the event loop stands in another function."""
-    return f"its event loop is blocked: it has stood for {seconds:.0f} s, now in {function}"
+    """Describe an event loop that is blocked in `function`."""
+    return f"its event loop is blocked: no progress for {seconds:.0f} s, now in {function}"

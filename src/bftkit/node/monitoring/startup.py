@@ -1,4 +1,4 @@
-"""Report to the log and to systemd what a node's process does after its start, and when it is ready."""
+"""Report startup progress and readiness to the log and to systemd."""
 
 import logging
 import os
@@ -12,13 +12,13 @@ from bftkit.host.log_lines import log_event
 from bftkit.host.systemd import notify
 
 LOOK_S = 1.0
-"""Pause between two looks at a node that is not ready; one that is ready sooner logs nothing else."""
+"""Polling interval while a node is not ready. No progress is logged if startup takes less time."""
 
 PROGRESS_S = 10.0
-"""Shortest pause between two lines about the progress of one activity, and between two looks at a ready node."""
+"""Minimum interval between progress messages for one activity; also the polling interval once the node is ready."""
 
 WhyNotReady = Callable[[], Awaitable[Activity | str]]
-"""Returns what a node does, or an empty text if it serves; may raise NotReady while the node does not run."""
+"""Callback that returns the node's current activity, or "" if it is ready. May raise NotReady if it is not running."""
 
 _LOGGER = logging.getLogger("bftkit.process")
 
@@ -32,7 +32,7 @@ async def report_readiness(
 ) -> None:
     """Log `not_ready` with each activity of a starting node, and then `ready`; keep systemd's status up to date.
 
-    Calls `give_up` if systemd waits for a node that will never be ready: only the end of the process fails a start.
+    Calls `give_up` if systemd waits for a node that will never be ready: the process must exit for the start to fail.
     """
     states: dict[str, int] = {}
     async with anyio.create_task_group() as tasks:
@@ -40,7 +40,7 @@ async def report_readiness(
         await has_started.wait()
         with suppress(NotReady):  # it has stopped or is frozen, and logs why
             await ready()
-            while await why_not():  # its own program can read before its port is open
+            while await why_not():  # in-process reads succeed before the port is open
                 await anyio.sleep(LOOK_S / 10)
                 await ready()
             log_event(_LOGGER, logging.INFO, name, "ready", "is ready: it answers reads", pid=os.getpid())
@@ -48,7 +48,7 @@ async def report_readiness(
         tasks.cancel_scope.cancel()
     # READY is repeated, because a full socket drops a message, and systemd would wait for ever.
     while True:
-        if not notify(name, **states, STATUS=(await _look(why_not))[0] or "it serves"):
+        if not notify(name, **states, STATUS=(await _look(why_not))[0] or "serving"):
             return
         if not states:
             await give_up()
@@ -56,11 +56,11 @@ async def report_readiness(
 
 
 async def _look(why_not: WhyNotReady) -> tuple[str, dict[str, str | int | None]]:
-    """Return what a node does, as a sentence and as the fields of a log line."""
+    """Return the node's current activity as a message and as structured log fields."""
     try:
         found = await why_not()
     except NotReady:
-        found = "it starts or stops"
+        found = "it is starting or stopping"
     if isinstance(found, str):
         return found, {}
     return found.text, {"code": found.code.value, "done": found.done, "total": found.total}

@@ -1,10 +1,10 @@
-"""Follow sampled calls through one member, and record their spans (decision 0079).
+"""Trace sampled calls through a member and record their spans (decision 0079).
 
-A client sends a note with its request. The member that puts the request into a batch sends every other member a note,
-ahead of the batch. Each member then reads the clock at the effects that concern this batch. Spans are made from these
-times afterwards, outside the member's turns, so none is ever open.
+A client sends a trace note with its request. The member that batches the request forwards a note to every other member
+ahead of the batch. Each member then timestamps the effects for that batch. Spans are built from the timestamps later,
+outside the member's turns, so no span is ever left open.
 
-Notes are not trusted. Each sender has a rate, and each note a lifetime: together they bound memory and work.
+Notes are untrusted. Per-sender rate limits and a fixed note lifetime bound memory and CPU use.
 """
 
 import logging
@@ -34,22 +34,22 @@ if TYPE_CHECKING:
     from bftkit.client.spans import Spans
 
 CLIENT_RATE = 100
-"""Notes a second that are taken from the clients with one name."""
+"""Maximum trace notes per second accepted from clients that share a name."""
 
 ALL_CLIENTS_RATE = 200
-"""The same for all clients together, and for the notes that are passed on."""
+"""Maximum trace notes per second accepted from all clients combined; also the limit for forwarded notes."""
 
 MEMBER_RATE = 2 * ALL_CLIENTS_RATE
-"""The same for another member: two of its seconds may overlap one of this member."""
+"""Maximum trace notes per second from a peer. Doubled because two of the peer's windows may overlap one of ours."""
 
 LIFETIME_MS = 20_000
-"""How long a call is followed: twice the default timeout of its caller."""
+"""How long a call is tracked: twice the default client timeout."""
 
 RECORD_S = 0.25
-"""Pause between two looks for calls whose spans are complete."""
+"""Interval between checks for calls whose spans are complete."""
 
 WARNING_MS = 60_000
-"""Least time between two log lines about lost spans."""
+"""Minimum interval between warnings about dropped spans."""
 
 _LOGGER = logging.getLogger("bftkit.node")
 _split_requests = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
@@ -59,7 +59,7 @@ _split_requests = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 class _Call:
     client: bytes
     arrived_ns: int = 0
-    """When its client's note came; 0 if another member has taken the request."""
+    """Arrival time of the client's trace note; 0 if another member received the request."""
     answered_ns: int = 0
 
 
@@ -70,18 +70,18 @@ class _Request:
     expires_ms: int
     client: bytes
     calls: dict[TraceContext, int] = field(default_factory=dict)
-    """When the note of each came."""
+    """Arrival time of each call's trace note, in nanoseconds."""
 
 
 @dataclass(slots=True)
 class _Batch:
-    """The sampled calls in one batch, and when it has passed each step here; 0 for not yet."""
+    """The sampled calls in a batch, with a local timestamp for each step (0 until the step is reached)."""
 
     expires_ms: int
     calls: dict[TraceContext, _Call] = field(default_factory=dict)
     attributes: dict[str, str | int] = field(default_factory=dict)
     index: int = 0
-    """That of its record in the log."""
+    """Index of the batch's record in the log."""
     height: int = 0
     stored_ns: int = 0
     synced_ns: int = 0
@@ -90,30 +90,30 @@ class _Batch:
 
 
 class MemberTraces:
-    """The sampled calls that are under way at one member. A node has it only if its program has an SDK."""
+    """Tracks a member's in-flight sampled calls. Created only if the program uses an OpenTelemetry SDK."""
 
     def __init__(self, spans: "Spans", parts: NodeComponents, replica: Replica, log: Log) -> None:
         self._spans, self._replica, self._log = spans, replica, log
         self._clock, self._transport = parts.clock, parts.transport
         self._requests: dict[bytes, _Request] = {}
-        """By SHA-256. A request stays after it is in a batch: the end of an epoch may put it into another one."""
+        """Sampled requests by SHA-256 digest. Kept after batching, because an epoch change may rebatch a request."""
         self._batches: dict[bytes, _Batch] = {}
         self._unsynced: deque[_Batch] = deque()
         self._executing: deque[_Batch] = deque()
         self._unanswered: dict[bytes, set[_Call]] = {}
-        """The executed calls by the key of their client."""
+        """Executed calls that await a reply, keyed by the client's public key."""
         self._second = 0
         self._taken = Counter[bytes | str | None]()
-        """Notes in this second: of each name of clients (bytes), of each member (str), and of all clients (None)."""
+        """Note counts for the current second: per client name (bytes), per member (str) and for all clients (None)."""
         self._warn_at_ms = 0
 
     @property
     def depth(self) -> int:
-        """Return the number of calls that are followed, counted in each request and batch."""
+        """Return the number of tracked calls, summed over all requests and batches."""
         return sum(len(each.calls) for table in (self._requests, self._batches) for each in table.values())
 
     def observe(self, driver: MemberDriver) -> None:
-        """See the syncs of a driver, and the effects that matter to traces once it has performed them."""
+        """Hook into the driver to observe its log syncs and the effects that are traced."""
 
         def then(perform: Callable[[Any], Any], observe: Callable[[Any], None]) -> Callable[[Any], None]:
             def both(effect: Any) -> None:
@@ -134,7 +134,7 @@ class MemberTraces:
     # -- notes ------------------------------------------------------------------------------------
 
     def on_client_note(self, connection: Connection, payload: bytes | memoryview) -> None:
-        """Take the payload of a client's TRACE frame."""
+        """Handle the payload of a client's TRACE frame."""
         is_taken = self._admits({connection.holder: CLIENT_RATE, None: ALL_CLIENTS_RATE})
         if is_taken and (note := decode_note(payload)) is not None:
             new = _Request(self._clock.now_ms() + LIFETIME_MS, connection.public_key)
@@ -145,7 +145,7 @@ class MemberTraces:
             self._batch(note.subject).calls.setdefault(note.context, _Call(note.client))
 
     def _admits(self, rates: dict[bytes | str | None, int]) -> bool:
-        """Count a note for these senders, unless one of them has reached its rate."""
+        """Count a note for these senders, unless one of them has reached its rate limit."""
         now = self._clock.now_ms()
         if now // 1_000 != self._second:
             self._second = now // 1_000
@@ -166,12 +166,13 @@ class MemberTraces:
         return self._batches.setdefault(digest, _Batch(self._clock.now_ms() + LIFETIME_MS))
 
     def _pass_on(self, ref: BatchRef, blob: bytes | memoryview) -> None:
-        """Follow the sampled calls in an own batch, and queue their notes where its body is queued next."""
+        """Track the sampled calls in a locally created batch, and send their notes to peers ahead of its body."""
         settings, frames = self._replica.settings, list[bytes]()
         for data in _split_requests(blob):
             if (request := self._requests.get(sha256(data).digest())) is not None:
                 for context, arrived_ns in request.calls.items():
-                    # A client may repeat its request, or hold it back until it has many notes. Peers charge for each.
+                    # A client may resend a request or accumulate notes for it. Each note counts against our rate limit
+                    # at the peers.
                     if not self._admits({settings.name: ALL_CLIENTS_RATE}):
                         break
                     self._batch(ref.digest).calls[context] = _Call(request.client, arrived_ns)
@@ -198,7 +199,7 @@ class MemberTraces:
             self._unsynced.append(batch)
 
     def _on_synced(self, index: int) -> None:
-        """Take note that the log is durable up to an index; this may run in the thread of the log."""
+        """Record that the log is durable up to `index`. May be called from the log's thread."""
         while self._unsynced and self._unsynced[0].index <= index:
             self._unsynced.popleft().synced_ns = time_ns()
 
@@ -210,7 +211,7 @@ class MemberTraces:
                 self._executing.append(batch)
 
     def on_executed(self, height: int) -> None:
-        """Take note that all batches up to a height are executed, before their replies are sent."""
+        """Record that all batches up to `height` were executed. Called before their replies are sent."""
         while self._executing and self._executing[0].height <= height:
             batch = self._executing.popleft()
             batch.executed_ns = time_ns()
@@ -224,10 +225,10 @@ class MemberTraces:
     # -- spans ------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Record the spans of finished calls until cancelled, and then those of all others."""
+        """Record spans for finished calls until cancelled, then flush the spans of unfinished calls."""
         try:
             while True:
-                # Their replies leave in the member's next turn, or not from this member at all.
+                # Replies for these batches are sent in the member's next turn, if this member sends them at all.
                 executed = [digest for digest, batch in self._batches.items() if batch.executed_ns]
                 await anyio.sleep(RECORD_S)
                 now = self._clock.now_ms()
@@ -249,7 +250,7 @@ class MemberTraces:
             self._unanswered[call.client].discard(call)
             if not self._unanswered[call.client]:
                 del self._unanswered[call.client]
-        if not batch.stored_ns:  # the note of a batch that has never come
+        if not batch.stored_ns:  # a note arrived, but its batch never did
             return
         now_ns = time_ns()
         steps = [
@@ -264,5 +265,5 @@ class MemberTraces:
         problem = "" if batch.executed_ns else f"the batch was not {'executed' if batch.ordered_ns else 'ordered'} here"
         try:
             self._spans.record_member(context, [whole, *steps], batch.attributes, problem)
-        except Exception as error:  # of the program's own parts of the SDK, which must not stop the member
-            self._warn(f"the SDK has raised {error!r}")
+        except Exception as error:  # user-supplied SDK components must not stop the member
+            self._warn(f"the SDK raised {error!r}")

@@ -1,1 +1,1 @@
-"""Proposes, tests and follows the reconfigurations of a node's group."""
+"""The node's side of reconfiguration: proposals, dry runs and epoch changes. Start with `reconfigure.py`."""

@@ -1,6 +1,6 @@
-"""Watch a genesis file while its cluster runs: an edited engine becomes a request to the whole group.
+"""Watch the genesis file and propose a hot swap when its engine is edited.
 
-The file alone changes nothing, as all members must agree.
+Editing the file has no direct effect, because the group must agree on the change.
 """
 
 import tomllib
@@ -38,9 +38,9 @@ def _parse(text: str) -> EngineProposal | None:
 
 
 class RequestedEngines:
-    """Edits of the engine in a genesis file from now on.
+    """Detects edits to the engine in a genesis file.
 
-    What is written there at first is no request: it may be older than the engine that runs.
+    The initial content is not treated as a request, because it may predate the running engine.
     """
 
     def __init__(self, path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Try a change without making it: whether this node could go on with it, and how long the pause would be."""
+"""Dry-run a reconfiguration: check that this node can apply it, and estimate the pause."""
 
 import time
 import zlib
@@ -22,17 +22,17 @@ from bftkit.replication.replica.epochs.readiness import check_engines_build, eng
 from bftkit.replication.replica.replica import Replica
 
 ROUNDS = 3
-"""Decisions in a pause, about: the last one of the epoch, the votes for the next epoch, and its first one."""
+"""Approximate consensus rounds in a pause: ending the old epoch, certifying the new one, and its first decision."""
 
 
 class DryRun(msgspec.Struct, frozen=True, kw_only=True):
-    """The result on one node."""
+    """The result of a dry run on one node."""
 
     engine: LongText
     installed: bool
     version: LongText | None
     problem: LongText | None
-    """Why the node could not go on with the change, or None."""
+    """Why the node could not apply the change, or None."""
     state_bytes: Integer
     predicted_pause_ms: Integer
     lacks_key: bool = False
@@ -91,7 +91,7 @@ def _time_roots(executor: Executor) -> float:
 
 
 def _pause_ms(changes: Changes, finality_delay_ms: Histogram, roots_ms: float) -> int:
-    """Return the last measured pause; before the first one, an estimate from what decisions take now."""
+    """Return the last measured pause or, if there is none, an estimate based on the mean finality delay."""
     measured = changes.pauses()
     if measured:
         return max(measured[-1][1], round(roots_ms))  # the state may have grown since
@@ -99,9 +99,9 @@ def _pause_ms(changes: Changes, finality_delay_ms: Histogram, roots_ms: float) -
 
 
 def engine_problem(config: EpochConfig) -> str | None:
-    """Return why these members could stop for good with their engine, or None.
+    """Return why the engine could stall permanently with this membership, or None.
 
-    Also None where the engine is not installed here: an operator's machine need not have it.
+    The check is skipped if the engine is not installed, as may be the case on an operator's machine.
     """
     try:
         spec = load_engine(config.engine)

@@ -1,4 +1,4 @@
-"""What a node answers about the epochs of its group: the signed transitions, and how far it is with a change.
+"""Build epoch history responses, which contain the signed transitions and the reconfiguration progress.
 
 Clients verify the transitions from the first genesis on, so one answer is enough; see
 `bftkit.protocol.reconfig.epoch_chain`.
@@ -12,11 +12,11 @@ from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.protocol.reconfig.epoch_chain import MAX_LINKS, EpochTransition
 
 MOST_BYTES = 768 * 1024
-"""Most bytes of transitions in one answer; a larger one is sent alone."""
+"""Maximum total size of the transitions in a response. A transition that exceeds the limit is sent alone."""
 
 
 def epoch_history(changes: Changes, height: int, after: int, nonce: bytes = b"") -> EpochHistory:
-    """Return the epochs behind the epoch `after`, as many as fit into one answer; `height` is the executed one."""
+    """Return as many epochs following `after` as fit into one response. `height` is the last executed height."""
     replica = changes.replica
     pending = replica.changes.open
     return EpochHistory(
@@ -46,6 +46,6 @@ def _fitting(links: Sequence[EpochTransition]) -> Iterator[EpochTransition]:
 
 
 def epoch_notification(changes: Changes, height: int) -> AdminResponse:
-    """Return the unsolicited answer that clients get when the node has entered another epoch."""
+    """Return the notification pushed to clients when the node enters a new epoch."""
     history = epoch_history(changes, height, changes.replica.settings.epoch - 1)
     return AdminResponse(NOTIFICATION, EPOCH_HISTORIES.encode(history), history.height)

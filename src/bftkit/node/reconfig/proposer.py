@@ -1,7 +1,7 @@
-"""Changes that a node proposes by itself: for an edited genesis file, or for its schedule.
+"""Propose reconfigurations automatically in response to genesis file edits and scheduled entries.
 
-Each is signed with the operator's key that the node holds. A node without such a key logs the command that operators
-have to run.
+Proposals are signed with the node's operator key. A node without an operator key logs the command that operators must
+run instead.
 """
 
 import logging
@@ -21,16 +21,16 @@ from bftkit.replication.replica.replica import Replica
 _LOGGER = logging.getLogger("bftkit.node.reconfig")
 
 READY_S = 60.0
-"""How long a group waits for members that are not ready, before a proposed change is taken back."""
+"""How long to wait for members to become ready before cancelling a proposed change."""
 RETRY_S = 60.0
-"""Pause after a refusal: another change may be pending, or a member not be ready."""
+"""Delay before retrying a refused proposal. Another change may be pending, or a member may not be ready."""
 
 
 class Proposer:
     """Proposes changes to a node's group, and logs the outcomes."""
 
     def __init__(self, changes: Changes, audit: AuditRecorder, *, has_key: bool) -> None:
-        """Prepare; `has_key` says whether the node holds an operator's key."""
+        """Create a proposer. `has_key` indicates whether the node holds an operator key."""
         self.changes = changes
         self.replica: Replica = changes.replica
         self.name: str = self.replica.settings.name
@@ -42,10 +42,10 @@ class Proposer:
         """Request a change, and wait for its outcome; return whether the group has changed."""
         if not self.has_key:
             at = f" --at {date_of(proposal.not_before_ms).isoformat()}" if proposal.not_before_ms else ""
-            detail = f"{proposal.why}: that is a change of the whole cluster, for its operators: {proposal}{at}"
+            detail = f"{proposal.why}: an operator must request this reconfiguration: {proposal}{at}"
             self._log("cluster_change", proposal.engine, detail, logging.WARNING)
             return False
-        detail = f"{proposal.why}: that is a change of the whole cluster, and is proposed"
+        detail = f"{proposal.why}: proposing a reconfiguration"
         self._log("cluster_change", proposal.engine, detail)
         try:
             request = SwapRequest(
@@ -69,7 +69,7 @@ class Proposer:
     async def propose_edit(self, requested: EngineProposal) -> bool:
         """Propose the engine that was written into the genesis file, unless the group runs it already.
 
-        Returns False where the group is busy with another change: then the caller tries again later.
+        Returns False if another change is in progress, in which case the caller should retry later.
         """
         epoch = self.replica.settings.epoch
         phase = self.changes.phase() if self.has_key else None
@@ -80,13 +80,13 @@ class Proposer:
             self._recorded = requested
             self._audit.wished(requested, is_proposed=self.has_key)
             if phase:
-                detail = f"{requested.why}: another change comes first ({phase.text})"
+                detail = f"{requested.why}: another change is in progress ({phase.text})"
                 self._log("cluster_change", requested.engine, detail)
         if phase:
             return False
         if await self.propose(requested) or not self.has_key:
             return True
-        # A refusal is final only if no other change was pending: else it may have been about that one.
+        # A refusal is final only if no other change was pending, because that change may have caused it.
         return epoch == self.replica.settings.epoch and not self.changes.phase()
 
     async def has(self, engine: str, options: Mapping[str, Any]) -> bool:
@@ -96,5 +96,5 @@ class Proposer:
             config = with_engine(present, await self.changes.find(engine), options)
         except (EngineError, ClientError):
             return False
-        # `config` is that of a next epoch, so its number and its fallback differ in any case.
+        # `config` describes the next epoch, so ignore its epoch number and fallback.
         return msgspec.structs.replace(config, epoch=present.epoch, fallback=present.fallback) == present

@@ -1,7 +1,7 @@
-"""A node's part in a reconfiguration: find engines, submit operators' commands, follow the epochs.
+"""Drive reconfigurations at a node: load engines, submit operator commands and follow epoch changes.
 
-The protocol itself is in `bftkit.replication.replica.epochs.transition`; this module gives it what is outside the pure
-replica.
+The protocol is in `bftkit.replication.replica.epochs.transition`. This module provides the I/O that the pure replica
+cannot perform.
 """
 
 from collections.abc import Callable, Sequence
@@ -44,13 +44,13 @@ from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.settings import ReplicaSettings
 
 POLL_S = 0.05
-"""How often `Changes.swap` checks on its change while no epoch begins."""
+"""Interval at which `Changes.swap` polls its change while waiting for the new epoch."""
 PAUSE_POLL_S = 0.005
-"""How often it then checks whether the pause has ended."""
+"""Interval at which `Changes.swap` polls for the end of the pause once the new epoch has begun."""
 
 
 class Changes:
-    """One node's part in the reconfigurations of its group."""
+    """Submits and tracks reconfigurations on behalf of a node."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class Changes:
         audit: AuditRecorder,
         verify: Callable[[bytes, bytes, bytes], bool],
     ) -> None:
-        """Prepare; `handle` passes inputs to the replica."""
+        """Attach to a member. `handle` passes inputs to its replica."""
         self.replica: Replica = member.replica
         self._parts = parts
         self._pauses = member.pauses
@@ -74,7 +74,7 @@ class Changes:
         self._has_stopped = False
 
     def shown_ms(self) -> int:
-        """Return what the wall clock of this node shows, in Unix milliseconds."""
+        """Return this node's wall-clock time in Unix milliseconds."""
         return milliseconds(self._parts.clock.wall_time())
 
     # -- engines ----------------------------------------------------------------------------------
@@ -91,15 +91,15 @@ class Changes:
 
     @property
     def signer_problem(self) -> str:
-        """Return why this node gets no signatures now, which a change needs with every engine; else empty."""
+        """Return why the signer is unavailable, or an empty string. Every reconfiguration requires signatures."""
         return "" if self._signing is None else self._signing.problem
 
     async def find(self, name: str) -> EngineSpec:
-        """Return an installed engine; raises EngineError where there is none with that name."""
+        """Load an installed engine by name. Raises EngineError if it is not found."""
         return await anyio.to_thread.run_sync(self._parts.find_engine, name)
 
     async def run(self) -> None:
-        """Load the requested engines until cancelled. Importing one may take seconds, so the replica goes on."""
+        """Load requested engines until cancelled. Imports can take seconds, so they run in a thread."""
         while True:
             await self._wake.wait()
             self._wake = anyio.Event()
@@ -113,13 +113,17 @@ class Changes:
                 self._handle(EngineLoaded(self._parts.clock.now_ms(), name, spec, problem))
 
     async def rejoin(self) -> None:
-        """Give the replica the operator's chain: it starts in a later epoch if most members were replaced meanwhile.
+        """Pass the operator-supplied epoch chain to the replica.
 
-        Raises EngineError where the engine of that epoch is missing.
+        If most members were replaced while this node was offline, the replica skips ahead to a later epoch.
+
+        Raises:
+            ConfigurationError: the chain conflicts with the node's log.
+            EngineError: the later epoch's engine is not installed.
         """
         chain, now_ms = self._parts.chain, self._parts.clock.now_ms
         if (epoch := first_fork(chain, self.replica.transitions)) is not None:
-            raise ConfigurationError(f"the chain file has another epoch {epoch} than the log: replace this member")
+            raise ConfigurationError(f"the chain file conflicts with the log at epoch {epoch}: replace this member")
         if links := path_after_replacement(self.replica.settings, chain):
             engine = links[-1].config.engine
             self._handle(EngineLoaded(now_ms(), engine, await self.find(engine)))
@@ -133,7 +137,7 @@ class Changes:
         replica = self.replica
         genesis = replica.settings.genesis
         if command.epoch != genesis.config.epoch:
-            return f"the command is for epoch {command.epoch}, and this is epoch {genesis.config.epoch}"
+            return f"the command is for epoch {command.epoch}, but the node is in epoch {genesis.config.epoch}"
         # Any client can send a proposal, so its signatures are verified before its configuration is examined.
         proposal = command.request if isinstance(command, ProposeChange) else None
         if proposal is None:
@@ -152,17 +156,20 @@ class Changes:
             return NO_VOTE.text
         if replica.checkpoints.divergence:
             return replica.checkpoints.divergence  # no quorum could sign what the next epoch starts from
-        # A cancellation is ordered even if its change has not begun: a Byzantine member that has the signed request
-        # could otherwise have it ordered later. For the same reason a proposal is ordered behind another open change:
-        # the log then rules it out for good, while a refusal here would leave it valid.
+        # Order a cancellation even if its change has not begun. Otherwise, a Byzantine member that holds the signed
+        # request could submit it later. For the same reason, order a proposal even while another change is open: the
+        # log then invalidates it permanently, whereas a local refusal would leave it valid.
         if isinstance(command, ProposeChange) and replica.changes.is_closed(command.request.change.digest()):
-            return "this request was taken back, has lapsed, or came too late: make a new one"
+            return "this request was cancelled, has expired, or arrived too late: submit a new request"
         return None
 
     def order(self, command: OperatorsCommand, asker: ClientConnection | None = None) -> None:
-        """Have a command ordered that came from a client, or from this program if `asker` is None.
+        """Submit an operator command for ordering. `asker` is None for in-process requests.
 
-        Raises Rejected where it can have no effect. The audit log gets an entry in both cases.
+        The request is recorded in the audit log whether or not it is accepted.
+
+        Raises:
+            Rejected: the command cannot take effect.
         """
         self._require_effect(command, asker)
         self._audit.asked(command, None, asker)
@@ -182,11 +189,15 @@ class Changes:
     async def swap(
         self, request: SwapRequest, keys: Sequence[PrivateKey] = (), timeout: float | None = None
     ) -> EpochRecord:
-        """Request another engine, and wait until this node runs it; return the new epoch.
+        """Request a hot swap, wait until this node runs the new engine, and return the new epoch.
 
-        `keys` are those of operators, by default the ones that this node holds.
-        If members are not ready for `timeout` seconds, the change is taken back; None: it stays. Raises Rejected with
-        the reason where the group does not change, and NotReady where this node stops before that is known.
+        `keys` are the operator keys to sign with and default to the node's own. The change is cancelled if members are
+        not ready within `timeout` seconds; None waits indefinitely.
+
+        Raises:
+            Rejected: the change was refused, was cancelled or expired.
+            ChangePending: the change was not ordered in time, but may still take effect.
+            NotReady: the node stopped before the outcome was known.
         """
         keys = keys or self._parts.operators
         try:
@@ -200,7 +211,7 @@ class Changes:
         pending = replica.changes.open
         # If another operator has requested the same change, wait for that one.
         if pending is not None and pending.change != change:
-            raise Rejected(f"a change to {pending.change.config.engine} is under way")
+            raise Rejected(f"a change to {pending.change.config.engine} is in progress")
         command = prepare(genesis, change, keys)
         self._require_effect(command)
         try:
@@ -211,9 +222,9 @@ class Changes:
         return await self._outcome(change, keys, timeout)
 
     async def _outcome(self, change: Change, keys: Sequence[PrivateKey], timeout: float | None) -> EpochRecord:
-        """Wait until an ordered change is live here, or sure not to become so.
+        """Wait until a submitted change takes effect on this node or has definitely failed.
 
-        An operator outside (`Operator.carry_out`) has to infer this from the replies of a quorum; a member reads it
+        A remote operator (`Operator.carry_out`) has to infer this from the replies of a quorum; a member reads it
         from its own log, which also names the members that are not ready.
         """
         replica, epoch, now_ms = self.replica, change.config.epoch, self._parts.clock.now_ms
@@ -222,7 +233,7 @@ class Changes:
             with anyio.move_on_after(POLL_S):
                 await self._entered.wait()
             if self._has_stopped:
-                raise NotReady("the node has stopped; the others may go on with the change")
+                raise NotReady("the node has stopped; the other members may still complete the change")
             if replica.changes.state.epoch >= epoch:
                 continue  # the old epoch has ended, and this state is about changes of the next one
             pending = replica.changes.open
@@ -230,8 +241,8 @@ class Changes:
             has_begun = pending is not None and pending.change.config == change.config
             if not has_begun and replica.changes.is_closed(change.digest()):
                 came_first = f"another change came first: to {pending.change.config.engine}" if pending else ""
-                raise Rejected(taken_back or came_first or "the change was cancelled, or has lapsed")
-            # Behind another change, this one may still begin until it is ordered: that counts as not ready, too.
+                raise Rejected(taken_back or came_first or "the change was cancelled or has expired")
+            # A change that has not been ordered yet may still begin, so that also counts as not ready.
             phase = self.phase() if has_begun else None
             if phase is not None and phase.step not in (ChangeStep.PREPARING, ChangeStep.NOT_READY):
                 unready_since = now_ms()
@@ -245,21 +256,21 @@ class Changes:
         return self.history()[epoch]
 
     def _take_back(self, phase: ChangePhase | None, keys: Sequence[PrivateKey]) -> str:
-        """Have the pending change cancelled, and return why; raises ChangePending where ours has not begun."""
+        """Cancel the pending change and return the reason. Raises ChangePending if our change has not begun."""
         replica = self.replica
         pending = replica.changes.open
         if pending is None or phase is None:
-            raise ChangePending("the change was not ordered in time; it may still come")
+            raise ChangePending("the change was not ordered in time; it may still take effect")
         missing, members = replica.next_epoch.pending_step()
         names = ", ".join(replica.settings.membership.name(member) for member in members)
         self.order(cancel(replica.settings.genesis, pending.change.digest(), keys))
-        reason = phase.text if phase.step is ChangeStep.NOT_READY else f"it waits for {missing}: {names}"
-        return f"{reason}; the change is taken back"
+        reason = phase.text if phase.step is ChangeStep.NOT_READY else f"timed out waiting for {missing}: {names}"
+        return f"{reason}; the change was cancelled"
 
     # -- epochs -----------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Let all callers of `swap` raise NotReady: the node stops, or takes no more part."""
+        """Make pending `swap` calls raise NotReady, because the node is stopping or no longer participates."""
         self._has_stopped = True
         self._entered.set()
 
@@ -278,7 +289,7 @@ class Changes:
         parts.on_epoch(settings.genesis.config, key)
 
     def pauses(self, after: int = 0) -> tuple[tuple[int, int, int], ...]:
-        """List epoch, pause and handover time in milliseconds, from an epoch on, as far as this node measured them."""
+        """Return the locally measured `(epoch, pause_ms, handover_ms)` for epoch `after` and later epochs."""
         return tuple(
             (epoch, pause_ms, self._pauses.handovers_ms.get(epoch, 0))
             for epoch, pause_ms in sorted(self._pauses.pauses_ms.items())
@@ -298,7 +309,7 @@ class Changes:
         return tolerance_of(configs, sightings, self._parts.clock.now_ms())
 
     def phase(self) -> ChangePhase | None:
-        """Return how far this node is with a change; None where none is pending."""
+        """Return the phase of the pending reconfiguration, or None if none is pending."""
         replica = self.replica
         pending = replica.changes.open
         if replica.next_epoch.genesis is not None:
@@ -312,7 +323,7 @@ class Changes:
         if pending.ends_at:
             return ChangePhase(ChangeStep.END_ORDERED, f"ends with height {pending.ends_at}")
         if self.signer_problem and not replica.readiness.enough_ready(pending):
-            # NOT_READY would make the operator take the change back, although the signer may return in time.
+            # NOT_READY would make the operator cancel the change, although the signer may return in time.
             return ChangePhase(ChangeStep.PREPARING, f"preparing, but {self.signer_problem}")
         if not pending.change.not_before_ms:
             return ChangePhase(ChangeStep.PREPARING, "preparing")

@@ -1,7 +1,7 @@
-"""Further signing keys of a member, for epochs that list it with another key than its first one.
+"""Rotated signing keys, for epochs in which a member no longer uses its original key.
 
-The files are beside the first key, numbered by age: ``consensus-1.key``, ``consensus-2.key``. A running node finds new
-ones without a restart.
+The files are stored next to the original key and numbered in order of creation: ``consensus-1.key``,
+``consensus-2.key``. A running node picks up new files without a restart.
 """
 
 import re
@@ -16,13 +16,13 @@ _NAME = re.compile(r"consensus-([1-9][0-9]{0,8})\.key")
 
 
 def rotated_key_files(keys: Path) -> dict[int, Path]:
-    """Return the files by number, ascending."""
+    """Return the rotated key files, keyed by number in ascending order."""
     found = {int(name[1]): path for path in keys.glob("*.key") if (name := _NAME.fullmatch(path.name))}
     return dict(sorted(found.items()))
 
 
 def read_rotated_keys(keys: Path) -> tuple[SigningKey, ...]:
-    """Return the further keys in a folder, the oldest first; files that cannot be used are skipped."""
+    """Read the rotated keys in a directory, oldest first, skipping unusable files."""
     found: list[SigningKey] = []
     for path in rotated_key_files(keys).values():
         try:
@@ -36,7 +36,7 @@ class KeyFiles:
     """The keys of a node that has no signer; `SignerLink` has the same methods."""
 
     def __init__(self, first: Path) -> None:
-        """Read the first key; raises ConfigurationError."""
+        """Read the original key. Raises ConfigurationError if its file is unusable."""
         self.first: SigningKey = read_signing_key(first)
         self._folder = first.parent
 
@@ -45,12 +45,12 @@ class KeyFiles:
         return read_rotated_keys(self._folder)
 
     def find(self, public_key: bytes) -> SigningKey | None:
-        """Return the key with this public half, or None."""
+        """Return the signing key that matches `public_key`, or None."""
         return next((key for key in (self.first, *self.later()) if key.public_key == public_key), None)
 
 
 def write_rotated_key(keys: Path, key: SigningKey | TokenKey, out: Path | None = None) -> Path:
-    """Write a further key for a key folder, there or in `out`; return its file."""
+    """Write the next rotated key for the directory `keys`, into `out` if given, and return its path."""
     path = (out or keys) / f"consensus-{max(rotated_key_files(keys), default=0) + 1}.key"
     write_signing_key(path, key)
     return path

@@ -1,4 +1,4 @@
-"""Engines that a genesis file schedules for a height, a time or a slot: each is proposed shortly before.
+"""Propose the hot swaps that a genesis file schedules for a height, time or slot, shortly before they are due.
 
 The file alone switches nothing, and members need not have the same one. A node that holds an operator's key proposes
 the change to the group; one such node is enough.
@@ -19,13 +19,13 @@ from bftkit.node.reconfig.proposer import RETRY_S, Proposer
 from bftkit.protocol.reconfig.proposal import EngineProposal
 
 POLL_S = 0.5
-"""How often file and height are read."""
+"""Polling interval for the genesis file and the current height."""
 AHEAD = 2_000
-"""How many heights before its own an engine is proposed."""
+"""How many heights in advance a scheduled hot swap is proposed."""
 AHEAD_MS = 60_000
-"""How long before its time an engine is proposed."""
+"""How long in advance a hot swap scheduled by time is proposed."""
 LATE_MS = 3_600_000
-"""How long after its time an engine is still proposed, if no node could do so before."""
+"""Grace period during which an overdue hot swap is still proposed."""
 
 
 def read_schedule(path: Path, before: Sequence[EpochSection] = ()) -> Sequence[EpochSection]:
@@ -52,7 +52,7 @@ def _with_time(entry: EpochSection, slots: SlotsSection) -> EpochSection:
 
 
 def due(schedule: Sequence[EpochSection], height: int, began_behind: int, ahead_by: int = AHEAD) -> EpochSection | None:
-    """Return the entry to propose at a height, or None; `began_behind` is the height before the present epoch.
+    """Return the entry to propose at a height, or None; `began_behind` is the height before the current epoch.
 
     An epoch that began at the height of an entry or later replaces that entry, even with another engine: it is the
     operators' newer decision. Of several missed entries only the last one counts.
@@ -74,7 +74,7 @@ def due_by_time(
 
 
 def _next_of(open_entries: list[tuple[int, EpochSection]], now: int, ahead_by: int) -> EpochSection | None:
-    """Return the last entry whose moment has passed, else the next one if that is near."""
+    """Return the latest overdue entry, else the next entry if it is due within `ahead_by`, else None."""
     open_entries.sort(key=lambda pair: pair[0])
     missed = [entry for moment, entry in open_entries if moment <= now]
     if missed:
@@ -129,5 +129,5 @@ def _proposal(entry: EpochSection, time_ms: int) -> EngineProposal:
         allow_downgrade=entry.allow_downgrade,
         allow_missing=entry.allow_missing,
         fall_back_after_s=entry.fall_back_after_s,
-        why=f"the genesis file has it from {moment} on",
+        why=f"the genesis file schedules it from {moment} onwards",
     )

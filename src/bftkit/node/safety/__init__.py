@@ -1,1 +1,1 @@
-"""Keeps a node from starting, or stops it, when its votes or its state could be wrong."""
+"""Safeguards that stop a node whose votes or state could be wrong, and collect evidence. Start with `freeze.py`."""

@@ -1,4 +1,4 @@
-"""The data folder of a node: open it, report damage that was found in it, and leave file descriptors for it."""
+"""Open a node's data directory, report damage in it, and reserve file descriptors for storage."""
 
 import os
 from pathlib import Path
@@ -14,16 +14,18 @@ from bftkit.node.state.keeper import StateKeeper
 
 
 def open_data_folder(path: Path) -> Storage:
-    """Return the storage in a data folder; raises as `prepare_data_folder`."""
+    """Open the storage in a data directory. Raises the same errors as `prepare_data_folder`."""
     prepare_data_folder(path)
     return FileStorage(path)
 
 
 def prepare_data_folder(path: Path) -> None:
-    """Create a data folder if it is missing.
+    """Create the data directory if it is missing, and check that it is usable.
 
-    Raises ConfigurationError if the path is a file; TemporaryProblem if this user may not read and write there, as
-    before its volume is mounted; and UnsupportedFormat if another release has written the folder.
+    Raises:
+        ConfigurationError: the path is a file.
+        TemporaryProblem: the directory is inaccessible, for example because its volume is not mounted yet.
+        UnsupportedFormat: the directory was written by an incompatible release.
     """
     require_posix("a node's data directory")
     check_folder(path)
@@ -31,16 +33,16 @@ def prepare_data_folder(path: Path) -> None:
         path.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
     except (FileExistsError, NotADirectoryError) as error:
         if any(each.is_symlink() and not each.exists() for each in (path, *path.parents)):
-            raise TemporaryProblem(f"the data folder {path} cannot be made: a link to it has no target") from error
-        raise ConfigurationError(f"the data folder {path} cannot be made: a file is in its place") from error
+            raise TemporaryProblem(f"the data directory {path} cannot be created: broken symbolic link") from error
+        raise ConfigurationError(f"the data directory {path} cannot be created: a file is in the way") from error
     except OSError as error:
-        raise TemporaryProblem(f"the data folder {path} cannot be made: {error.strerror}") from error
+        raise TemporaryProblem(f"the data directory {path} cannot be created: {error.strerror}") from error
     if (problem := folder_problem(path)) is not None:
-        raise TemporaryProblem(f"the data folder {path} cannot be used: {problem}")
+        raise TemporaryProblem(f"the data directory {path} cannot be used: {problem}")
 
 
 def folder_problem(path: Path) -> str | None:
-    """Return why this user cannot read and write in a folder, or None."""
+    """Return why the current user lacks read and write access to a directory, or None."""
     if os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
         return None
     try:
@@ -50,7 +52,7 @@ def folder_problem(path: Path) -> str | None:
     except OSError as error:
         return str(error.strerror)
     owner, mode = status.st_uid, status.st_mode & 0o777
-    return f"user {os.geteuid()}, who runs this, may not read and write there; it is user {owner}'s, with mode {mode:o}"
+    return f"user {os.geteuid()} lacks read and write access; it is owned by user {owner}, with mode {mode:o}"
 
 
 def damage_found(log: Log, state: StateKeeper) -> str:
@@ -65,26 +67,26 @@ def damage_found(log: Log, state: StateKeeper) -> str:
     if log.damaged:
         first = min(log.damaged)
         damages.append(
-            f"of the batches in the log, {len(log.damaged)} cannot be read, the first in record {first}: "
+            f"{len(log.damaged)} of the batches in the log cannot be read, starting at record {first}: "
             "the node fetches those that it still needs from other members"
         )
     return "; ".join(damages)
 
 
 WANTED: Final = 4096
-"""Open files that suffice for 1,024 clients, the members and the files of a node; the usual default is 1,024."""
+"""Open file limit sufficient for 1,024 clients plus peers and storage. The usual system default is 1,024."""
 
 
 def raise_open_files(clients: int = 0) -> None:
-    """Raise the limit of open files of this process to `WANTED`, or for more clients, as far as the system allows."""
+    """Raise the open file limit to `WANTED`, or higher if `clients` requires it, up to the system's hard limit."""
     raise_open_file_limit(max(WANTED, 4 * clients))
 
 
 def room_for_clients(most: int) -> int:
-    """Return how many clients may connect: at most `most`, and at most as many as take half of the file descriptors.
+    """Return the client limit: `most`, capped so that clients use at most half of the file descriptors.
 
-    A client takes two descriptors. The other half is for the log, snapshots, members and unauthenticated connections.
-    Otherwise, too many clients could keep the log from opening a segment; and since they connect to each member, all
-    members would stop together.
+    Each client uses two descriptors. The other half is reserved for the log, snapshots, peers and unauthenticated
+    connections. Without the cap, clients could prevent the log from opening a segment. Because clients connect to every
+    member, all members would then fail together.
     """
     return min(most, open_file_limits()[0] // 4)

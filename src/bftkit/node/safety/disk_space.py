@@ -1,4 +1,4 @@
-"""Measure the disk of a node for its replica, which limits the log by it (`replica.sync.log_budget`)."""
+"""Measure disk usage so that the replica can limit the size of its log (`replica.sync.log_budget`)."""
 
 import shutil
 from collections.abc import Callable
@@ -21,7 +21,7 @@ MEASURE_EVERY_S = 0.5
 
 
 def free_bytes_in(folder: Path) -> int:
-    """Return the bytes that an ordinary user may still write to the file system of a folder. Raises OSError."""
+    """Return the bytes available to unprivileged users on a directory's file system. Raises OSError on failure."""
     return shutil.disk_usage(folder).free
 
 
@@ -43,5 +43,5 @@ async def measure_disk(
             )
             measured = DiskMeasured(clock.now_ms(), free, disk.log.total_bytes, snapshots)
             driver.handle(measured)
-        fit_segments()  # before the pause, in which one long segment could fill a scarce disk
+        fit_segments()  # before sleeping, because one large segment could fill a nearly full disk
         await anyio.sleep(to_next_tick_s(MEASURE_EVERY_S))

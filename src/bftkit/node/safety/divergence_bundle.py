@@ -1,15 +1,15 @@
-"""The evidence of a diverged node: a folder from which its last commands can be executed again, on any machine.
+"""Divergence bundles: directories of evidence from which a diverged node's last commands can be replayed anywhere.
 
 ::
 
-    report.json   node, heights, and the roots of both states; written last, so a folder without it is incomplete
+    report.json   node, heights, and the roots of both states; written last, so a bundle without it is incomplete
     genesis       genesis of the node's first epoch
     state         the last snapshot before the divergence; missing if the log starts with an empty state
     batches       the batches executed since then, one `LoggedBatch` per block
     sessions      the client sessions at the freeze, with the unacknowledged replies
     digests       the digest of every key at the freeze, if the state machine has `digests`: blocks of pairs
 
-All files but the first consist of blocks, each after its length in four bytes. The report has their SHA-256 digests.
+All files but the first consist of blocks with a four-byte length prefix. The report has their SHA-256 digests.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -29,14 +29,14 @@ from bftkit.host.storage.files import FileStorage
 from bftkit.host.storage.interface import Storage
 
 DIRECTORY = "divergence"
-"""Folder for all bundles in a node's data folder."""
+"""Subdirectory of the data directory that holds the bundles."""
 REPORT = "report.json"
 FORMAT = 1
 """Version of the layout, written into the report."""
 BUNDLES_KEPT = 4
-"""Most bundles of one node. The first ones are the most useful, so later ones are not written."""
+"""Maximum number of bundles per node. The earliest are the most useful, so later bundles are not written."""
 LARGEST_BUNDLE_BYTES = 8 * 1024**3
-"""Files that would exceed this size, or the space on the disk, are left out and named in the report."""
+"""Maximum bundle size. Files that exceed it or do not fit on the disk are omitted and listed in the report."""
 _LENGTH_BYTES = 4
 
 
@@ -71,13 +71,13 @@ class DivergenceReport(msgspec.Struct, frozen=True, kw_only=True):
     own: Roots
     """The node's checkpoint at the position where the divergence was detected."""
     certified: Roots
-    """The certified checkpoint there."""
+    """The certified checkpoint at the position of `own`."""
     agreed: Roots
-    """The newest earlier checkpoint at which both were equal."""
+    """The latest checkpoint at which the node still agreed with the group."""
     checkpoints: tuple[Roots, ...]
-    """The node's own checkpoints since then, ascending."""
+    """The node's own checkpoints after `agreed`, in ascending order."""
     height: int = 0
-    """Last executed height; sessions and digests are those of this height."""
+    """Last executed height, at which the sessions and digests were captured."""
     files: Mapping[str, str] = {}
     """Hexadecimal SHA-256 digest of each other file."""
     left_out: tuple[str, ...] = ()
@@ -133,7 +133,7 @@ def keep_bundle(
 
 
 def _free_place(storage: Storage, height: int) -> str:
-    """Return a folder without a complete bundle."""
+    """Return a directory name that no complete bundle uses."""
     finished = {name for name in storage.list(DIRECTORY) if storage.exists(join(join(DIRECTORY, name), REPORT))}
     if len(finished) >= BUNDLES_KEPT:
         raise StorageError(f"there are {len(finished)} bundles already; move them away to make room for another one")
@@ -151,7 +151,7 @@ class _File:
         self.is_cut = False
 
     def content(self, blocks: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield each block after its length; stops at the limit."""
+        """Yield length-prefixed blocks until the size limit is reached."""
         for block in blocks:
             part = len(block).to_bytes(_LENGTH_BYTES, "big") + block
             self.size += len(part)
@@ -166,18 +166,18 @@ class Bundle:
     """A complete bundle, opened for reading."""
 
     def __init__(self, storage: Storage, directory: str) -> None:
-        """Open a bundle and verify the digests of its files; ConfigurationError if it is missing or damaged."""
+        """Open a bundle and verify its file digests. Raises ConfigurationError if it is missing or damaged."""
         self._storage = storage
         self._directory = directory
         path = join(directory, REPORT)
         if not storage.exists(path):
-            raise ConfigurationError(f"there is no {REPORT}: this is no bundle of a frozen node, or an incomplete one")
+            raise ConfigurationError(f"there is no {REPORT}: the directory is not a complete divergence bundle")
         text = storage.read(path, 0, storage.size(path))
         try:
             # Read the version alone first, because the other fields may differ between versions.
             version = msgspec.json.decode(text, type=_Version).format
             if version != FORMAT:
-                raise UnsupportedFormat(f"the bundle has format {version}, and this version reads {FORMAT}", path)
+                raise UnsupportedFormat(f"the bundle has format {version}, but this version reads {FORMAT}", path)
             self.report: DivergenceReport = msgspec.json.decode(text, type=DivergenceReport)
         except DECODE_ERRORS as error:
             raise ConfigurationError(f"{REPORT} cannot be read: {error}") from error
@@ -186,9 +186,9 @@ class Bundle:
 
     @classmethod
     def open(cls, folder: Path) -> Self:
-        """Open the bundle in a folder."""
+        """Open the bundle in a directory."""
         if not folder.is_dir():
-            raise ConfigurationError(f"{folder} is no folder: name the folder of a bundle, which has a {REPORT}")
+            raise ConfigurationError(f"{folder} is not a directory: specify the bundle directory containing {REPORT}")
         return cls(FileStorage(folder), "")
 
     def has(self, name: str) -> bool:
@@ -219,7 +219,7 @@ class Bundle:
             for block in self.blocks(name):
                 digest.update(len(block).to_bytes(_LENGTH_BYTES, "big") + block)
         if digest.hexdigest() != expected:
-            raise ConfigurationError(f"{name} is missing or damaged: copy the whole folder of the bundle again")
+            raise ConfigurationError(f"{name} is missing or damaged: copy the whole bundle directory again")
 
 
 class _Version(msgspec.Struct):

@@ -1,7 +1,7 @@
-"""Create the log at the first start in a data folder, and refuse a data folder that has lost only its log.
+"""Create the log on a node's first start, and refuse to start if the log is later lost.
 
-The first start creates the log, makes it durable, and only then writes the file `started` beside it. A folder that is
-empty altogether is refused with the setting `node.has_run`. Without that, the other members judge it: see
+The first start creates the log, syncs it, and only then writes the `started` marker file. A completely empty data
+directory is refused if `node.has_run` is set. Otherwise, detecting the loss is left to the other members; see
 `bftkit.replication.replica.rollback.tracker`.
 """
 
@@ -20,7 +20,7 @@ from bftkit.node.failpoints.failpoints import Hit, pass_by
 from bftkit.replication.replica.records import RecordKind
 
 STARTED_FILE = "started"
-"""Name of the file in a data folder that says that the folder has had a log."""
+"""Marker file which records that a log was created in the data directory."""
 _CONTENT = b"A node has run in this folder. It refuses to start here without its log.\n"
 
 
@@ -30,31 +30,35 @@ def identity_of(genesis: Genesis, name: str) -> bytes:
 
 
 class FirstStart:
-    """Whether a node has ever started in one data folder."""
+    """Tracks whether a node has ever started in a data directory."""
 
     def __init__(self, data: Path, *, has_run: bool = False) -> None:
-        """`has_run` is the setting of that name: it outlasts the loss of the whole folder."""
+        """`has_run` is the `node.has_run` setting, which survives the loss of the data directory."""
         self._data = data
         self._has_run = has_run
 
     def is_allowed(self) -> bool:
-        """Return whether no node has started in this folder."""
+        """Return whether this is the first start, so that a new log may be created."""
         return not self._has_run and not (self._data / STARTED_FILE).is_file()
 
     def refusal(self) -> ConfigurationError:
-        """Return the error for a missing log, with what an operator can do."""
+        """Return the error for a missing log, including recovery instructions."""
         return ConfigurationError(
-            f"the data folder {self._data} holds no log, although this identity has run before. A replica that has "
-            "lost its votes could break the cluster's safety, so it does not start. Replace this member by one "
-            "with a new identity: `bftkit cluster replace`. A backup does not help: it lacks the newest votes. "
+            f"the data directory {self._data} holds no log, although this identity has run before. A replica that has "
+            "lost its votes could break the cluster's safety, so it does not start. Replace this member with one "
+            "that has a new identity: `bftkit cluster replace`. A backup does not help: it lacks the newest votes. "
             "If you have deleted the data of the whole cluster, create a new one: `bftkit testnet new`."
         )
 
     def use_up(self) -> None:
-        """Record durably that the folder has a log, which must be durable before; raises ConfigurationError."""
+        """Durably record the first start. The log must already be durable.
+
+        Raises:
+            ConfigurationError: the marker file cannot be written.
+        """
         replace_file(self._data / STARTED_FILE, _CONTENT)
-        # The contents of the data folder are durable now, but not its own name. A parent that the node may not write
-        # to, such as a read-only mount, had that name before the node ran.
+        # Also sync the data directory's entry in its parent. If the parent is not writable, as on a read-only mount,
+        # the entry existed before the node ran.
         if os.access(self._data.parent, os.R_OK | os.W_OK):
             sync_directory(str(self._data.parent))
 
@@ -68,10 +72,10 @@ def open_log(
     *,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> Log:
-    """Open the log of a node; create it only at the first start in its data folder.
+    """Open the log of a node; create it only at the first start in its data directory.
 
     `first` is None for a node in memory, whose identity ends with its storage: it may always create a log. Damaged
-    batch bodies are tolerated, for other members have them, too.
+    batch bodies are tolerated because they can be fetched from other members.
 
     Raises:
         ConfigurationError: the log is missing, and this is not the first start.

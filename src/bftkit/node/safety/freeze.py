@@ -1,8 +1,8 @@
-"""Freeze a node that must not take part any more, and keep the evidence.
+"""Freeze a node that can no longer participate safely, and preserve the evidence.
 
-A node freezes if its state differs from the certified one, or if its disk was emptied or restored, so that its log
-lacks votes that it has cast. Its further votes, results and answers could be wrong: it executes nothing more and
-disconnects from its peers. It still answers admin requests, so that operators can find out what happened.
+A node freezes if its state differs from the certified state, or if its disk was wiped or restored so that its log lacks
+votes it has cast. Any later vote or result could be wrong, so the node stops executing and disconnects from its peers.
+It still answers admin requests so that operators can investigate.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -33,19 +33,19 @@ from bftkit.replication.replica.reports import (
 from bftkit.replication.replica.rollback.incarnation import ProgressMark
 
 PAIRS_IN_BLOCK = 1024
-"""Keys with their digests in one block of the bundle."""
+"""Number of key-digest pairs per block in a bundle."""
 WAY_OUT = (
-    "A replica whose log lacks votes that it has cast could break the cluster's safety, so it takes no part. If its "
-    "newest data folder still exists, put that back; otherwise replace this member by one with a new identity: "
+    "A replica whose log lacks votes that it has cast could break the cluster's safety, so it is frozen. If its "
+    "latest data directory still exists, put it back; otherwise replace this member, using a new identity: "
     "`bftkit cluster replace`."
 )
-"""What an operator can do about a rolled back disk."""
+"""Recovery instructions for a disk rollback."""
 
 
 def refuse_rolled_back(replica: Replica) -> None:
     """Raise DiskRolledBack if an earlier run of this replica has found that its disk was rolled back."""
     if replica.incarnations.lost_mark is not None:
-        found = "an earlier run has found that this data folder was emptied or restored from a backup"
+        found = "an earlier run found that this data directory was emptied or restored from a backup"
         raise DiskRolledBack(f"{found}. {WAY_OUT}")
 
 
@@ -63,21 +63,21 @@ class Freezer:
         self.explained: anyio.Event = anyio.Event()
         """Set when a frozen node has written and published its evidence."""
         self.states: DivergedState | None = None
-        """The own and the certified checkpoint, if the state has diverged."""
+        """The local and certified checkpoints, if the state has diverged."""
         self.forgot: ProgressMark | None = None
         """The progress mark that the log lacks, if the disk was rolled back."""
         self.bundle: str = ""
-        """Path of the complete evidence."""
+        """Path of the divergence bundle; empty until the bundle is complete."""
         self.problem: str = ""
-        """Why there is no evidence."""
+        """Why the bundle could not be written; empty otherwise."""
         self.difference: FirstDifference | None = None
-        """Result of executing the commands again."""
+        """The first divergence found by replaying the bundle."""
 
     def status(self, status: NodeStatus) -> NodeStatus:
-        """Return the status of the node, which is another one if the node is frozen."""
+        """Return `status`, updated with the details of the freeze if the node is frozen."""
         if self.forgot is not None:
             was_emptied = self.forgot.log != self._replica.incarnations.log
-            reason = "its data folder was emptied" if was_emptied else "its disk was rolled back"
+            reason = "its data directory was emptied" if was_emptied else "its disk was rolled back"
             frozen = Freeze(forgot=True, life=self.forgot.number, records=self.forgot.index)
         elif self.states is not None:
             own, certified = self.states.own, self.states.certified
@@ -97,7 +97,7 @@ class Freezer:
         return msgspec.structs.replace(status, mode="frozen", waiting_for=waits, waiting_on=(), peers=(), frozen=frozen)
 
     def explain(self) -> list[str]:
-        """Return sentences about the evidence and the way out; none while the node is not frozen."""
+        """Return messages about the evidence or the recovery steps; empty if the node is not frozen."""
         if self.forgot is not None:
             return [WAY_OUT]
         if self.states is None:
@@ -124,7 +124,7 @@ class Freezer:
         return failure
 
     async def run(self, publish: Callable[[EvidenceFound], None]) -> None:
-        """Wait until the node freezes, write the evidence, and search the first wrong height."""
+        """Wait until the node freezes, write the evidence, and find the first divergent height."""
         await self.begun.wait()
         if self.states is not None:
             await self._keep_evidence(self.states)

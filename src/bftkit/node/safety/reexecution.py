@@ -1,9 +1,10 @@
-"""Execute the log of a diverged node again, to find the first height and key at which its state was wrong.
+"""Replay a diverged node's log to find the first height and key at which its state was wrong.
 
-The bundle holds the last state that node and group agreed on, all batches since then, and digests of the node's wrong
-state. If the second execution ends in the certified state, its history of each differing key shows at which heights the
-divergence can have begun. The node runs this module as a process of its own, for two reasons: the defect may lie in its
-process, and the work must not take its memory and processor time.
+The bundle holds the last agreed state, all later batches, and digests of the diverged state. If the replay reaches the
+certified state, the history of each differing key narrows down the heights at which the divergence began.
+
+The node runs this module in a subprocess, because its own process may be the cause of the fault and because the replay
+must not use that process's memory or CPU time.
 """
 
 import sys
@@ -27,29 +28,29 @@ from bftkit.node.safety.divergence_bundle import Bundle, LoggedBatch, Roots
 from bftkit.protocol.wire.auth import SignatureVerifier
 
 KEYS_FOLLOWED = 1000
-"""Most differing keys whose history is compared, in the order of the keys."""
+"""Maximum number of differing keys whose history is compared, taken in key order."""
 
 MakeApplication = Callable[[], Application]
 
 
 class KeyDifference(msgspec.Struct, frozen=True):
-    """A key with another value in the frozen node's state."""
+    """A key whose value differs in the frozen node's state."""
 
     first_height: int
-    """Lowest height at which the divergence can have begun."""
+    """Lowest height at which the divergence could have begun."""
     last_height: int
-    """Highest such height; often the same."""
+    """Highest height at which the divergence could have begun; often equal to `first_height`."""
     key: bytes
 
 
 class StateComparison(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a second execution."""
+    """The result of replaying a bundle."""
 
     outcome: Outcome
     first_height: int
-    """Lowest height at which the states can have diverged."""
+    """Lowest height at which the states could have diverged."""
     last_height: int
-    """Highest such height."""
+    """Highest height at which the states could have diverged."""
     keys: tuple[KeyDifference, ...] = ()
     """Differing keys, earliest first. Empty if the state machine has no `digests`, or the outcome is not
     "certified"."""
@@ -83,7 +84,7 @@ def compare(bundle: Bundle, make_application: MakeApplication) -> StateCompariso
         )
     last = min(last, second.first_other_answer() or last)
     theirs = second.other_keys()
-    # Only now the differing keys are known. Execute the log once more, and follow these keys alone.
+    # Now that the differing keys are known, replay the log again and track only those keys.
     histories = _histories(_SecondExecution(bundle, make_application), theirs, first - 1) if theirs else {}
     keys = [_difference(key, theirs[key], history, report.height) for key, history in histories.items()]
     keys.sort(key=lambda difference: (difference.last_height, -difference.first_height, difference.key))
@@ -119,16 +120,16 @@ class _SecondExecution:
             yield batch.height
 
     def is_at(self, roots: Roots) -> bool:
-        """Return whether state and sessions are those of a checkpoint."""
+        """Return whether the state and sessions roots match a checkpoint."""
         return tuple(root.hex() for root in self._executor.roots()) == (roots.state_root, roots.sessions_root)
 
     def digests(self) -> Mapping[bytes, bytes]:
-        """Return the digests of the present state by key; empty if the state machine has no `digests`."""
+        """Return the digests of the current state by key; empty if the state machine has no `digests`."""
         digests = getattr(self._application, "digests", None)
         return {} if digests is None else dict(digests())
 
     def first_other_answer(self) -> int | None:
-        """Return the lowest height at which the frozen node sent a client another reply, or None.
+        """Return the lowest height at which the frozen node sent a client a different reply, or None.
 
         Only replies that clients had not acknowledged are known.
         """
@@ -157,11 +158,11 @@ class _SecondExecution:
 
 
 _History = list[tuple[int, bytes | None]]
-"""The digest of a key at the first height, then at each height that changed it; None while there is no such key."""
+"""A key's digest at the first height and at each height where it changed. None means that the key is absent."""
 
 
 def _histories(execution: _SecondExecution, keys: Iterable[bytes], since: int) -> dict[bytes, _History]:
-    """Execute the batches once more, and return the history of some keys from a height on."""
+    """Replay the batches and return the history of each key, starting at height `since`."""
     histories: dict[bytes, _History] = {key: [] for key in keys}
     for height in execution.heights():
         if height >= since:
@@ -173,13 +174,13 @@ def _histories(execution: _SecondExecution, keys: Iterable[bytes], since: int) -
 
 
 def _difference(key: bytes, theirs: bytes | None, history: _History, last: int) -> KeyDifference:
-    """Return when a key can have diverged: `theirs` is the frozen node's digest at height `last`."""
+    """Return the heights at which a key could have diverged: `theirs` is the frozen node's digest at height `last`."""
     for (_, digest), (height, _) in reversed(list(pairwise(history))):
         if digest == theirs:
             # The frozen node has the value from before this height: it missed this change.
             return KeyDifference(height, height, key)
     since, *changes = (height for height, _ in history)
-    # Its value never existed: one of the changes gave a wrong result, or there was a change too many.
+    # The replay never produced this value: either a write had the wrong result or there was an extra write.
     return KeyDifference(changes[0], changes[-1], key) if changes else KeyDifference(since + 1, last, key)
 
 
@@ -207,11 +208,11 @@ async def find_first_difference(bundle: str) -> FirstDifference:
         # The output of the application goes to the standard error of this process.
         done = await anyio.run_process([sys.executable, "-m", __name__, bundle], check=False, stderr=None)
     except OSError as error:
-        return FirstDifference(outcome="unknown", problem=f"no process can be started: {error}")
+        return FirstDifference(outcome="unknown", problem=f"cannot start the replay process: {error}")
     try:
         return msgspec.json.decode(done.stdout, type=FirstDifference)
     except DECODE_ERRORS:
-        return FirstDifference(outcome="unknown", problem=f"the process for it has ended with code {done.returncode}")
+        return FirstDifference(outcome="unknown", problem=f"the replay process exited with code {done.returncode}")
 
 
 if __name__ == "__main__":

@@ -1,1 +1,4 @@
-"""A signer as a process, and the link of a node to it. `bftkit.replication.signer` decides what may be signed."""
+"""The remote signer process and the node's connection to it. Start with `channel.py`.
+
+The rules for what may be signed are in `bftkit.replication.signer`.
+"""

@@ -1,4 +1,4 @@
-"""The connection between a node and its signer: msgpack messages with a length before each.
+"""The connection between a node and its signer, which carries length-prefixed msgpack messages.
 
 The node sends `SignerHello` and gets `SignerGreeting`. Then each `SignRequest` gets a `SignAnswer`, after another
 greeting if the signer has a new key. TLS uses an authority that has issued only these two certificates (decision 0091).
@@ -30,11 +30,11 @@ from bftkit.protocol.wire.sanitize import printable
 
 MESSAGE_BYTES = 4 * 1024 * 1024
 PATIENCE_S = 10.0
-"""Longest wait for a handshake or an answer. After it the node connects again: the other machine may have restarted."""
+"""Timeout for a handshake or a response. The node then reconnects, because the signer's host may have restarted."""
 
 
 class SignerHello(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="hello 1"):
-    """The first message of a node; its tag has the version of this protocol."""
+    """The first message that a node sends. Its tag contains the protocol version."""
 
     member: Name
     group: Number
@@ -43,14 +43,14 @@ class SignerHello(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
 
 class SignerGreeting(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="greeting"):
-    """The run key's certificate from each key of the member, the oldest key first; or why there are none."""
+    """The reply to `SignerHello`: one run key certificate per member key, oldest first, or an error."""
 
     certificates: Annotated[tuple[RunCertificate, ...], Meta(max_length=1_024)] = ()
     problem: LongText = ""
 
 
 class ChannelLost(Exception):
-    """The connection cannot be made or has ended; the text says why."""
+    """The signer connection could not be established or was lost."""
 
 
 class SignerChannel:
@@ -68,7 +68,7 @@ class SignerChannel:
         """Read a message of the decoder's type."""
         length = int.from_bytes(await self._reader.receive_exactly(LENGTH_BYTES))
         if length > MESSAGE_BYTES:
-            raise ChannelLost(f"a message has {length} bytes")
+            raise ChannelLost(f"a message of {length} bytes exceeds the limit of {MESSAGE_BYTES}")
         try:
             return decoder.decode(await self._reader.receive_exactly(length))
         except DECODE_ERRORS as error:
@@ -77,7 +77,7 @@ class SignerChannel:
 
 @asynccontextmanager
 async def channel_on(stream: ByteStream, tls: ssl.SSLContext | None) -> AsyncIterator[SignerChannel]:
-    """Own a connected stream; each of its failures within the block becomes `ChannelLost`."""
+    """Wrap a connected stream and close it on exit. Stream errors inside the block are raised as `ChannelLost`."""
     try:
         if tls is not None:
             is_server = tls.protocol == ssl.PROTOCOL_TLS_SERVER
@@ -99,7 +99,12 @@ _GREETINGS = msgspec.msgpack.Decoder(SignerGreeting)
 
 @asynccontextmanager
 async def dial_signer(signer: SignerSection, hello: SignerHello) -> AsyncIterator[tuple[SignerChannel, SignerGreeting]]:
-    """Connect and greet; raises `ChannelLost`, also within the block, and ConfigurationError for the TLS files."""
+    """Connect to the signer, perform the handshake, and yield the channel and the greeting.
+
+    Raises:
+        ChannelLost: the connection failed, either during the handshake or inside the block.
+        ConfigurationError: the TLS files are unusable.
+    """
     tls = signer_tls(signer)
     try:
         with anyio.fail_after(PATIENCE_S):
@@ -120,10 +125,14 @@ async def _connect_unix(path: str) -> ByteStream:
     # The stream of `anyio.connect_unix` raises in asyncio's loop if it is cancelled while data arrive.
     with socket.socket(socket.AF_UNIX) as dialled:
         dialled.setblocking(False)
-        dialled.connect(path)  # it succeeds or fails at once
+        dialled.connect(path)  # it succeeds or fails immediately
         return await stream_of(dialled.dup())
 
 
 def signer_tls(signer: SignerSection) -> ssl.SSLContext | None:
-    """Read what a node connects to its signer with; None for a Unix socket. Raises ConfigurationError."""
+    """Return the TLS context for connecting to the signer, or None for a Unix socket.
+
+    Raises:
+        ConfigurationError: the TLS files are unusable.
+    """
     return None if signer.address.startswith(UNIX) else client_context(read_credentials(Path(signer.certificates)))

@@ -1,6 +1,7 @@
-"""What a signer keeps on its disk: the guard of each group in a log, and the number of the last run that it certified.
+"""The signer's durable state: a guard log for each group, and the number of the last certified run.
 
-Only `create_guards` makes these files. A signer that began anew by itself could contradict its earlier signatures.
+Only `create_guards` creates these files. A signer that recreated them automatically could contradict its earlier
+signatures.
 """
 
 import threading
@@ -34,17 +35,17 @@ def _open(storage: Storage, member: str, group: int, *, create: bool) -> Log:
 
 
 def create_guards(storage: Storage, member: str, records: Mapping[int, SignerRecord]) -> None:
-    """Write the files of a new signer, given the first record of each group; raises StorageError."""
+    """Create a new signer's files from each group's initial record. Raises StorageError on failure."""
     for group, record in records.items():
         with _open(storage, member, group, create=True) as log:
             log.append(_RECORD, 0, canonical(record))
             log.flush_and_sync()
-    # Peers may know the numbers of an earlier signer of this member.
+    # Start from the current time, because peers may have seen run numbers from this member's previous signer.
     DurableMark(storage, "", _RUNS, _identity(member, None)).write_both((time.time_ns() // 1_000_000).to_bytes(8))
 
 
 class GuardLog:
-    """The machine of one group with its log, which is locked until `close`. All methods raise StorageError."""
+    """A group's `SignerMachine` and its log, which stays locked until `close`. Any method may raise StorageError."""
 
     def __init__(self, storage: Storage, member: str, group: int, keys: Container[bytes]) -> None:
         self._log = _open(storage, member, group, create=False)
@@ -59,7 +60,7 @@ class GuardLog:
             raise
 
     def handle(self, request: SignRequest) -> SignerVerdict:
-        """Return the verdict on a request once it is durable."""
+        """Decide whether to sign a request, persist the decision, and return the verdict."""
         # After an error the machine is ahead of the disk, and would sign the same request again without a record.
         if not self._is_durable:
             raise StorageError("an earlier record of the guard was not written")
@@ -78,12 +79,12 @@ class GuardLog:
             self._log.trim(index)
 
     def close(self) -> None:
-        """Release the log."""
+        """Close and unlock the log."""
         self._log.close()
 
 
 class RunNumbers:
-    """Numbers the runs of all groups together, because a run key is valid in all. Any thread may call it."""
+    """A durable, thread-safe run counter. All groups share it because a run key is valid in every group."""
 
     def __init__(self, storage: Storage, member: str) -> None:
         self._mark, self._lock = DurableMark(storage, "", _RUNS, _identity(member, None)), threading.Lock()
@@ -92,7 +93,7 @@ class RunNumbers:
         self._last = int.from_bytes(self._mark.value)
 
     def next(self) -> int:
-        """Return a number above all earlier ones, once it is durable; raises StorageError."""
+        """Increment the counter durably and return the new run number. Raises StorageError on failure."""
         with self._lock:
             self._last += 1
             self._mark.write_both(self._last.to_bytes(8))

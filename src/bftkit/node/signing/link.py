@@ -32,7 +32,7 @@ _LOGGER = logging.getLogger("bftkit.node")
 
 
 class _LaterCertified:
-    """Stands for a key of the member while the node is assembled; it signs once the signer has answered."""
+    """A placeholder for a member key during startup. It can sign once the signer has certified the run key."""
 
     def __init__(self, public_key: bytes, certified: dict[bytes, RunKey]) -> None:
         self.public_key = public_key
@@ -45,13 +45,13 @@ class _LaterCertified:
 
 
 class SignerLink:
-    """The keys of one run of a member in one group: first `certify`, then `run`.
+    """Provides a member's keys through its signer, for one run in one group. Call `certify`, then `run`.
 
-    It has no queue: the member has one open request, and repeats it.
+    No queue is needed: the member has at most one outstanding request and retries it.
     """
 
     def __init__(self, config: NodeConfig) -> None:
-        """Make a run key, without connecting; raises ConfigurationError if the files for TLS cannot be used."""
+        """Generate a run key without connecting. Raises ConfigurationError if the TLS files are unusable."""
         signer_tls(config.signer)
         self.awaited: str = "it waits for its signer"
         """Why the run key is not certified yet; empty once it is."""
@@ -59,21 +59,21 @@ class SignerLink:
         self._hello = SignerHello(config.node.name, config.genesis.cluster.group, self._run_key.public_key)
         self._certified: dict[bytes, RunKey] = {}
         self.first: PrivateKey = _LaterCertified(bytes.fromhex(config.signer.public_key), self._certified)
-        """The run key, in the name of the member's first key."""
+        """The run key, signing on behalf of the member's original key."""
         self._needed = self.first.public_key
         self._request: SignRequest | None = None
         self._has_request: anyio.Event | None = None
 
     def later(self) -> list[PrivateKey]:
-        """Return the run key in the name of each rotated key, the newest last."""
+        """Return the run key as certified by each rotated key, newest last."""
         return [key for key in self._certified.values() if key.public_key != self.first.public_key]
 
     def find(self, public_key: bytes) -> PrivateKey | None:
-        """Return the run key in the name of a key; None if the signer is known not to hold that."""
+        """Return the run key acting for `public_key`, or None if the signer is known not to hold that key."""
         return self._certified.get(public_key) if self._certified else _LaterCertified(public_key, self._certified)
 
     async def certify(self, public_key: bytes) -> None:
-        """Return when this key of the member has certified the run key, however long that takes."""
+        """Wait indefinitely until the signer certifies the run key with the given member key."""
         self._needed = public_key
         while self.awaited:
             await self._connect(None)
@@ -84,7 +84,7 @@ class SignerLink:
             await self._connect(on_result)
 
     def send(self, request: SignRequest) -> None:
-        """Send a request as soon as possible, in place of one that still waits."""
+        """Send a request as soon as possible, replacing any unsent request."""
         self._request = request
         if self._has_request is not None:
             self._has_request.set()
@@ -117,15 +117,15 @@ class SignerLink:
             while isinstance(answer, SignerGreeting):
                 self._take(answer)
                 answer = await channel.receive(_ANSWERS)
-        if self._request == request:  # also if the member has repeated it meanwhile
+        if self._request == request:  # even if the member has repeated it meanwhile
             self._request = None
         return answer
 
     def _take(self, greeting: SignerGreeting) -> None:
         if not all(each.run_key == self._hello.run_key and each.is_valid(verify) for each in greeting.certificates):
-            raise ChannelLost("it has sent an invalid certificate")
+            raise ChannelLost("the signer sent an invalid certificate")
         if self.awaited and all(each.member_key != self._needed for each in greeting.certificates):
-            raise ChannelLost(f"it lacks the key {self._needed.hex()}, or cannot use it")
+            raise ChannelLost(f"the signer lacks the key {self._needed.hex()}, or cannot use it")
         for each in greeting.certificates:
             # The first certificate stays: with a higher number, an old run would displace a newer one.
             self._certified.setdefault(each.member_key, RunKey(self._run_key, each))

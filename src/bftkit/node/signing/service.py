@@ -1,4 +1,4 @@
-"""The process of a signer. It answers only once its guard is durable, and ends at the first error of its disk."""
+"""The signer process. It responds only after its guard is durable, and exits on the first disk error."""
 
 import logging
 import os
@@ -48,10 +48,10 @@ from bftkit.protocol.wire.sanitize import printable
 from bftkit.replication.signer.messages import MAX_STATEMENTS, SignAnswer, SignRequest
 
 MOST_CONNECTIONS = 4
-"""Connections for one group. A further one ends the oldest, whose machine may be gone."""
+"""Maximum connections per group. An additional connection evicts the oldest, whose host may be down."""
 SOCKET_MODE = 0o660
 KEY_RETRY_S = 5.0
-"""Pause before a connection tries an unavailable key again. Each failure ends the sessions of the token's module."""
+"""Delay before retrying an unavailable key. Each failure closes all sessions of the token's PKCS #11 module."""
 
 _HELLOS, _REQUESTS = msgspec.msgpack.Decoder(SignerHello), msgspec.msgpack.Decoder(SignRequest)
 _LOGGER = logging.getLogger("bftkit.signer")
@@ -59,7 +59,7 @@ _LOGGER = logging.getLogger("bftkit.signer")
 
 @ignoring_sighup()
 def run_signer(folder: Path, *, forget_checkpoints: bool = False) -> None:
-    """Run the signer in a folder until SIGTERM or SIGINT; raises why it cannot start or has failed."""
+    """Run the signer configured in a directory until SIGTERM or SIGINT. Startup and runtime errors propagate."""
 
     async def until_signal() -> None:
         with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
@@ -77,7 +77,7 @@ def run_signer(folder: Path, *, forget_checkpoints: bool = False) -> None:
         error: Exception = errors
         while isinstance(error, ExceptionGroup):
             error = error.exceptions[0]
-        if is_temporary(error):  # such as a busy port: the exit code of invalid files would end the restarts
+        if is_temporary(error):  # such as a busy port; exiting with a configuration error would prevent restarts
             raise BftkitError(str(error)) from error
         raise error from error.__cause__
 
@@ -86,7 +86,7 @@ class SignerService:
     """Serves the nodes of one member. The requests of a group are handled one at a time, from any connection."""
 
     def __init__(self, folder: Path, *, forget_checkpoints: bool = False) -> None:
-        """Read settings and keys; raises ConfigurationError."""
+        """Load the settings and keys. Raises ConfigurationError if they are invalid."""
         self._folder, self._forgets = folder, forget_checkpoints
         own = self._own = load_signer_file(folder)
         self._tls = None if own.listen.startswith(UNIX) else server_context(read_credentials(folder / TLS_FOLDER))
@@ -96,7 +96,7 @@ class SignerService:
         is_retired = self._seen and not (folder / FIRST_KEY_FILE).exists()
         keys = map(read_private_key, self._seen if is_retired else (folder / FIRST_KEY_FILE, *self._seen))
         self._keys: dict[bytes, PrivateKey] = {key.public_key: key for key in keys}
-        # A slow token may need longer for a request than the node waits. Its repetition must not take as long again.
+        # A slow token may exceed the node's timeout. Cache signatures so that the retry is faster.
         self._sign_once = {group: lru_cache(MOST_CONNECTIONS * MAX_STATEMENTS)(self._sign) for group in own.groups}
         self._guards: dict[int, GuardLog] = {}
         self._workers = {group: BlockingWorker(may_block=len(own.groups) == 1) for group in own.groups}
@@ -105,7 +105,12 @@ class SignerService:
         self._known_host = ""
 
     async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled; raises ConfigurationError without an intact guard, and StorageError."""
+        """Serve until cancelled.
+
+        Raises:
+            ConfigurationError: the guard is missing or damaged, or the address is unusable.
+            StorageError: the disk failed, or another signer holds the lock.
+        """
         check_signature_rules()
         async with AsyncExitStack() as opened:
             # The locks come first: a second signer must not take the socket of the first.
@@ -114,16 +119,16 @@ class SignerService:
             async with anyio.create_task_group() as tasks:
                 for listener in listeners:
                     tasks.start_soon(accept_all, listener, partial(self._admit, tasks), self._refusals)
-                self._log(logging.INFO, "listening", f"its signer listens at {self._own.listen}")
+                self._log(logging.INFO, "listening", f"signer is listening at {self._own.listen}")
                 task_status.started()
 
     async def finish_calls(self) -> None:
-        """Return when the present calls to disk and token have ended. Only a restart ends one that hangs."""
+        """Wait for in-flight disk and token calls to finish. A hung call can only be ended by a restart."""
         for worker in self._workers.values():
             await worker.do_in_thread(lambda: None)
 
     def _open_disk(self, opened: AsyncExitStack) -> None:
-        if not (data := self._folder / DATA_FOLDER).is_dir():  # to create it fails in the unit's sandbox
+        if not (data := self._folder / DATA_FOLDER).is_dir():  # creating it would fail in the systemd sandbox
             raise self._without_guard(f"{data} is missing")
         storage: Storage = FileStorage(data)
         if self._failpoints:
@@ -137,7 +142,7 @@ class SignerService:
                     guard.persist(guard.machine.forget_checkpoints())
             self._runs = RunNumbers(storage, self._own.member)
         except StorageLocked as error:
-            raise StorageLocked(f"another signer runs in {self._folder}") from error
+            raise StorageLocked(f"another signer is running in {self._folder}") from error
         except StorageError as error:
             if (
                 isinstance(error, UnsupportedFormat)
@@ -150,7 +155,7 @@ class SignerService:
     def _without_guard(self, reason: object) -> ConfigurationError:
         return ConfigurationError(
             f"{self._folder} has no intact guard: {reason}. Without it the signer could contradict its earlier "
-            "votes, and a backup lacks the newest. Replace the member: `bftkit cluster replace`"
+            "votes, and a backup lacks the latest votes. Replace the member: `bftkit cluster replace`"
         )
 
     async def _listen(self, opened: AsyncExitStack) -> Sequence[SocketListener]:
@@ -189,15 +194,15 @@ class SignerService:
         except (ChannelLost, HandshakeRefused) as error:
             if hello is None:
                 self._refusals.note(place.host, str(error))
-                self._log(logging.WARNING, "connection_refused", f"its signer refuses {place.host}: {error}")
+                self._log(logging.WARNING, "connection_refused", f"signer refused {place.host}: {error}")
             else:
-                self._log(logging.DEBUG, "node_disconnected", f"a node has left its signer: {error}")
+                self._log(logging.DEBUG, "node_disconnected", f"a node disconnected from the signer: {error}")
         finally:
             self._entrance.release(place)
 
     async def _converse(self, channel: SignerChannel, hello: SignerHello, scope: anyio.CancelScope) -> None:
         if hello.member != self._own.member or hello.group not in self._guards:
-            problem = f"it is the signer of {self._own.member}, in the groups {list(self._guards)}"
+            problem = f"this signer serves member {self._own.member} in groups {list(self._guards)}"
             return await channel.send(SignerGreeting(problem=problem))
         worker, connections = self._workers[hello.group], self._connections[hello.group]
         if not hello.run_key:
@@ -209,11 +214,12 @@ class SignerService:
             if len(connections) > MOST_CONNECTIONS:
                 connections[-MOST_CONNECTIONS - 1].cancel()
             number = await worker.do_in_thread(self._runs.next)
-            text = f"its signer certifies run {number} of group {hello.group} (run key {hello.run_key.hex()[:16]})"
+            text = f"signer certified run {number} of group {hello.group} (run key {hello.run_key.hex()[:16]})"
             tried, certified, retry_at, answer = 0, 0, 0.0, None
             while True:
                 self._find_keys()
-                # Before the answer: that may be the vote which lets an epoch with the new key begin.
+                # Certify new keys before answering, because the answer may be the vote that starts an epoch which uses
+                # them.
                 if tried < len(self._keys) or (certified < tried and anyio.current_time() >= retry_at):
                     tried = len(self._keys)
                     greeting = await worker.do_in_thread(self._certify, hello.run_key, number)
@@ -247,7 +253,7 @@ class SignerService:
                 key = read_private_key(path)
                 self._keys.setdefault(key.public_key, key)
             except ConfigurationError as error:
-                self._log(logging.ERROR, "key_refused", f"its signer skips {path} until the file changes: {error}")
+                self._log(logging.ERROR, "key_refused", f"signer is ignoring {path} until the file changes: {error}")
 
     def _certify(self, run_key: bytes, number: int) -> SignerGreeting:
         certificates: list[RunCertificate] = []
@@ -257,9 +263,9 @@ class SignerService:
             try:
                 certificates.append(replace(unsigned, signature=self._sign(member_key, unsigned.statement())))
             except KeyUnavailable as error:
-                self._log(logging.WARNING, "key_unavailable", f"its signer cannot use a key: {error}")
+                self._log(logging.WARNING, "key_unavailable", f"signer cannot use a key: {error}")
                 problem = str(error)
-        # A retired key, or a mistake in one for a later epoch, must not silence the member.
+        # An unusable retired or future key must not prevent the member from signing.
         return SignerGreeting(tuple(certificates), "" if certificates else problem)
 
     def _sign(self, public_key: bytes, statement: bytes) -> bytes:
@@ -275,7 +281,7 @@ class SignerService:
         if problem := answer.problem or next(
             (each.reason for each in answer.results if not isinstance(each, bytes)), ""
         ):
-            self._log(logging.WARNING, "not_signed", f"its signer refuses in group {group}: {printable(problem[:300])}")
+            self._log(logging.WARNING, "not_signed", f"refused to sign in group {group}: {printable(problem[:300])}")
         self._failpoints.hit("signer.before_answer")
         return answer
 

@@ -1,1 +1,4 @@
-"""Where a node keeps the replicated state: in snapshot files for bytes, in a database for a typed application."""
+"""Storage for the replicated state. Start with `keeper.py`.
+
+Byte-level state machines use snapshot files; typed applications use a database.
+"""

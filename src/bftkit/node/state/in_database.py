@@ -1,10 +1,10 @@
-"""Keep the state of a typed application in the node's database (decision 0065).
+"""Store a typed application's state in the node's database (decision 0065).
 
-The database holds the newest state, and the versions of the last checkpoints and of two snapshots. So a snapshot copies
-nothing. Its file holds only the certificate, the epoch transitions and the name of the database: with these, a node
-whose database is lost can still read its log, and asks its peers for the state.
+The database holds the latest state plus the versions for recent checkpoints and two snapshots, so taking a snapshot
+copies no data. A snapshot file holds only the certificate, the epoch transitions and the database name. That is enough
+for a node that lost its database to read its log and fetch the state from peers.
 
-A fetched snapshot goes into a second database, which its file then makes the present one.
+A fetched snapshot is loaded into a second database, which becomes current when its snapshot file is written.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -38,29 +38,29 @@ from bftkit.replication.replica.sync.commit_log import CommitLog
 
 STATE_DIRECTORY = "state"
 DATABASES = ("a.sqlite", "b.sqlite")
-"""Names of the database, in turns."""
+"""The two database file names. The node alternates between them each time it installs a snapshot."""
 DAMAGED_SUFFIX = ".damaged"
-"""A file with this after the name of a database says that a run has found damage in it."""
+"""Suffix of the marker file which records that a database was found to be damaged."""
 
 COMMIT_ROWS = 256
 COMMIT_BYTES = 2 << 20
-"""Changed rows, and their bytes, after which a commit is due."""
+"""A commit is due once the changes reach `COMMIT_ROWS` rows or `COMMIT_BYTES` bytes."""
 LARGE_BATCH_ROWS = 2 * COMMIT_ROWS
-"""Changed rows that are committed before the replies leave. No checkpoint has more to hash and to write."""
+"""Number of changed rows that forces a commit before replies are sent. This bounds the work of a checkpoint."""
 COMMIT_AFTER_MS = 250
-"""Age of an executed batch at which its commit is due. A restart executes no longer than that, and one batch."""
+"""Delay between executing a batch and committing it. A restart replays for at most this long, plus one batch."""
 
 FIRST = 0
 """Position of the version that a new node begins with."""
 VERSIONS_KEPT = 8
-"""Most versions of checkpoints above the stable one."""
+"""Maximum number of checkpoint versions kept after the stable checkpoint."""
 
 FIRST_SCAN_BYTES = 4 << 20
-"""Rows that are verified at the start. A small database is repaired before any command reads it."""
+"""Bytes of rows verified at startup, so that a small database is repaired before any command reads it."""
 SCAN_BYTES = 64 << 10
 SCAN_EVERY_MS = 1_000
 SCAN_REST_MS = 600_000
-"""The scan in the background: so many bytes so often, and so long a pause after each pass over all rows."""
+"""Pause between complete background scans. During a scan, `SCAN_BYTES` are verified every `SCAN_EVERY_MS`."""
 
 
 class StateInDatabase:
@@ -89,14 +89,14 @@ class StateInDatabase:
         self._name = DATABASES[0]
         self._database: Database | None = None
         self._versions: StateVersions | None = None
-        """None while the state is lost, and before the first one is written."""
+        """The stored state versions; None if the state is lost or has not been written yet."""
         self._base: Version | None = None
         """The version that the replica has started from."""
         self._saved: dict[int, SnapshotManifest] = {}
         """The snapshot files, by height."""
         self._held: tuple[int, ...] = ()
         self._saving: tuple[int, ...] = ()
-        """Position of the snapshot that was begun last. Its version is needed before its file exists."""
+        """Position of the most recently started snapshot, whose version must be kept even before its file exists."""
         self._stable = 0
         self._durable = 0
         """Position of the newest snapshot written or installed since the start."""
@@ -117,7 +117,7 @@ class StateInDatabase:
         self._note_snapshots()
         newest = self._saved[max(self._saved)] if self._saved else None
         if newest is not None and newest.database not in DATABASES:
-            raise ConfigurationError("a state machine of bytes has written this data folder, and not a typed class")
+            raise ConfigurationError("this data directory was written by a byte-level state machine, not a typed class")
         self._name = DATABASES[0] if newest is None else newest.database
         self._executor.flush()
         initial = list(self._rows.stream())
@@ -141,15 +141,15 @@ class StateInDatabase:
         return self._versions is None
 
     def _open(self, checkpoint: Checkpoint | None) -> None:
-        """Open the database, and verify what the start needs of it; `checkpoint` is None before the first snapshot."""
+        """Open the database and verify the data needed at startup. `checkpoint` is None before the first snapshot."""
         if self._storage.exists(self._path + DAMAGED_SUFFIX):
-            raise StateDamaged(f"an earlier run has found damage, says the file {self._path}{DAMAGED_SUFFIX}")
+            raise StateDamaged(f"an earlier run found damage and left the marker file {self._path}{DAMAGED_SUFFIX}")
         self._database = self._storage.open_database(self._path)
         versions = StateVersions.open(self._rows, self._database)
         base = versions.at(FIRST if checkpoint is None else checkpoint.position)
         if base is None or (checkpoint is not None and not base.trees.are_of(checkpoint)):
             raise StateDamaged(
-                f"{self._path} lacks the state of the last snapshot: it is an older copy, or another one"
+                f"{self._path} lacks the state of the last snapshot: it is an older copy or a different database"
             )
         if not self._scan(versions, FIRST_SCAN_BYTES):
             versions.move_scan()
@@ -171,7 +171,7 @@ class StateInDatabase:
         """Continue from the last commit, or from an earlier version if the log must be executed again from there."""
         executor = self._executor
         self._stable = stable.position
-        # Before anything is removed or undone: this database may be the only copy.
+        # Check this before removing or reverting anything: this database may be the only copy.
         if commits.lacks_state and not has_peers:
             reason = self.damage.rpartition(":")[0] if self._saved else "the snapshot that the log continues is missing"
             raise StorageError(f"{reason}, and no other member has it: restore a backup")
@@ -183,7 +183,7 @@ class StateInDatabase:
             self._open(None)
         versions, base = self._versions, self._base
         if versions is not None and base is not None:
-            # Versions that the log leads to. Commits are logged without a sync, so the database may be ahead of it.
+            # Versions covered by the log. Commits are logged without a sync, so the database may be ahead of it.
             logged = [
                 version
                 for version in versions.kept
@@ -202,15 +202,15 @@ class StateInDatabase:
             self._program.record()
 
     def _execute_again(self, versions: StateVersions, start: Version) -> None:
-        """Return to a certified version, so that a changed program has to reach the same later ones."""
-        # While versions are still expected, the present ones are those of a program that was never accepted.
+        """Revert to a certified version so that the changed program must reproduce the later versions."""
+        # If expected versions remain, the current versions came from a program that was never accepted.
         later = {each.height: each for each in versions.expected or (*versions.kept, versions.head)}
         expected = tuple(later[height] for height in sorted(later) if height > start.height)
         versions.return_to(start, () if self._program.accepts_other_results else expected)
 
     @property
     def must_replay_first(self) -> bool:
-        """Return whether a changed program has yet to reach the results of the one before it."""
+        """Return whether a changed program has yet to reproduce the previous program's results."""
         return self._versions is not None and bool(self._versions.expected)
 
     # -- while batches are executed ---------------------------------------------------------------
@@ -233,7 +233,7 @@ class StateInDatabase:
         if versions is None:
             raise StorageError("the state is lost, so nothing can be executed")
         executor.flush()
-        # Not earlier: the program before a refused one must be able to start again.
+        # Record the program only after replay succeeds, so that the previous program can restart if it fails.
         if all(expected.height <= executor.height for expected in versions.expected):
             self._program.record()
         executor.sync_blocks()
@@ -252,20 +252,20 @@ class StateInDatabase:
         return (self._stable, *unstable[1 - VERSIONS_KEPT :], *self._held, *self._saving, *snapshots, *first)
 
     def after_batch(self) -> None:
-        """Compare the state with what an earlier program has left at this height; ConfigurationError if it differs."""
+        """Check the state against the previous program's at this height. Raises ConfigurationError on a mismatch."""
         executor = self._executor
         if self._executed_at is None:
             self._executed_at = self._clock.now_ms()
         for expected in self._versions.expected if self._versions is not None else ():
             if expected.height == executor.height and expected.trees.roots != executor.roots():
                 raise self._rows.fail(self._program.other_results(executor.height))
-        # A command that changes very many rows pays for them itself, and not the next one.
+        # Commit large changes now, so that their cost does not fall on the next command.
         if len(self._rows.changed) >= LARGE_BATCH_ROWS:
             with suppress(StorageFull):  # the commit stays due
                 self.commit()
 
     def before_replies(self, sync_log: Callable[[], None]) -> None:
-        """Do nothing: the log has what the database lacks."""
+        """Do nothing, because uncommitted changes can be replayed from the log."""
 
     def checkpoint(self, job: Execute) -> Roots:
         """Commit the state as a version, and release those below the stable checkpoint."""
@@ -294,13 +294,13 @@ class StateInDatabase:
 
     @property
     def has_upkeep(self) -> bool:
-        """Return whether a commit is due, nodes wait to be deleted, the scan goes on, or the database has failed."""
+        """Return whether a commit, garbage collection or scan is due, or the database has failed."""
         versions = self._versions
         is_due = self.is_commit_due or self._clock.now_ms() >= self._scan_at or self._rows.failure is not None
         return versions is not None and (is_due or versions.has_garbage)
 
     def upkeep(self) -> None:
-        """Commit, which also deletes some old nodes, and go on with the scan."""
+        """Commit, which also deletes some obsolete tree nodes, and continue the background scan."""
         versions = self._versions
         if versions is None:
             return
@@ -318,7 +318,7 @@ class StateInDatabase:
     # -- snapshots --------------------------------------------------------------------------------
 
     def hold(self, position: int) -> None:
-        """Keep a version although a later checkpoint becomes stable."""
+        """Keep a version even if a later checkpoint becomes stable."""
         self._held = (*self._held[-1:], position)
 
     def save(self, job: SaveSnapshot) -> MerkleRoot | None:
@@ -330,7 +330,7 @@ class StateInDatabase:
             if version is None or self._database is None or not version.trees.are_of(checkpoint):
                 return None
             self._hit("application.before_snapshot")
-            # The log is trimmed behind a snapshot, so its version must not be lost with the power.
+            # The log is trimmed up to the snapshot, so this version must survive a power failure.
             self._database.sync()
             self._write_file(SnapshotManifest(job.certificate, job.links, self._name), version.trees)
         self._note_snapshots()
@@ -364,7 +364,7 @@ class StateInDatabase:
     def _replace(
         self, stream: Iterable[bytes], manifest: SnapshotManifest, library: dict[bytes, bytes | None]
     ) -> MerkleRoot:
-        """Continue with a state in the other database; raise StateDamaged if it is not the one of the manifest."""
+        """Load a state into the spare database and switch to it. Raises StateDamaged if its roots are wrong."""
         checkpoint, old = manifest.certificate.checkpoint, self._name
         name = DATABASES[1 - DATABASES.index(old)]
         trees = self._load(name, stream, checkpoint, library)
@@ -381,7 +381,7 @@ class StateInDatabase:
     def _load(
         self, name: str, stream: Iterable[bytes], checkpoint: Checkpoint | None, library: dict[bytes, bytes | None]
     ) -> Trees:
-        """Write a new database from a stream and changes of the library's rows; it is durable when this returns."""
+        """Durably create a database from a state stream, applying the changes in `library` to bftkit's own rows."""
         self._remove(name)
         database = self._storage.open_database(join(STATE_DIRECTORY, name))
         try:
@@ -437,12 +437,12 @@ class StateInDatabase:
         return whole_stream(*found)
 
     def total_bytes(self) -> int:
-        """Return the length of the databases and the snapshot files."""
+        """Return the total size of the databases and the snapshot files."""
         names = self._storage.list(STATE_DIRECTORY)
         return self.snapshots.total_bytes() + sum(self._storage.size(join(STATE_DIRECTORY, name)) for name in names)
 
     def close(self, failure: BaseException | None = None) -> None:
-        """Commit what was executed; or note damage that was found, so that the next start repairs it."""
+        """Commit and close the database. If it is damaged, mark it for repair at the next start instead."""
         failure = failure or self._rows.failure
         try:
             if isinstance(failure, StateDamaged):

@@ -1,4 +1,4 @@
-"""Keep the state of a state machine of bytes: each snapshot is a file with all of it (decisions 0031 and 0032)."""
+"""Store a byte-level state machine's state as one complete file per snapshot (decisions 0031 and 0032)."""
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -32,20 +32,20 @@ class StateInFiles:
         self.snapshots = snapshots
         self._hit = hit
         self._kept: dict[int, Iterable[bytes]] = {}
-        """States by position that are in memory until a quorum certifies one of them."""
+        """In-memory state copies that await certification, keyed by position."""
         self._held: int | None = None
         """Position of a certified state that waits for `save`; newer states do not displace it."""
         self._durable = 0
         """Position of the newest snapshot written or installed since the start."""
         self._final: int | None = None
-        """Position of the newest kept state with which an epoch ends."""
+        """Position of the newest retained state that ends an epoch."""
         self._committed_with = 0
         """What `_durable` was at the last commit of the application's own database."""
 
     # -- at the start -----------------------------------------------------------------------------
 
     def restore_newest(self) -> Restored | None:
-        """Restore the executor from the newest intact snapshot, unless its own database has had that state."""
+        """Restore the newest intact snapshot, unless the application's own database has already reached that state."""
         executor, durable = self._executor, self._executor.durable
         if durable is not None:
             durable.load_commit()
@@ -54,13 +54,13 @@ class StateInFiles:
             return None
         manifest = manifest_of(newest)
         if manifest.database:
-            raise ConfigurationError("a typed class has written this data folder, and this application is none")
+            raise ConfigurationError("this data directory was written by a typed class, but the application is not one")
         checkpoint = manifest.certificate.checkpoint
         if durable is None or not durable.assume_checkpoint(checkpoint):
             executor.restore(self.snapshots.parts(newest.height))
             if not self._is_at(checkpoint):
                 raise ApplicationError(
-                    f"the state restored at height {newest.height} has other roots than its certificate"
+                    f"the state restored at height {newest.height} does not match the roots in its certificate"
                 )
             if durable is not None:
                 durable.restored(checkpoint)
@@ -102,7 +102,7 @@ class StateInFiles:
     # -- while batches are executed ---------------------------------------------------------------
 
     def commit(self) -> None:
-        """Do nothing: a restart executes the log behind the snapshot."""
+        """Do nothing, because a restart replays the log after the snapshot."""
 
     def after_batch(self) -> None:
         """Do nothing."""
@@ -111,11 +111,11 @@ class StateInFiles:
         """Do nothing."""
 
     def before_replies(self, sync_log: Callable[[], None]) -> None:
-        """Commit the database of a state machine that has its own."""
+        """Commit the application's own database, if it has one."""
         durable = self._executor.durable
-        # While a state waits for its certificate, a restart must execute its position again to get the same state. So
-        # the database must not be past it. But some state may wait at all times. So each new snapshot allows one
-        # commit, unless that passes the end of an epoch: new members may need exactly this state.
+        # While a state awaits its certificate, a restart must be able to rebuild it by replay, so the database must not
+        # advance past it. Under load some state is always waiting, so each new snapshot permits one commit. That commit
+        # must not cross the end of an epoch, because new members may need exactly that state.
         is_allowed = not self._kept or (self._committed_with < self._durable and self._final not in self._kept)
         if durable is None or not is_allowed or not durable.is_dirty:
             return
@@ -156,7 +156,7 @@ class StateInFiles:
         return tuple(sorted(self._kept))
 
     def hold(self, position: int) -> None:
-        """Keep a copy until `save`, unless an earlier one waits: holding only the newest might never save any."""
+        """Pin a state until `save`, unless one is already pinned. Always pinning the newest could starve `save`."""
         if self._held not in self._kept:
             self._held = position
 
@@ -164,7 +164,7 @@ class StateInFiles:
         """Write the copy of a state to its file."""
         state, height = self._kept.get(job.certificate.position), job.certificate.checkpoint.height
         if self._held == job.certificate.position:
-            self._held = None  # also if the disk is full: a newer state may be smaller
+            self._held = None  # even if the disk is full: a newer state may be smaller
         if state is None:
             return None
         self._hit("application.before_snapshot")
@@ -187,7 +187,7 @@ class StateInFiles:
             self._executor.durable.forget(below=position)
 
     def install(self, job: InstallSnapshot, incoming: IncomingSnapshot) -> str:
-        """Restore a fetched snapshot and compare its roots; return to the state from before if that fails."""
+        """Restore a fetched snapshot and verify its roots. On failure, revert to the previous state."""
         executor, checkpoint = self._executor, job.certificate.checkpoint
         before = executor.snapshot()
         chunks = incoming.read()
@@ -227,7 +227,7 @@ class StateInFiles:
         return ""
 
     def head(self, height: int) -> MerkleRoot:
-        """Return the Merkle root of a snapshot's chunks; StorageError if there is no intact snapshot."""
+        """Return the Merkle root of a snapshot's chunks. Raises StorageError if there is no intact snapshot."""
         tree = self.snapshots.tree(height)
         if tree is None:
             raise StorageError(f"there is no intact snapshot of height {height}")
@@ -242,7 +242,7 @@ class StateInFiles:
         return self.snapshots.parts(height)
 
     def total_bytes(self) -> int:
-        """Return the length of the snapshot files."""
+        """Return the total size of the snapshot files."""
         return self.snapshots.total_bytes()
 
     def close(self, failure: BaseException | None = None) -> None:

@@ -1,4 +1,4 @@
-"""The interface between the apply loop and the place where the replicated state is kept."""
+"""The interface between the apply loop and state storage."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple, Protocol
@@ -24,7 +24,7 @@ SNAPSHOTS_KEPT = 2
 """Snapshots that are kept: the newest, and the one before it, which a lagging replica may be downloading."""
 
 Roots = tuple[bytes, bytes] | tuple[bytes, bytes, bytes]
-"""State root, sessions root and, for a state machine of bytes, `Checkpoint.snapshot_root`."""
+"""State root, sessions root and, for a byte-level state machine, `Checkpoint.snapshot_root`."""
 
 
 class Restored(NamedTuple):
@@ -32,17 +32,17 @@ class Restored(NamedTuple):
 
     certificate: CheckpointCertificate
     head: MerkleRoot | None
-    """None if its state is lost: the replica must fetch one from its peers."""
+    """Merkle root of the snapshot; None if the state is lost and must be fetched from peers."""
     links: tuple[EpochTransition, ...]
-    """Transitions up to the epoch that certified it."""
+    """Epoch transitions up to the epoch that certified the snapshot."""
 
 
 class ChunksDamaged(Exception):
-    """The chunks of a fetched snapshot were valid when they arrived, and are not any more."""
+    """The chunks of a fetched snapshot were corrupted locally after they were received and verified."""
 
 
 def manifest_of(snapshot: SnapshotInfo) -> SnapshotManifest:
-    """Return what was stored with a snapshot; raise StorageError if it cannot be read."""
+    """Decode a snapshot's manifest. Raises StorageError if it is malformed."""
     try:
         return msgspec.msgpack.decode(snapshot.manifest, type=SnapshotManifest)
     except DECODE_ERRORS as error:
@@ -50,44 +50,44 @@ def manifest_of(snapshot: SnapshotInfo) -> SnapshotManifest:
 
 
 class StateKeeper(Protocol):
-    """Keeps the state of one executor across restarts, and its snapshots for peers and backups.
+    """Persists an executor's state across restarts, and provides snapshots for peers and backups.
 
-    The apply loop calls one method at a time, except where a method says otherwise. All of them raise StorageError,
-    which stops the node, and those that write StorageFull, after which they can be called again.
+    The apply loop calls one method at a time unless noted otherwise. Any method may raise StorageError, which stops the
+    node. Methods that write may also raise StorageFull, in which case the call can be retried.
     """
 
     snapshots: SnapshotStore
     """The snapshot files, and those that are being received."""
     damage: str
-    """Damage that the start has found, and how it is repaired; empty without any."""
+    """Description of any damage found at startup and how it will be repaired; empty if there is none."""
 
     # -- at the start -----------------------------------------------------------------------------
 
     def restore_newest(self) -> Restored | None:
-        """Set the executor to the newest intact snapshot, and return that; None if there is none."""
+        """Restore the executor from the newest intact snapshot. Return that snapshot, or None if there is none."""
 
     @property
     def is_empty(self) -> bool:
-        """Return whether the state must be built from the genesis; ask if `restore_newest` has found no snapshot."""
+        """Return whether the state must be built from the genesis; valid if `restore_newest` found no snapshot."""
         ...
 
     def start_from(
         self, certificate: CheckpointCertificate, last_block: LastBlock, stream: Callable[[], Iterable[bytes]]
     ) -> MerkleRoot | None:
-        """Make the state of a backup the first snapshot, in the executor's epoch; None if it has other roots.
+        """Install a backup as the first snapshot in the executor's epoch. Return None if its roots do not match.
 
         The state gets the height of the certificate, and `last_block` in place of its own last block.
         """
 
     def resume(self, commits: CommitLog, stable: Checkpoint, *, has_peers: bool) -> None:
-        """Let the executor continue from the last commit, if that is ahead.
+        """Advance the executor to the last database commit, if that commit is newer than the snapshot.
 
         `commits` and `stable` are from the log.
         """
 
     @property
     def must_replay_first(self) -> bool:
-        """Return whether the log must be executed again before any client or peer hears of a result."""
+        """Return whether the log must be replayed before any result is sent to a client or peer."""
 
     # -- while batches are executed ---------------------------------------------------------------
 
@@ -96,13 +96,13 @@ class StateKeeper(Protocol):
         """Return whether `commit` must come before the next batch."""
 
     def commit(self) -> None:
-        """Store what was executed, so that a restart need not execute it again."""
+        """Persist the executed batches' changes so that a restart need not replay them."""
 
     def after_batch(self) -> None:
-        """Check what the executor has just done."""
+        """Check the state after the executor has applied a batch."""
 
     def before_replies(self, sync_log: Callable[[], None]) -> None:
-        """Do what must precede the replies for the executed batches."""
+        """Perform any writes required before replies to the executed batches are sent."""
 
     def checkpoint(self, job: Execute) -> Roots:
         """Return the roots at a position that was just executed, and keep the state there as long as it is needed."""
@@ -115,7 +115,7 @@ class StateKeeper(Protocol):
         """Return whether `upkeep` has work; the event loop may call this at any time."""
 
     def upkeep(self) -> None:
-        """Do a bounded part of the work that no command waits for."""
+        """Perform a bounded amount of background maintenance."""
 
     # -- snapshots --------------------------------------------------------------------------------
 
@@ -126,19 +126,26 @@ class StateKeeper(Protocol):
     def hold(self, position: int) -> None:
         """Keep the state at a position until `save` is called for it; the event loop may call this at any time.
 
-        If several states wait for that, at least one of them stays.
+        If several states are waiting to be saved, at least one is retained.
         """
 
     def save(self, job: SaveSnapshot) -> MerkleRoot | None:
-        """Make a kept state a durable snapshot; None if it is gone. Another thread may do this beside the execution."""
+        """Save a retained state as a durable snapshot. Return its Merkle root, or None if the state was discarded.
+
+        This method may run in another thread, concurrently with execution.
+        """
 
     def saved(self, position: int) -> bool:
         """Discard what a durable snapshot makes unnecessary; return False if a newer one was installed meanwhile."""
 
     def install(self, job: InstallSnapshot, incoming: IncomingSnapshot) -> str:
-        """Replace the state by a fetched snapshot, durably; or return why it is not the certified one.
+        """Durably replace the state with a fetched snapshot.
 
-        Raises ChunksDamaged. The caller discards `incoming` unless that has succeeded.
+        Return an empty string on success, or the reason why the snapshot does not match its certificate. On failure,
+        the caller must discard `incoming`.
+
+        Raises:
+            ChunksDamaged: the stored chunks are corrupt.
         """
 
     def serve(self, height: int, number: int) -> ServedChunk | None:
@@ -148,7 +155,7 @@ class StateKeeper(Protocol):
         """Yield a whole snapshot."""
 
     def total_bytes(self) -> int:
-        """Return the space that state and snapshots take. Any thread may call this."""
+        """Return the disk space used by the state and snapshots. This method is thread-safe."""
 
     def close(self, failure: BaseException | None = None) -> None:
-        """Release the state, after the last job; `failure` is why the node has stopped by itself."""
+        """Release resources after the last job. `failure` is the error that stopped the node, if any."""

@@ -1,6 +1,6 @@
-"""Notice that the code of a typed application has changed, so that the node executes its log again (decision 0066).
+"""Detect code changes in a typed application so that the node replays its log (decision 0066).
 
-The digest of the code lies in a file beside the database, so that it outlasts a repair.
+The code digest is stored in a file next to the database so that it survives a database repair.
 """
 
 import inspect
@@ -33,7 +33,7 @@ class _Recorded(msgspec.Struct, frozen=True):
 
 
 class ProgramCheck:
-    """Compares at one start of a node."""
+    """Compares the application's code at startup with the code of the previous run."""
 
     def __init__(
         self,
@@ -48,12 +48,12 @@ class ProgramCheck:
         machine.schema.first = self._old.first_schema or machine.schema.first
         self._skip = tuple(sorted(skip))
         self.has_run: bool = storage.exists(PROGRAM_FILE)
-        """Whether a program has started in this folder before."""
+        """Whether a program has started in this data directory before."""
         self.accepts_other_results: bool = accepts_other_results or self._skip != self._old.skip
-        """Whether an operator wants the log to be executed again, with any results."""
+        """Whether the operator has asked to replay the log and accept results that differ."""
 
     def _read(self) -> _Recorded:
-        """Return the content of the file. A damaged one counts as missing: the results are compared then."""
+        """Read the program file. A damaged file is treated as missing, which forces a verified replay."""
         if not self._storage.exists(PROGRAM_FILE):
             return _Recorded()
         data = self._storage.read(PROGRAM_FILE, 0, self._storage.size(PROGRAM_FILE))
@@ -62,7 +62,7 @@ class ProgramCheck:
         return msgspec.msgpack.decode(data[DIGEST_BYTES:], type=_Recorded)
 
     def compare(self, *, is_first_epoch: bool) -> bool:
-        """Return whether the program may give other results than the last one."""
+        """Return whether the program may produce different results from the previous program."""
         schema, code = self._machine.schema, code_digest(part.owner for part in self._machine.interface.parts)
         if is_first_epoch:  # the file may be lost, or the state may come from a backup
             schema.first = schema.encoded() or schema.first
@@ -77,10 +77,10 @@ class ProgramCheck:
         self._old = self._new
 
     def other_results(self, height: int) -> ConfigurationError:
-        """Return the error for a program that executes the log otherwise than the one before it."""
+        """Return the error for a program whose replay results differ from the previous program's."""
         return ConfigurationError(
-            f"{self._machine.interface.name} has changed, and up to height {height} its commands give other results "
-            "or another state than before. Start the earlier program again; new behaviour belongs in a new "
+            f"{self._machine.interface.name} has changed, and replay up to height {height} gives different results "
+            "or a different state. Restart the previous program; new behaviour belongs in a new "
             "command. Only if the members have different states and this program repairs that, set "
             "`accept_other_results = true` in the section [node] for one start"
         )
