@@ -72,7 +72,7 @@ def test_the_authority_alone_renews_certificates(net):
 
 
 def test_how_many_members_a_first_start_needs():
-    assert "a quorum, and one member more if Raft has 3, 5, 7 and so on" in " ".join(
+    assert "a quorum, plus one additional member in Raft groups of 3, 5, 7 and so on" in " ".join(
         text_of("docs/operate/production.md").split()
     )
     for fault_model, least in ((FaultModel.CRASH, 1), (FaultModel.BYZANTINE, 4)):
