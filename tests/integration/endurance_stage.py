@@ -14,6 +14,7 @@ from bftkit.bench.load.generator import LoadConfig
 from bftkit.bench.load.process import LoadProcess
 from bftkit.errors import NotReady
 from tests.integration.proxied_cluster import ProxiedCluster
+from tests.integration.runner import Plan
 from tests.integration.small_disk import SmallDisk
 
 LOOK_S = 0.2
@@ -24,8 +25,8 @@ PATIENCE_S = 900.0
 """How long a member may take to come back, or the load generator for its verdict."""
 
 
-class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """What is to be endured."""
+class StagePlan(Plan, frozen=True, kw_only=True):
+    """The cluster, the load and the timing of a `Stage`."""
 
     engine: str = "pbft"
     replicas: int = 4
@@ -36,7 +37,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     warm_up_s: float = 1.5
     """How long the load goes on before anything is measured."""
     rate: float | None = 20_000.0
-    """Commands due each second; None: as many as are answered."""
+    """Commands due each second; 0 or None: as many as are answered."""
     payload_bytes: int = 128
     outstanding: int = 6_400
     state_mib: int = 0
@@ -76,7 +77,7 @@ class EnduringCluster(ProxiedCluster):
 class Stage:
     """Lets time pass, with open eyes; use it as a context manager once the cluster runs."""
 
-    def __init__(self, cluster: EnduringCluster, plan: Plan) -> None:
+    def __init__(self, cluster: EnduringCluster, plan: StagePlan) -> None:
         self.cluster = cluster
         self.plan = plan
         self.memory: dict[str, Memory] = {}
@@ -93,7 +94,7 @@ class Stage:
             client=str(self.cluster.folder),
             payload_bytes=plan.payload_bytes,
             outstanding=plan.outstanding,
-            rate=plan.rate,
+            rate=plan.rate or None,
             warm_up_s=plan.warm_up_s,
             seconds=max(1.0, plan.calm_s),
             settle_s=SETTLE_S,

@@ -29,7 +29,7 @@ The report is one JSON document, with an object for each attack:
 ``rejected``, ``throttled``  for each other member, how much these counters have grown
 ``flood``              the replies to a hostile client, see `client_flood`
 ``views``, ``lost``, ``executed_twice``, ``unknown``, ``equal_state``, ``tls``, ``fsync``, ``wrong``
-                       as in `endurance_run`; the state need only be equal on all other members
+                       see `runner.load_outcome`; the state need only be equal on all other members
 
 The exit code is 0 only if every attack took place and was harmless: see `is_harmless`.
 """
@@ -50,7 +50,6 @@ from typing import Any, Self
 
 import msgspec
 
-from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.report.summary import acknowledged_after
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import NotReady
@@ -58,8 +57,8 @@ from bftkit.host.network.credentials import write_signing_key
 from bftkit.plugins import load_engine
 from bftkit.protocol.wire.auth import SigningKey
 from tests.integration import client_flood, hostile_member
-from tests.integration.endurance_run import is_safe, outcome
-from tests.integration.endurance_stage import LOOK_S, PATIENCE_S, EnduringCluster, Plan, Stage
+from tests.integration.endurance_stage import LOOK_S, PATIENCE_S, EnduringCluster, Stage, StagePlan
+from tests.integration.runner import SAFE_OUTCOME, load_outcome
 
 MEMBER_ATTACKS = (
     *hostile_member.FLOODS,
@@ -171,7 +170,7 @@ class ClientAttack(Attack):
         return {"attacker_messages": flood["offered"], "flood": flood}
 
 
-class HostilePlan(Plan, frozen=True, kw_only=True):
+class HostilePlan(StagePlan, frozen=True, kw_only=True):
     """The settings of a measurement."""
 
     seconds: float = 15.0
@@ -223,7 +222,7 @@ def measure(folder: Path, name: str, plan: HostilePlan) -> dict[str, Any]:
             **said,
             **{what: _counted(stage.load.events, what, cluster.honest) for what in COUNTERS},
             "views": stage.view,
-            **outcome(stage.load.events, on_disk=syncs_to_disk(cluster.folder)),
+            **load_outcome(stage.load.events, cluster),
             # The attacker may lag: what the others have not yet read of its flood delays its own synchronisation.
             "equal_state": done["verdict"]["agreeing"] >= len(cluster.honest),
             "wrong": [*cluster.unexcused, *cluster.complaints()][:20],
@@ -249,7 +248,8 @@ def is_harmless(report: dict[str, Any]) -> bool:
     """Return whether an attack took place, was safe, cost little memory, and has not stopped the commands."""
     return bool(
         report["attacker_messages"] > 0
-        and is_safe(report)
+        and SAFE_OUTCOME.items() <= report.items()
+        and not report["wrong"]
         and not report.get("flood", {}).get("missing")
         and all(report["answered"].values())
         and max(report["grown_mib"].values()) <= GROWN_MIB

@@ -1,4 +1,4 @@
-"""The application of `soak_run`, its writers and its watchers."""
+"""The application of `soak_plan`, its writers and its watchers."""
 
 import time
 from hashlib import shake_128

@@ -52,6 +52,7 @@ def saved_record(file: Path, name: str) -> AddressRecord:
     [
         {"attacker_messages": 0},
         {"lost": 1},
+        {"wrong": ["n1 exited"]},
         {"flood": {"missing": 1}},
         {"answered": {"during": 0, "after": 9}},
         {"answered": {"during": 9, "after": 0}},

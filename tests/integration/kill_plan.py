@@ -1,51 +1,26 @@
-"""So many `kill -9` under load, with changes of the engine in between, and what came of every command.
-
-Two kinds of clients are at work. The load generator, a process of its own, has envelopes of commands executed at a
-steady rate, goes on asking until each has an outcome, and compares its books with the state in the end: what was lost,
-and what was executed twice. Beside it, callers read, write, compare and add on keys that they share; their history is
-judged.
-
-The report is one JSON document:
-
-``kills``, ``kills_of_all``     how often somebody was killed, and how many of these were all members at once
-``processes_killed``            how many processes that makes
-``engines``                     the kills by the engine that was at work
-``swaps``, ``swaps_refused``    changes of the engine; why others did not come about, and were asked for again
-``acknowledged``                commands of the load generator that were answered
-``lost``, ``executed_twice``    how many of them the state lacks, or holds more often than once
-``unknown``                     how many have no outcome in the end
-``longest_pause_s``, ``pauses`` longest time without any answer; the longest ones around kills, in milliseconds
-``tls``, ``fsync``              whether all members say that they use TLS, and synced to a disk
-``calls``, ``histories``        calls of the callers, and the keys that they share: each has a history
-``linearizable``, ``reason``    whether there is an order of all calls, and why not
-``unread``                      keys that nobody could read in the end
-``equal_state``                 whether all members have the same state in the end
-``wrong``, ``invalid``          what members may not say, or ended with; why the run proves nothing
-``ok``                          whether all was done, and is well
-"""
+"""The `kill` plan: repeated `kill -9` under load, with hot swaps in between."""
 
 from __future__ import annotations
 
 import random
 import time
 from collections import Counter
-from collections.abc import Callable
 from itertools import pairwise
-from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import anyio
+import msgspec
 
-from bftkit import Client, NotReady, Rejected
+from bftkit import NotReady, Rejected
 from bftkit.admin.operator import Operator
 from bftkit.bench.engine_swaps import longest_pause_ms
-from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.load.generator import LoadConfig
 from bftkit.bench.load.process import LoadProcess
-from bftkit.bench.report.summary import all_synced, all_use_tls
 from bftkit.client.reconfigure import SwapRequest
+from tests.integration.process_cluster import STORE
 from tests.integration.proxied_cluster import ProxiedCluster
-from tests.integration.workload import Group, History, Worker, equal_states, read_back
+from tests.integration.runner import Plan, Run, load_outcome
+from tests.integration.workload import Group, History
 
 ROUND = ("pbft", "hotstuff", "raft", "pbft", "raft", "hotstuff")
 """Each engine follows on each other one once, round and round."""
@@ -63,9 +38,6 @@ STUCK_S = 90.0
 """A cluster that answers nothing for so long while all members run has come to a stop."""
 SWAP_S = 30.0
 """How long a change of the engine is waited for."""
-GROUPS = 4
-WORKERS = 3
-"""Workers in each group of callers that share keys."""
 RATE = 2_000.0
 """Commands that the load generator has executed each second."""
 LONGEST_S = 7_200.0
@@ -200,95 +172,58 @@ class Killer:
             self.swaps += 1
 
 
-def kill_many(folder: Path, kills: int, seed: int, say: Callable[[str], None], **how: Any) -> dict[str, Any]:
-    """Kill members of a new cluster so many times; return what is to be reported."""
-    cluster = ProxiedCluster(folder, engine=ROUND[0], **how)
-    config = LoadConfig(
-        client=str(cluster.folder), outstanding=400, rate=RATE, seconds=2.0, settle_s=END_S / 2, hold_s=LONGEST_S
-    )
-    began = time.monotonic()
-    with cluster, LoadProcess(config) as load:
-        report = anyio.run(_kill_many, cluster, load, kills, random.Random(seed), say)
-    return {"seconds": round(time.monotonic() - began, 1), **report, "ok": is_good(report, kills)}
+class KillPlan(Plan, frozen=True, kw_only=True):
+    """Kill members with SIGKILL while the cluster swaps through all engines.
 
+    Every tenth kill hits all members. The load generator checks that each of its commands was executed exactly once,
+    and the history of additional callers must be linearizable. --application must accept the commands of KeyValue.
+    """
 
-async def _kill_many(
-    cluster: ProxiedCluster, load: LoadProcess, kills: int, chance: random.Random, say: Callable[[str], None]
-) -> dict[str, Any]:
-    await _wait_for(load, "measured", STUCK_S)
-    history, over = History(), anyio.Event()
-    groups = [Group(number, number % 2 == 1) for number in range(GROUPS)]
-    killer, problem = Killer(cluster, history, chance), ""
-    async with Client.open(cluster.folder, sessions=4) as client, anyio.create_task_group() as callers:
-        for number in range(GROUPS * WORKERS):
-            worker = Worker(number, groups[number % GROUPS], history, random.Random(chance.random()))
-            callers.start_soon(worker.work, client, over)
-        async with anyio.create_task_group() as beside:
-            beside.start_soon(killer.change_engines)
-            beside.start_soon(_tell, killer, history, say)
+    kills: int = 300
+    seed: int = 1
+    replicas: Annotated[int, msgspec.Meta(ge=3)] = 4
+    application: str = STORE
+
+    def execute(self, run: Run) -> None:
+        cluster = ProxiedCluster(run.directory, engine=ROUND[0], replicas=self.replicas, application=self.application)
+        config = LoadConfig(
+            client=str(cluster.folder), outstanding=400, rate=RATE, seconds=2.0, settle_s=END_S / 2, hold_s=LONGEST_S
+        )
+        with run.running(cluster), LoadProcess(config) as load:
+            anyio.run(self._execute, run, cluster, load)
+
+    async def _execute(self, run: Run, cluster: ProxiedCluster, load: LoadProcess) -> None:
+        await _wait_for(load, "measured", STUCK_S)
+        groups = [Group(number, counts=number % 2 == 1) for number in range(4)]
+        killer = Killer(cluster, run.history, random.Random(self.seed))
+        callers = run.callers(cluster, groups, per_group=3, sessions=4, seed=self.seed)
+        async with callers, anyio.create_task_group() as tasks:
+            tasks.start_soon(killer.change_engines)
+            tasks.start_soon(_log_progress, killer, run)
             try:
-                await killer.run(kills)
+                await killer.run(self.kills)
             except Stuck as error:
-                problem = str(error)
-            beside.cancel_scope.cancel()
-        over.set()
-    load.enough()
-    try:
+                run.fail_if(stuck=str(error))
+            tasks.cancel_scope.cancel()
+        run.figures |= killer.report()
+        self.check_coverage(run, killer.kills)
+        load.enough()
         await _wait_for(load, "done", END_S)
-    except NotReady as error:
-        problem = problem or str(error)
-    async with Client.open(cluster.folder, sessions=4, open_timeout_s=STUCK_S) as client:
-        equal = await equal_states(client)
-        await read_back(client, history, groups)
-    cluster.ended()
-    replies_ms = load.events.get("done", {}).get("replies_ms", [])
-    return {
-        **_accounts(load.events, on_disk=syncs_to_disk(cluster.folder)),
-        "pauses": killer.pauses(replies_ms),
-        **killer.report(),
-        **_judged(history),
-        "equal_state": equal,
-        "wrong": [*cluster.unexcused, *cluster.complaints()][:20],
-        "invalid": problem,
-    }
+        done = load.events["done"]
+        run.figures |= {
+            "acknowledged": done["acknowledged"],
+            "longest_pause_ms": max(later - earlier for earlier, later in pairwise(done["replies_ms"])),
+            "pauses": killer.pauses(done["replies_ms"]),
+        }
+        run.check_load(load_outcome(load.events, cluster))
+        await run.check_final_state(cluster, groups)
 
-
-def _accounts(events: dict[str, dict[str, Any]], *, on_disk: bool) -> dict[str, Any]:
-    """Return what the load generator knows: nothing, where it did not come to its end."""
-    if "done" not in events:
-        return dict.fromkeys(("acknowledged", "lost", "executed_twice", "unknown", "longest_pause_s", "tls", "fsync"))
-    done = events["done"]
-    verdict = done["verdict"]
-    return {
-        "acknowledged": done["acknowledged"],
-        "lost": verdict["lost"],
-        "executed_twice": verdict["duplicated"],
-        "unknown": verdict["unknown"],
-        "longest_pause_s": max(later - earlier for earlier, later in pairwise(done["replies_ms"])) / 1000,
-        "tls": all_use_tls(done["status"]),
-        "fsync": on_disk and all_synced(events["measured"]["before"], done["status"]),
-    }
-
-
-def _judged(history: History) -> dict[str, Any]:
-    """Return what the callers' history says."""
-    verdict = history.judge()
-    return {
-        "calls": len(history.load),
-        "histories": len({one.key for one in history.operations}),
-        "linearizable": verdict.linearizable,
-        "reason": verdict.reason,
-        "unread": history.unread,
-    }
-
-
-def is_good(report: dict[str, Any], kills: int) -> bool:
-    """Say whether a run has done what it was to do, and nobody could tell."""
-    nothing = ("lost", "executed_twice", "unknown", "unread")
-    everything = ("linearizable", "equal_state", "tls", "fsync")
-    enough = report["kills"] >= kills and (kills < FULL_RUN or len(report["engines"]) == len(set(ROUND)))
-    clean = not report["wrong"] and not report["invalid"]
-    return enough and clean and all(report[name] == 0 for name in nothing) and all(report[name] for name in everything)
+    def check_coverage(self, run: Run, kills_by_engine: dict[str, int]) -> None:
+        """Check that all kills took place and, in a full run, that they hit every engine."""
+        run.fail_if(
+            missing_kills=self.kills - sum(kills_by_engine.values()),
+            missing_engines=self.kills >= FULL_RUN and sorted(set(ROUND) - set(kills_by_engine)),
+        )
 
 
 async def _wait_for(load: LoadProcess, awaited: str, seconds: float) -> None:
@@ -301,9 +236,7 @@ async def _wait_for(load: LoadProcess, awaited: str, seconds: float) -> None:
     raise NotReady(f"the load generator has not reported {awaited!r} within {seconds:.0f} s")
 
 
-async def _tell(killer: Killer, history: History, say: Callable[[str], None]) -> None:
-    began = time.monotonic()
+async def _log_progress(killer: Killer, run: Run) -> None:
     while True:
         await anyio.sleep(10.0)
-        passed, calls = time.monotonic() - began, len(history.operations)
-        say(f"{passed:6.0f} s  {killer.total} kills, {killer.swaps} changes of engine, {calls} calls")
+        run.log(f"{killer.total} kills, {killer.swaps} hot swaps, {len(run.history.operations)} calls")

@@ -1,20 +1,18 @@
 """The soak run in a short form, and that its verdict can be bad."""
 
-import anyio
 import pytest
 
+from tests.integration.runner import Run, run_plan
 from tests.integration.soak_load import Books
-from tests.integration.soak_run import Plan, Soak, growth
+from tests.integration.soak_plan import Soak, SoakPlan, growth
 
 
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(900)
 def test_a_short_run_has_all_faults_and_no_problem(tmp_path):
-    soak = Soak(tmp_path, Plan(minutes=0.02, rows=2_000, kill_s=1, swap_s=3, stall_s=900))
-    anyio.run(soak.run)
-    report = soak.report("")
-    assert report["problems"] == []
+    report = run_plan(SoakPlan(minutes=0.02, rows=2_000, kill_s=1, swap_s=3, stall_s=900), tmp_path)
+    assert report["problems"] == {}
     assert report["kills"] >= 4
     assert report["swaps"] >= 3
     assert list(report["events"].values()) == [report["writes"]] * 3
@@ -46,10 +44,9 @@ def test_events_must_match_the_answers(seen, problems):
 
 
 def test_growth_stalls_and_an_idle_cluster_fail_the_run(tmp_path):
-    soak = Soak(tmp_path, Plan())
-    for name in soak.cluster.names:
-        (soak.cluster.folder / f"{name}.log").touch()
+    soak = Soak(run := Run(tmp_path), SoakPlan())
     soak.samples["o1", "files"] = [[30], [60], [90]]
     soak.books.stalls_s["callers"] = 31
-    expected = {"o1: files grew from 60 to 90", "callers: no news for 31 s", "less than a quarter of the rate"}
-    assert expected <= set(soak.report("")["problems"])
+    soak.report()
+    assert run.problems.keys() == {"growth", "stalls_s", "sparse_history", "throughput"}
+    assert run.problems["growth"] == ["o1: files grew from 60 to 90"]

@@ -1,32 +1,8 @@
-"""A long run of real processes under a paced load, with kills and engine swaps, that ends in a verdict. Linux only.
+"""The `soak` plan: a long run with a large table, watchers, observers, kills and hot swaps."""
 
-``python -m tests.integration.soak_run --minutes 60`` starts four members and two observers with TLS and fsync, fills a
-table, and then begins to count the minutes. Clients rewrite rows all over the table, share registers and counters, and
-follow the events at the members and at each observer. n0, n1, n2 and o2 get `kill -9` in turn; n3 and o1 live through
-all minutes. The first victim stays away for a tenth of the run: in an hour, so long that it has to fetch the state.
-
-Progress goes to stderr, and a JSON report to stdout. The exit code is 0 only if its ``problems`` are empty:
-
-* the history of the registers and counters is linearizable, and no write is lost or executed twice;
-* each watcher got each event once and in order;
-* all members end with equal states, and each observer proves the last write from a certified state;
-* no client but that of o2 went without news for more than ``--stall-s``, and no node ended or logged a defect;
-* the run had kills, all engines, and at least a quarter of ``--rate``;
-* memory, open files and disk of each node are level: see `growth`. Caches fill for minutes, so a run of less than
-  an hour lists its ``growth`` without failing for it.
-
-After a failure the folder stays, with the nodes' logs and data, ``samples.jsonl`` and ``report.json``.
-"""
-
-import argparse
 import json
-import os
 import random
-import shutil
-import sys
-import tempfile
 import time
-import traceback
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
@@ -34,24 +10,22 @@ from functools import partial
 from itertools import cycle
 from pathlib import Path
 from statistics import median_low
-from typing import Any
 
 import anyio
-import msgspec
 
 from bftkit import Client
 from bftkit.admin.observers import new_observer
 from bftkit.client.config import cluster_of
 from bftkit.client.status.node_status import NodeStatus
-from bftkit.host.platform import cpu_seconds
 from bftkit.host.storage.wal.log import SEGMENT_BYTES
 from bftkit.node.history import store
 from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.testing.linearizability import history_problem
-from tests.integration.kill_run import ROUND, Killer
+from tests.integration.kill_plan import ROUND, Killer
 from tests.integration.proxied_cluster import ProxiedCluster
+from tests.integration.runner import Plan, Run
 from tests.integration.soak_load import PATIENCE_S, Books, Store, as_call, row_of, value_of
-from tests.integration.workload import Group, History, Worker, equal_states, read_back
+from tests.integration.workload import Group, Worker, equal_states, read_back
 
 OBSERVERS = ("o1", "o2")
 VICTIMS = ("n0", "n1", "n2", "o2")
@@ -77,8 +51,22 @@ Samples = dict[tuple[str, str], list[list[float]]]
 """By node and figure, the samples of each third of the run."""
 
 
-class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of a run."""
+class SoakPlan(Plan, frozen=True, kw_only=True):
+    """Run four members and two observers for a long time, with kills and hot swaps, and look for leaks.
+
+    The clock starts once a table has --rows rows. Clients rewrite --rate rows per second, share registers and counters,
+    and follow the events. The engine is swapped every --swap-s seconds. n0, n1, n2 and o2 are killed in turn, about
+    --kill-s seconds after the previous victim has recovered. The first victim stays down for a tenth of the run, which
+    forces a state transfer in a run of an hour. The checks:
+
+    * the history is linearizable, and no write is lost or executed twice;
+    * each watcher receives each event once and in order;
+    * all members converge, and each observer proves the last write from a certified state;
+    * no client except that of o2 stalls for more than --stall-s seconds;
+    * the run includes kills and all engines, and reaches a quarter of --rate;
+    * memory, open files and disk usage level off (see samples.jsonl). Caches take minutes to fill, so a run of less
+      than an hour only reports growth.
+    """
 
     minutes: float = 60.0
     rows: int = 1_000_000
@@ -87,6 +75,14 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     swap_s: float = 45.0
     stall_s: float = 30.0
     seed: int = 1
+
+    def execute(self, run: Run) -> None:
+        soak = Soak(run, self)
+        try:
+            anyio.run(soak.execute)
+            run.fail_if(writes=soak.books.problems())
+        finally:
+            soak.report()
 
 
 def measure(cluster: ProxiedCluster, name: str) -> dict[str, float]:
@@ -128,16 +124,16 @@ async def until(happened: Callable[[], bool]) -> None:
 class Soak:
     """One run in an empty folder."""
 
-    def __init__(self, folder: Path, plan: Plan) -> None:
-        self.folder, self.plan, self.chance = folder, plan, random.Random(plan.seed)
-        self.cluster = ProxiedCluster(folder, engine=ROUND[0], application=f"{Store.__module__}:Store")
+    def __init__(self, run: Run, plan: SoakPlan) -> None:
+        self.run, self.plan, self.chance = run, plan, random.Random(plan.seed)
+        self.cluster = ProxiedCluster(run.directory, engine=ROUND[0], application=f"{Store.__module__}:Store")
         net = self.cluster.folder
         seeds = [cluster_of(net).members[0].client_address]
         self.observers = {name: new_observer(net / name, net, seeds) for name in OBSERVERS}
         self.cluster.names += OBSERVERS
         for file in (*net.glob("*/bftkit.toml"), *net.glob("*/observer.toml")):
             file.write_text(file.read_text().replace("\nmax_bytes = 0", f"\nmax_bytes = {HISTORY_BYTES}"))
-        self.history, self.books, self.groups = History(), Books(), [Group(0, False), Group(1, True)]
+        self.history, self.books, self.groups = run.history, Books(), [Group(0, False), Group(1, True)]
         self.killer = Killer(self.cluster, self.history, self.chance)
         self.samples: Samples = defaultdict(lambda: [[], [], []])
         self.began = time.monotonic()
@@ -147,17 +143,10 @@ class Soak:
         """The part of the minutes that has passed."""
         return (time.monotonic() - self.began) / (60 * self.plan.minutes)
 
-    def say(self, text: str) -> None:
-        ended = os.times()
-        cpu_s = (cpu_seconds(os.getpid()) or 0) + ended.children_user + ended.children_system
-        sys.stderr.write(
-            f"{time.strftime('%T')} {(time.monotonic() - self.began) / 60:5.1f} min  {cpu_s:5.0f} CPU s  {text}\n"
-        )
-
-    async def run(self) -> None:
+    async def execute(self) -> None:
         """Go through all phases; raise if one of them cannot be completed."""
         async with AsyncExitStack() as stack:
-            stack.enter_context(self.cluster)
+            stack.enter_context(self.run.running(self.cluster))
             clients = {}
             for name, address in {"members": "", **self.observers}.items():
                 client = Client.open(self.cluster.folder, observer=address, open_timeout_s=PATIENCE_S)
@@ -173,14 +162,13 @@ class Soak:
                 await self._load(clients)
                 await self._compare(clients)
                 watchers.cancel_scope.cancel()
-            self.cluster.ended()
 
     async def _fill(self, clients: dict[str, Client]) -> None:
         for first in range(0, self.plan.rows, ROWS_PER_COMMAND):
             end = min(self.plan.rows, first + ROWS_PER_COMMAND)
             assert await clients["members"].within(PATIENCE_S).call(Store.fill, first, end) == end
             if end % 20_000 == 0:
-                self.say(f"{end:,} rows")
+                self.run.log(f"{end:,} rows")
         # New processes, because a leak could hide in the memory that the filling has freed.
         self.cluster.kill_all()
         for name in self.cluster.names:
@@ -238,7 +226,9 @@ class Soak:
             await killer.kill(name, away_s)
             started = time.monotonic()
             await self._until_back(name, clients)
-            self.say(f"{name} killed under {engine}: away {away_s:.0f} s, back in {time.monotonic() - started:.0f} s")
+            self.run.log(
+                f"{name} killed under {engine}: away {away_s:.0f} s, back in {time.monotonic() - started:.0f} s"
+            )
 
     async def _swap(self) -> None:
         while self.share < 1 or self.killer.swaps < len(set(ROUND)):
@@ -251,7 +241,7 @@ class Soak:
         while True:
             assert not cluster.ended(), "a node has ended"
             nodes = {name: measure(cluster, name) for name in cluster.names if cluster.pid(name)}
-            with (self.folder / "samples.jsonl").open("a") as file:
+            with (self.run.directory / "samples.jsonl").open("a") as file:
                 file.write(json.dumps({"s": round(time.monotonic() - self.began), **nodes}) + "\n")
             third = min(2, int(3 * self.share))
             for name, figures in nodes.items():
@@ -262,11 +252,11 @@ class Soak:
                 done = f"{len(books.acknowledged):,} writes, longest stall {max(books.stalls_s.values())} s"
                 form = "{} {memory_mib:.0f}/{state_mib:.0f}/{log_mib:.0f}"
                 sizes = ", ".join(form.format(name, **figures) for name, figures in nodes.items())
-                self.say(f"{self.killer.engine}, {done}; MiB of memory/state/log: {sizes}")
+                self.run.log(f"{self.killer.engine}, {done}; MiB of memory/state/log: {sizes}")
             await anyio.sleep(SAMPLE_S)
 
     async def _compare(self, clients: dict[str, Client]) -> None:
-        self.say("the load has ended; comparing")
+        self.run.log("the load has ended; comparing")
         members, books = clients["members"], self.books
         writes = await members.within(PATIENCE_S).call(Store.writes)
         await until(lambda: {books.watched, *map(len, books.events.values())} == {writes})
@@ -277,30 +267,21 @@ class Soak:
             assert proof.verify(self.cluster.folder) == value_of(last), f"the last write is missing at {name}"
         assert await equal_states(members), "the members have different states"
 
-    def report(self, failure: str) -> dict[str, Any]:
-        """Return the figures and the verdict; `failure` is why the run was not completed, if so."""
-        plan, books, history = self.plan, self.books, self.history
-        seconds, verdict, grown = 60 * plan.minutes, history.judge(), growth(self.samples)
+    def report(self) -> None:
+        """Record the figures, and check for stalls, growth and insufficient load."""
+        plan, books, seconds, grown = self.plan, self.books, 60 * self.plan.minutes, growth(self.samples)
         # The watcher at o2 has to wait while o2 is down.
         stalls = {who: stall for who, stall in books.stalls_s.items() if not who.endswith(VICTIMS)}
-        problems = [
-            *([failure] if failure else books.problems()),
-            *self.cluster.unexcused,
-            *self.cluster.complaints()[:20],
-            *(f"{who}: no news for {stall} s" for who, stall in stalls.items() if stall > plan.stall_s),
-            *(grown if plan.minutes >= LEVEL_MINUTES else ()),
-            not verdict.ok and f"not linearizable: {verdict.reason}: {verdict.prefix[-3:]}, then {verdict.stuck}",
-            history.unread and f"{history.unread} keys were not read in the end",
-            history_problem(history.load, seconds=seconds, least_per_second=CALLERS / TICK_S / 4),
-            len(books.acknowledged) < plan.rate * seconds / 4 and "less than a quarter of the rate",
-        ]
-        return {
-            **msgspec.structs.asdict(plan),
+        self.run.fail_if(
+            stalls_s={who: stall for who, stall in stalls.items() if stall > plan.stall_s},
+            growth=plan.minutes >= LEVEL_MINUTES and grown,
+            sparse_history=history_problem(self.history.load, seconds=seconds, least_per_second=CALLERS / TICK_S / 4),
+            throughput=len(books.acknowledged) < plan.rate * seconds / 4 and "less than a quarter of the rate",
+        )
+        self.run.figures |= {
             **self.killer.report(),
             "writes": len(books.acknowledged),
             "unknown_writes": len(books.unknown),
-            "calls": len(history.load),
-            "linearizable": verdict.linearizable,
             "events": {who: len(seen) for who, seen in books.events.items()},
             "stalls_s": books.stalls_s,
             "median_and_peak_by_third": {
@@ -308,41 +289,4 @@ class Soak:
                 for (name, kind), thirds in self.samples.items()
             },
             "growth": grown,
-            "level": not grown if plan.minutes >= LEVEL_MINUTES and not failure else None,
-            "problems": list(filter(None, problems)),
         }
-
-
-def main(arguments: list[str]) -> int:
-    """Run the command."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--minutes", type=float)
-    parser.add_argument("--rows", type=int)
-    parser.add_argument("--rate", type=int, help="rows written each second")
-    parser.add_argument("--kill-s", type=float, help="mean time from the return of a victim to the next kill")
-    parser.add_argument("--swap-s", type=float, help="time between two engine swaps")
-    parser.add_argument("--stall-s", type=float, help="longest time that a client may go without news")
-    parser.add_argument("--seed", type=int)
-    parser.add_argument("--folder", type=Path, help="where to keep logs and data, also after a success")
-    parser.set_defaults(**msgspec.structs.asdict(Plan()))
-    given = vars(parser.parse_args(arguments))
-    folder = (kept := given.pop("folder")) or Path(tempfile.mkdtemp(prefix="bftkit-soak-"))
-    soak, failure = Soak(folder, Plan(**given)), ""
-    soak.say(f"running in {folder}")
-    try:
-        anyio.run(soak.run)
-    except Exception as error:  # the report still has the figures up to here
-        traceback.print_exc()
-        failure = f"the run has ended early: {error!r}"
-    report = soak.report(failure)
-    text = json.dumps(report, indent=1) + "\n"
-    (folder / "report.json").write_text(text)
-    sys.stdout.write(text)
-    soak.say(f"FAILED; see {folder}" if report["problems"] else "passed")
-    if not report["problems"] and not kept:
-        shutil.rmtree(folder)
-    return 4 if report["problems"] else 0
-
-
-if __name__ == "__main__":
-    raise SystemExit(main(sys.argv[1:]))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import sys
 from collections import Counter
 from pathlib import Path
 
@@ -12,10 +11,11 @@ import pytest
 
 from bftkit.cli.main import FINE, run
 from tests.integration import process_nemesis
-from tests.integration.fault_run import LEAST_KINDS, OVERTIME_S, hurt
+from tests.integration.fault_plan import MIN_KINDS, OVERTIME_S, FaultPlan
 from tests.integration.link_proxy import LinkProxy
 from tests.integration.process_nemesis import ProcessNemesis
 from tests.integration.proxied_cluster import ProxiedCluster
+from tests.integration.runner import run_plan
 from tests.integration.workload import HEAL_S
 
 SECONDS = 35.0
@@ -30,20 +30,14 @@ def anyio_backend() -> str:
 
 @pytest.mark.processes
 @pytest.mark.timeout(LIMIT_S)
-@pytest.mark.anyio
 @pytest.mark.slow
-async def test_nobody_can_tell_that_the_nodes_are_hurt(tmp_path: Path) -> None:
-    report = await hurt(tmp_path, SECONDS, 11, lambda line: None)
-    sys.stdout.write(f"{report}\n")
-    assert report["invalid"] == ""
-    assert report["wrong"] == []
-    assert report["ok"], (report["reason"], report["where"])
-    assert report["linearizable"] is True, report["reason"]
-    assert report["equal_state"]
-    assert report["lost"] == report["unread"] == 0
+def test_random_faults_leave_the_history_linearizable(tmp_path: Path) -> None:
+    report = run_plan(FaultPlan(seconds=SECONDS, seed=11), tmp_path)
+    assert report["problems"] == {}
+    assert report["linearizable"] is True
     assert report["queries"] > 0
-    assert report["unknown"] <= 0.2 * report["operations"]
-    assert len(report["faults"]) >= LEAST_KINDS
+    assert report["unknown_calls"] <= 0.2 * report["calls"]
+    assert len(report["faults"]) >= MIN_KINDS
     assert all(report["faults"].values())
     assert run(["audit", "verify", str(tmp_path / "net")]) == FINE
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.integration.endurance_run import STORIES, endure, is_endured, is_safe, latencies, throughput
-from tests.integration.endurance_stage import Plan
+from tests.integration.endurance_plan import STORIES, EndurancePlan, latencies, throughput
+from tests.integration.runner import Run, run_plan
 from tests.integration.small_disk import can_have_small_disks
 
 ENGINES = {
@@ -30,14 +28,15 @@ def test_a_member_comes_back_and_nothing_is_lost(story: str, tmp_path: Path) -> 
     if story == "full-disk" and not can_have_small_disks():
         pytest.skip("this user may not mount file systems")
     state_mib = 4 if story == "join" else 0
-    plan = Plan(engine=ENGINES[story], seconds=4.0, calm_s=2.0, rate=1_000.0, outstanding=400, state_mib=state_mib)
-    report = endure(tmp_path, story, plan)
-    sys.stdout.write(json.dumps(report, indent=1))
+    plan = EndurancePlan(
+        story=story, engine=ENGINES[story], seconds=4.0, calm_s=2.0, rate=1_000.0, outstanding=400, state_mib=state_mib
+    )
+    report = run_plan(plan, tmp_path)
+    # tmp_path may be in memory, and throughput depends on the machine.
+    assert report["problems"].keys() <= {"fsync", "throughput"}
     assert report["hurt"]
     assert all(report["throughput_tx_s"].values())
     assert set(report["memory_mib"]) == {"n0", "n1", "n2", "n3", *report["hurt"]}
-    # The folder of the tests may be in memory, where nothing is synced to a disk.
-    assert is_safe(report | {"fsync": True})
 
 
 def test_throughput_is_counted_by_what_was_going_on():
@@ -55,34 +54,14 @@ def test_throughput_is_counted_by_what_was_going_on():
     assert found["longest_pause_ms"] == 2_050
 
 
-def test_a_story_is_safe_only_if_nothing_is_wrong():
-    good = {
-        **dict.fromkeys(("lost", "executed_twice", "unknown"), 0),
-        **dict.fromkeys(("equal_state", "tls", "fsync"), True),
-        "wrong": [],
-    }
-    assert is_safe(good)
-    for worse in (
-        {"lost": 1},
-        {"executed_twice": 1},
-        {"unknown": 100},
-        {"equal_state": False},
-        {"wrong": ["n1 ended"]},
-    ):
-        assert not is_safe(good | worse)
-
-
-def test_a_story_is_endured_only_within_the_bounds_of_throughput_and_memory():
-    good = {
-        "safe": True,
-        "kept": 0.8,
-        "memory_mib": {"n0": {"before": 90, "peak": 200}, "n1": {"before": 90, "peak": 95}},
-    }
-    assert is_endured(good, 200)
-    assert is_endured(good, 0)
-    assert not is_endured(good, 199)
-    assert not is_endured(good | {"kept": 0.79}, 200)
-    assert not is_endured(good | {"safe": False}, 200)
+@pytest.mark.parametrize(
+    ("kept", "limit", "problems"), [(0.8, 200, []), (0.8, 0, []), (0.8, 199, ["memory"]), (0.79, 200, ["throughput"])]
+)
+def test_throughput_and_memory_are_bounded(kept, limit, problems, tmp_path):
+    run = Run(tmp_path)
+    run.figures = {"kept": kept, "memory_mib": {"n0": {"peak": 200}, "n1": {"peak": 95}}}
+    EndurancePlan(memory_mib=limit).check_bounds(run)
+    assert list(run.problems) == problems
 
 
 def test_latencies_are_medians_of_the_seconds_of_each_phase():
