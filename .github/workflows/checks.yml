@@ -21,6 +21,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
+          fetch-depth: 0 # the upgrade test builds the last release from its tag
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:

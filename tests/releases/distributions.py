@@ -17,7 +17,6 @@ def check(dist: Path) -> None:
     with zipfile.ZipFile(dist / f"{name}-py3-none-any.whl") as wheel:
         packed = {path: wheel.read(path) for path in wheel.namelist()}
     with tarfile.open(dist / f"{name}.tar.gz") as sdist:
-        assert not [path for path in sdist.getnames() if path.endswith(".whl")], "the sdist contains a wheel"
         assert sdist.extractfile(f"{name}/PKG-INFO").read() == packed[f"{name}.dist-info/METADATA"]
 
     # This raises for every field that the packaging standards do not allow. Hatchling has checked the classifiers.

@@ -12,6 +12,14 @@ from packaging.version import Version
 PLACEHOLDER = "bftkit.example"
 
 
+def release_tags(root: Path) -> list[str]:
+    """Return the release tags in the history of HEAD, oldest first. An unpacked sdist has none."""
+    if not (root / ".git").exists():
+        return []
+    tags = subprocess.check_output(["git", "tag", "--merged", "HEAD", "--list", "v[0-9]*"], cwd=root, text=True)
+    return sorted(tags.split(), key=Version)
+
+
 def obstacles(root: Path) -> Iterator[str]:
     project = tomllib.loads((root / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     version = project["version"]
@@ -24,8 +32,8 @@ def obstacles(root: Path) -> Iterator[str]:
         yield f"CHANGELOG.md: the first section must be called {version}"
     published = [section for section in sections[1:] if not section.endswith("(not published)")]
     for previous in published[:1]:
-        if not any(root.glob(f"tests/releases/bftkit-{previous}-*.whl")):
-            yield f"tests/releases: the wheel of {previous} is missing, so no test has run it beside {version}"
+        if f"v{previous}" not in release_tags(root):
+            yield f"the tag v{previous} is missing, so the upgrade to {version} is untested; run `git fetch --tags`"
     status = subprocess.run(["git", "status", "--porcelain"], cwd=root, stdout=subprocess.PIPE, check=True)
     if status.stdout:
         yield "the checkout has changes that are not committed"

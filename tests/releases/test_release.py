@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.house.sources import ROOT, text_files
-from tests.releases.readiness import PLACEHOLDER, obstacles
+from tests.releases.readiness import PLACEHOLDER, obstacles, release_tags
 
 
 def commit(folder: Path) -> None:
@@ -23,16 +23,15 @@ def test_every_obstacle_is_named(tmp_path):
         (tmp_path / "pyproject.toml").write_text(f'[project]\nversion = "{version}"\nurls.Source = "https://{host}/"')
         (tmp_path / "CHANGELOG.md").write_text(f"## {section}\n## 0.2.0 (not published)\n## 0.1.0\n")
 
-    (tmp_path / "tests/releases").mkdir(parents=True)
     prepare("0.3.0.dev0", PLACEHOLDER, "Unreleased")
     commit(tmp_path)
     (tmp_path / "forgotten").touch()
-    expected = (PLACEHOLDER, "development version", "first section", "wheel of 0.1.0", "not committed")
+    expected = (PLACEHOLDER, "development version", "first section", "tag v0.1.0", "not committed")
     for words, obstacle in zip(expected, obstacles(tmp_path), strict=True):
         assert words in obstacle
 
     prepare("0.3.0", "bftkit.test", "0.3.0")
-    (tmp_path / "tests/releases/bftkit-0.1.0-py3-none-any.whl").touch()
+    subprocess.run(["git", "tag", "--no-sign", "v0.1.0"], cwd=tmp_path, check=True)
     commit(tmp_path)
     assert not list(obstacles(tmp_path))
 
@@ -56,4 +55,5 @@ def test_a_release_is_made_as_the_page_says(page):
     assert "not committed" in page.shell("git init --quiet && uv run nox -s release  # exits with 1")
     commit(page.folder)
     page.run()
-    assert page.shell("git status --porcelain") == "?? tests/releases/bftkit-99.0.0-py3-none-any.whl\n"
+    assert page.shell("git status --porcelain") == ""
+    assert release_tags(page.folder) == ["v99.0.0"]

@@ -1,6 +1,8 @@
-"""The wheel of each published release is kept in this directory, and must run in one cluster with the working tree."""
+"""The last release, built from its tag, must run in one cluster with the working tree."""
 
 import re
+import shutil
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -12,8 +14,8 @@ from bftkit.admin.processes.cluster import stop_recorded
 from tests.house.sources import ROOT
 from tests.ports import base_port
 from tests.releases.installation import Installation, install
+from tests.releases.readiness import release_tags
 
-KEPT = sorted(Path(__file__).parent.glob("*.whl"))
 NODES = ("n0", "n1", "n2", "n3")
 LEDGER = """
 import sys
@@ -32,6 +34,18 @@ class Ledger(bftkit.Replicated):
 """The application. It writes into the log of each node which installation has loaded it."""
 
 
+def build_last_release(directory: Path) -> Path:
+    """Build the wheel of the last release, or skip the test if there is no release tag."""
+    tags = release_tags(ROOT)
+    if not tags:
+        pytest.skip("this checkout has no release tag")
+    archive, source = directory / "source.zip", directory / "source"
+    subprocess.run(["git", "archive", "--output", archive, tags[-1]], cwd=ROOT, check=True)
+    shutil.unpack_archive(archive, source)
+    (wheel,) = WheelBuilder(str(source)).build(directory=str(directory), versions=["standard"])
+    return Path(wheel)
+
+
 def agreed(bftkit: Installation) -> list[dict]:
     """Wait until all members report one height and one state, and return their statuses."""
     deadline = time.monotonic() + 60
@@ -44,11 +58,9 @@ def agreed(bftkit: Installation) -> list[dict]:
 
 @pytest.mark.processes
 @pytest.mark.network
-@pytest.mark.parametrize("wheel", KEPT or [None], ids=lambda wheel: wheel.name if wheel else "a wheel of this tree")
 @pytest.mark.slow
-def test_a_release_is_upgraded_one_member_at_a_time(wheel, tmp_path):
-    if wheel is None:  # before the first release, and in the sdist
-        (wheel,) = map(Path, WheelBuilder(str(ROOT)).build(directory=str(tmp_path), versions=["standard"]))
+def test_a_release_is_upgraded_one_member_at_a_time(tmp_path):
+    wheel = build_last_release(tmp_path)
     old, new = Installation(tmp_path / "old", tmp_path), Installation(Path(sys.prefix), tmp_path)
     install(wheel, old.prefix)
     (tmp_path / "ledger.py").write_text(LEDGER)
