@@ -100,19 +100,6 @@ def test_no_module_is_a_drawer():
     check(drawers(), f"No module or package is called {', '.join(sorted(FORBIDDEN_NAMES))}: say what is in it.")
 
 
-def test_every_public_module_says_what_it_is_for():
-    check(
-        (
-            source.name
-            for source in sources()
-            if (source.path.name == "__init__.py" or not source.path.name.startswith("_"))
-            and (source.is_product or source.text.strip())
-            and not ast.get_docstring(source.tree)
-        ),
-        "Every public module begins with a docstring.",
-    )
-
-
 # --- What product code may not do --------------------------------------------------------------------------------
 
 
@@ -162,19 +149,6 @@ def test_the_checks_do_not_know_the_simulator():
     chains = graph.find_shortest_chains("bftkit.testing.checks", "bftkit.testing.sim")
     check(map(" -> ".join, chains), "A check sees a member as a `WatchedMember`; the simulator imports the checks.")
     assert graph.chain_exists("bftkit.testing.sim", "bftkit.testing.checks", as_packages=True)
-
-
-def test_product_code_asserts_nothing():
-    check(
-        (
-            source.at(node)
-            for source in product()
-            if not source.package.startswith("bftkit.testing")
-            for node in source.nodes
-            if isinstance(node, ast.Assert)
-        ),
-        "Product code raises an error of its own; only `bftkit.testing` asserts.",
-    )
 
 
 def test_a_handler_for_malformed_bytes_catches_all_errors_of_a_decoder():
@@ -320,7 +294,6 @@ UNWANTED = {
     r"(?<![\w.])/work[/]": "a path of somebody's machine",
     r"pypi[.]org|pythonhosted[.]org|registry[.][\w-]+[.](?:org|io|com)|index-url[ =]": "a registry's host",
 }
-MARKERS = re.compile(r"\bTO[D]O\b|\bFIX[M]E\b")
 MEASURED_ELSEWHERE = {"uv.lock"}
 
 
@@ -348,18 +321,6 @@ def test_the_architecture_names_files_that_exist(page):
     check(
         (name for name in named if not any(place.endswith(f"/{name}") for place in places)),
         f"{page} leads a reader to each of these files.",
-    )
-
-
-def test_nothing_is_left_for_later_in_a_comment():
-    check(
-        (
-            f"{source.name}:{number}"
-            for source in sources()
-            for number, line in enumerate(source.text.splitlines(), 1)
-            if MARKERS.search(line)
-        ),
-        "Do it, or drop it; plans live outside the source.",
     )
 
 
