@@ -91,6 +91,14 @@ async def test_a_block_keeps_its_lock_for_many_leases_and_a_waiting_one_only_rea
 
 
 @in_virtual_time
+async def test_an_abandoned_lock_passes_on_within_a_second_of_its_expiry():
+    machine = Machine(Timed(Locks))
+    abandoned = await machine.call(Locks.acquire, "leader", "dead holder", 4.0)
+    async with machine.lock():
+        assert 0 <= (machine.wall_time() - abandoned.until).total_seconds() < 1
+
+
+@in_virtual_time
 async def test_a_block_is_cancelled_before_its_lease_ends_although_its_clock_is_behind():
     machine = Machine(Timed(Locks), behind=0.4)
     await anyio.sleep(3)

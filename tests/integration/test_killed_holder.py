@@ -2,8 +2,7 @@
 
 import subprocess
 import sys
-import time
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -25,7 +24,7 @@ with Client.open(sys.argv[1], open_timeout_s=60) as client, Lock(client, "leader
 
 
 @pytest.mark.parametrize(("engine", "replicas"), [("raft", 3), ("pbft", 4), ("hotstuff", 4)])
-def test_the_lock_of_a_killed_holder_passes_on_within_its_lease_and_a_second(tmp_path, engine, replicas):
+def test_the_lock_of_a_killed_holder_passes_on_after_its_lease(tmp_path, engine, replicas):
     store = "bftkit.batteries.store:Store"
     with (
         ProcessCluster(tmp_path, replicas=replicas, engine=engine, application=store) as cluster,
@@ -37,8 +36,7 @@ def test_the_lock_of_a_killed_holder_passes_on_within_its_lease_and_a_second(tmp
         token = int(holder.stdout.readline())
         last = client.call(Locks.lease, "leader")
         holder.kill()
-        killed = time.monotonic()
         with Lock(client, "leader", ttl=TTL_S) as lease:
-            assert time.monotonic() - killed < TTL_S + 1
+            assert lease.until - timedelta(seconds=TTL_S) >= last.until  # both are in agreed time
             assert datetime.now(UTC) >= last.until
             assert lease.token > token == last.token
