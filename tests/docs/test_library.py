@@ -11,36 +11,11 @@ from typing import Any, get_args
 
 import pytest
 
-from bftkit import NodeEvent, Rejected, blocking
+from bftkit import NodeEvent, blocking
 from bftkit.admin.processes.cluster import read_record
 from bftkit.batteries.dictionary import Dict
 from tests.docs.pages import BLOCK, Page, blocks_of, text_of
 from tests.docs.statuses import wait_until
-
-WITHOUT_BALANCES = """
-from dataclasses import dataclass
-
-from bftkit import Replicated, Table, command
-
-
-@dataclass
-class Account:
-    balance: int
-
-
-class Bank(Replicated, name="bank"):
-    accounts: Table[str, Account]
-
-    @command
-    def deposit(self, name: str, amount: int) -> int:
-        self.accounts.setdefault(name, Account(0)).balance += amount
-        return self.accounts[name].balance
-
-    @command(since=2)
-    def move(self) -> int:
-        return 0
-"""
-"""The bank of the page on upgrades, after its old table was dropped."""
 
 
 @pytest.mark.processes
@@ -93,9 +68,9 @@ def test_the_database_holds_the_sum(page: Page) -> None:
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 @pytest.mark.page("docs/library/upgrade-an-application.md")
-def test_an_upgrade_needs_no_pause_and_the_emptied_table_can_be_dropped_later(page: Page) -> None:
+def test_an_upgrade_can_be_rolled_back_only_until_it_is_activated(page: Page) -> None:
     page.replacements["bftkit call "] = "bftkit call --timeout 60 "
-    program, net = page.folder / "bank.py", page.folder / "net"
+    program, net = page.folder / "hotel.py", page.folder / "net"
 
     def restart(member: str, text: str, *, exits_with: int = 0) -> str:
         program.write_text(text, encoding="utf-8")
@@ -104,31 +79,18 @@ def test_an_upgrade_needs_no_pause_and_the_emptied_table_can_be_dropped_later(pa
         return " ".join(page.shell(f"bftkit {start}").split())
 
     first, second = blocks_of(page.text, "python")
-    page.run(before="bftkit call move")
-    assert "the command move is new" in restart("n3", second.replace("(since=2)", ""), exits_with=2)
-    restart("n3", first)  # taken back before the upgrade
-    assert "the field balances is gone, but holds data" in restart("n3", WITHOUT_BALANCES, exits_with=2)
+    page.run(before="bftkit call book 8")
+    refusal = restart("n3", second.replace("bookings", "rooms"), exits_with=2)
+    assert "the field bookings exists in the deployed schema but not in" in refusal
+    restart("n3", first)
     restart("n3", second)
     page.run(before="bftkit down net")
-    moved = json.loads(page.shell("bftkit call move --json"))["height"]
-    wait_until(net, lambda _, last: last.applied >= moved)
-    assert "two snapshots have followed" in restart("n3", WITHOUT_BALANCES, exits_with=2)
+    height = json.loads(page.shell("bftkit call book 9 joe --json"))["height"]
+    wait_until(net, lambda _, last: last.applied >= height)
+    assert "exists in the deployed schema but not in" in restart("n3", first, exits_with=2)
     restart("n3", second)
-
-    def has_two_later_snapshots(member: str) -> bool:
-        heights = [int(file.stem) for file in (net / member / "data/snapshots").glob("*.snapshot")]
-        return len(heights) == 2 and min(heights) > moved
-
-    members = ("n0", "n1", "n2", "n3")
-    with blocking.Client.open(net) as client:
-        while not all(map(has_two_later_snapshots, members)):
-            with pytest.raises(Rejected):
-                client.submit(bytes(60_000), timeout=60)  # a long log makes snapshots due
-    for member in members:
-        restart(member, WITHOUT_BALANCES)
-        page.shell("bftkit call deposit bob 1")
     page.shell("bftkit cluster add n4 --dry-run && bftkit cluster add n4 && bftkit up net/n4 --detach")
-    assert page.shell("bftkit call deposit bob 1").strip() == "12"
+    assert json.loads(page.shell("bftkit call book 8 joe")) == {"guest": "ann", "note": "late"}
     wait_until(net, lambda old, new: new.id == "n4" and (new.applied, new.state_root) == (old.applied, old.state_root))
     page.run()
 

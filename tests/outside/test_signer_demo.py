@@ -34,10 +34,9 @@ def test_a_cluster_with_a_member_on_softhsm_passes_the_checks_of_the_demo(monkey
     monkeypatch.setattr(demo, "process_age_s", float)
     monkeypatch.setattr(demo, "LATE_S", 120.0)
     monkeypatch.setattr(demo, "HOLD_S", 122.0)
-    monkeypatch.setattr(demo, "TIMEOUT_S", 200.0)
     with short_folder() as folder, ExitStack() as opened:
         plan = demo.DemoPlan(seconds=8, outstanding=64)
-        result = demo.Demo(plan, print, lambda at, statuses, rate: seen.extend(statuses)).run()
+        result = demo.run_demo(plan, print, lambda at, statuses, rate: seen.extend(statuses))
     assert (result.verdict, result.missing, result.agreeing) == ("ok", [], 4)
     own = [status for status in seen if status.get("signer")]
     assert any(status["signer"] == "ready" and status["applied"] for status in own)
