@@ -1,1 +1,4 @@
-"""Runs one replica as a process, with its disk, its network connections and its clients."""
+"""The runtime that connects a replica to its disk, its peers and its clients.
+
+Start with `node.py`, the public API. `runtime.py` assembles a node, and `driver.py` performs its I/O.
+"""

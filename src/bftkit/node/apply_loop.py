@@ -1,8 +1,8 @@
-"""The apply loop: executes committed batches beside the member.
+"""The apply loop, which executes committed batches concurrently with consensus.
 
-Jobs are done in order, in a worker thread unless they are known to be short. So a slow state machine delays
-checkpoints, and thereby the window of proposals, but never a vote. Another thread writes snapshots while the next
-batches are executed.
+Jobs run in order, in a worker thread unless they are known to be short. A slow state machine therefore delays
+checkpoints, and with them the proposal window, but never a vote. A separate thread writes snapshots while later batches
+execute.
 """
 
 import logging
@@ -35,43 +35,46 @@ from bftkit.replication.replica.inputs import ChunksLost, Executed, SnapshotInst
 from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
 
 MAX_TAKEN = 64
-"""Most jobs in one call into the worker thread."""
+"""Maximum number of jobs per call into the worker thread."""
 
 ANSWERED_AT_ONCE = 256
-"""Commands after which the thread returns the replies, even in the middle of a position: after a pause, the first
-clients should not wait until all commands are executed. Quick ones continue for `BATCH_S`, which saves writes."""
+"""Number of commands after which the worker thread returns its replies, even in the middle of a position.
+
+When there is a backlog, the first clients should not have to wait for all of it. Fast commands may exceed this number
+for up to `BATCH_S`, which saves socket writes.
+"""
 
 BATCH_S = 0.005
-"""How long the execution of one of this member's batches should take: no reply leaves before all of it is executed."""
+"""Target execution time of a batch that this member creates. Replies are sent only after the whole batch has run."""
 
 UPKEEP_S = 0.25
-"""Pause between two looks at whether the state needs upkeep."""
+"""Interval between checks for pending state maintenance."""
 
 FULL_DISK_RETRY_S = 0.5
-"""Shortest pause before another attempt to write a snapshot to a full disk."""
+"""Minimum delay before retrying a snapshot write on a full disk."""
 
 LONGEST_FULL_DISK_PAUSE_S = 60.0
-"""Longest such pause."""
+"""Maximum delay before retrying a snapshot write on a full disk."""
 
 FULL_DISK_PAUSE = 10
-"""Pause after a failed installation, in multiples of its duration: each attempt reads the whole snapshot again."""
+"""Retry delay on a full disk, as a multiple of the failed attempt's duration. An installation rereads the snapshot."""
 
 _logger = logging.getLogger("bftkit.node")
 
 
 class _SnapshotWritten(NamedTuple):
-    """A job: report that a snapshot is durable."""
+    """A job that reports a snapshot as durable."""
 
     certificate: CheckpointCertificate
     head: MerkleRoot
 
 
 class _Upkeep:
-    """A job: see `StateKeeper.upkeep`."""
+    """A job that runs `StateKeeper.upkeep`."""
 
 
 class ApplyLoop:
-    """Owns the executor. The event loop queues jobs, a worker thread does them, and `done` gets the results."""
+    """Owns the executor. The event loop queues jobs, a worker thread runs them, and `done` receives the results."""
 
     def __init__(
         self,
@@ -84,7 +87,11 @@ class ApplyLoop:
         *,
         may_block: bool = False,
     ) -> None:
-        """`done` gets the results on the event loop; `may_block` lets short jobs run there, see `BlockingWorker`."""
+        """Initialize the apply loop.
+
+        `done` is called on the event loop with each result. `may_block` lets short jobs run inline; see
+        `BlockingWorker`.
+        """
         self.executor = executor
         self._payloads = payloads
         self.state = state
@@ -94,32 +101,32 @@ class ApplyLoop:
         self._jobs: deque[Any] = deque()
         self._wake = anyio.Event()
         self._is_waiting = False
-        """Whether `run` waits for jobs."""
+        """Whether `run` is waiting for jobs."""
         self._written: list[_SnapshotWritten] = []
-        """Durable snapshots. Their reports overtake the jobs: a node that always lags must trim its log too."""
+        """Durable snapshots to report. They skip the job queue, so that a lagging node can still trim its log."""
         self._saves: deque[SaveSnapshot] = deque()
         self._wake_saver: anyio.Event | None = None
-        """None before `save_states` runs: snapshots are then written among the other jobs."""
+        """Wakes `save_states`. None until that task starts; until then, snapshots go through the job queue."""
         self._worker = BlockingWorker(may_block=may_block, progress=lambda: executor.applied)
         self._stopped = False
         self.is_replaying: bool = False
-        """Whether it still executes the commands that were in the log at the start."""
+        """Whether the node is still replaying the log that it found at startup."""
         self.held_to: int = 0
-        """The last position of that log while the member holds back a part of it, see `SkipGate`; else 0."""
+        """The last position to replay while `SkipGate` is holding back part of the log; otherwise 0."""
         self.commands: int = 0
-        """Commands executed since the start, without those of `replay`."""
+        """Number of commands executed since startup, excluding replayed commands."""
         self.snapshot_at_ms: int | None = None
-        """When this run has last written or installed a snapshot, by the monotonic clock."""
+        """Monotonic time at which a snapshot was last written or installed; None if not since startup."""
         self.answered_at_once = ANSWERED_AT_ONCE
         self._quick_commands, self._quick_until = 0, 0.0
-        """Up to how many commands, and until when, the present call of `work` may exceed that."""
+        """The command count and deadline up to which the current `work` call may exceed `answered_at_once`."""
         self.times: StageTimes = StageTimes()
-        """Time that jobs wait, and time spent on them."""
+        """Queueing time and processing time of jobs."""
         self._roots: tuple[int, bytes, bytes] | None = None
         """Cached result of `roots`."""
 
     def enqueue(self, job: Execute | SaveSnapshot | InstallSnapshot) -> None:
-        """Queue a job; call `resume` after the last one. The replica bounds their number."""
+        """Queue a job. Call `resume` after queueing the last job. The replica bounds the queue length."""
         if isinstance(job, SaveSnapshot):
             self.state.hold(job.certificate.position)
         if isinstance(job, SaveSnapshot) and self._wake_saver is not None:
@@ -129,7 +136,7 @@ class ApplyLoop:
             self._queue(job)
 
     def stop(self) -> None:
-        """Execute no more batches, and discard the result of the current job; `call` still works."""
+        """Stop executing batches and discard the result of the current job. `call` keeps working."""
         self._stopped = True
         self._done = lambda result: None
         self._wake.set()
@@ -147,7 +154,7 @@ class ApplyLoop:
         return len(self._jobs)
 
     async def run(self) -> None:
-        """Do jobs until stopped. Raises ApplicationError and StorageError, which stop the node."""
+        """Run jobs until stopped. Raises ApplicationError or StorageError, either of which stops the node."""
         while not self._stopped:
             if self._jobs or self._written:
                 await self._do_next(MAX_TAKEN)
@@ -159,7 +166,7 @@ class ApplyLoop:
                     self._is_waiting = False
 
     def resume(self) -> None:
-        """Do the waiting jobs on the event loop if they are short, else wake `run`."""
+        """Run the queued jobs inline if they are short; otherwise wake `run`."""
         jobs = self._jobs
         if not jobs:
             return
@@ -179,7 +186,7 @@ class ApplyLoop:
             self._wake.set()
 
     async def replay(self) -> None:
-        """Execute the batches that were in the log at the start, before `run`; raises the same errors."""
+        """Execute the batches found in the log at startup. Call this before `run`; it raises the same errors."""
         waiting, self.is_replaying = len(self._jobs), True
         while waiting and not self._stopped:
             waiting -= await self._do_next(min(waiting, MAX_TAKEN))
@@ -187,7 +194,7 @@ class ApplyLoop:
         self.times.first()  # the jobs that have come meanwhile wait from now on
 
     async def _do_next(self, most: int) -> int:
-        """Do at most `most` waiting jobs, and return their number."""
+        """Run up to `limit` queued jobs and return how many were dequeued."""
         taken = [self._jobs.popleft() for _ in range(min(len(self._jobs), most))]
         count, times = len(taken), StageTimes() if self.is_replaying else self.times  # a replay counts nothing
         times.take(count)
@@ -211,7 +218,11 @@ class ApplyLoop:
         return count
 
     def _next_commands(self, jobs: Iterable[Any]) -> int:
-        """Return how many commands the next call of `work` executes, at least 1; 0 if it has to handle a state, too."""
+        """Estimate how many commands the next `work` call will execute.
+
+        Returns 0 if the call also involves work of unknown duration, such as a commit, a snapshot or a query. Otherwise
+        the result is at least 1.
+        """
         if self.state.is_commit_due:
             return 0
         commands, executed = 0, self.executor.height
@@ -228,7 +239,7 @@ class ApplyLoop:
         return max(1, commands)
 
     async def save_states(self) -> None:
-        """Write snapshots in a thread of their own until stopped. Raises StorageError, which stops the node."""
+        """Write snapshots in a dedicated thread until stopped. Raises StorageError, which stops the node."""
         limiter, pause_s = anyio.CapacityLimiter(1), FULL_DISK_RETRY_S
         self._wake_saver = anyio.Event()
         while not self._stopped:
@@ -253,7 +264,7 @@ class ApplyLoop:
                 self._wake.set()
 
     async def keep_up(self) -> None:
-        """Queue the upkeep of a typed state whenever it has some, until stopped."""
+        """Queue a maintenance job whenever the typed state needs one, until stopped."""
         while self.executor.rows is not None and not self._stopped:
             await anyio.sleep(to_next_tick_s(UPKEEP_S))
             if self.state.has_upkeep and not any(type(job) is _Upkeep for job in self._jobs):
@@ -266,11 +277,11 @@ class ApplyLoop:
         self._jobs.append(job)
 
     async def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Call another function that uses the executor, when no job is running."""
+        """Call a function in the worker thread between jobs, so that it has exclusive access to the executor."""
         return await self._worker.do_in_thread(function, *arguments)
 
     def work(self, jobs: list[Any]) -> ApplyResult:
-        """Do jobs in order and return their result; mostly runs in the worker thread."""
+        """Run jobs in order and return their combined result. Usually called in the worker thread."""
         return near_fixed_depth(self._work, jobs)
 
     def _work(self, jobs: list[Any]) -> ApplyResult:
@@ -295,7 +306,7 @@ class ApplyLoop:
         return result
 
     def _do(self, job: Any, result: ApplyResult) -> bool:
-        """Do a job; return False if a part of it is left."""
+        """Run a job. Return False if it is only partly done."""
         match job:
             case Execute():
                 is_done = self._execute(job, result)
@@ -321,7 +332,7 @@ class ApplyLoop:
         return True
 
     def _must_answer(self, commands: int) -> bool:
-        """Return whether a call of `work` ends after so many commands."""
+        """Return whether `work` must return its replies after executing this many commands."""
         is_quick = commands < self._quick_commands and perf_counter() < self._quick_until
         return commands >= self.answered_at_once and not is_quick
 
@@ -374,7 +385,7 @@ class ApplyLoop:
         return True
 
     def _read(self, job: Execute, result: ApplyResult) -> None:
-        """Answer the reads of a position whose batches are executed."""
+        """Answer the reads ordered at a position, after its batches have been executed."""
         for ref in job.reads:
             body = self._payloads.get(ref.digest)
             if body is None:
@@ -388,7 +399,7 @@ class ApplyLoop:
     def _run_entry(
         self, height: int, index: int, job: Execute, ref: BatchRef, blob: bytes | memoryview
     ) -> list[Answer] | None:
-        """Execute a batch, or answer a batch of reads, so that operators learn which entry has stopped the node."""
+        """Execute a batch of commands or reads. On failure, the error identifies the log entry for operators."""
         # A process that is killed, or hangs in C code, writes nothing afterwards.
         if is_logged := _logger.isEnabledFor(logging.DEBUG):
             _logger.debug("executing %s", format_entry(height, index), extra={"event": "executing"})
@@ -406,7 +417,7 @@ class ApplyLoop:
         return answers
 
     def _report(self, result: ApplyResult, position: int, roots: Roots | None) -> None:
-        """Report that everything up to a position is executed; replaces a preceding report without roots."""
+        """Report execution up to `position`. Consecutive reports without roots are coalesced."""
         events = result.events
         if roots is None and events and isinstance(events[-1], Executed) and events[-1].state_root is None:
             events.pop()
@@ -418,13 +429,13 @@ class ApplyLoop:
         )
 
     def _write(self, job: SaveSnapshot) -> _SnapshotWritten | None:
-        """Make the state of a certified checkpoint a durable snapshot; None if it is no longer kept."""
+        """Write a durable snapshot of a certified checkpoint. Return None if its state is no longer available."""
         self.executor.sync_blocks()
         head = self.state.save(job)
         return None if head is None else _SnapshotWritten(job.certificate, head)
 
     def _install(self, job: InstallSnapshot) -> SnapshotInstalled | ChunksLost:
-        """Replace the state by a downloaded snapshot; the returned event says whether that succeeded."""
+        """Replace the state with a downloaded snapshot, and return an event that reports the outcome."""
         now, certificate, head, snapshots = self._clock.now_ms(), job.certificate, job.head, self.state.snapshots
         incoming = snapshots.received(certificate.checkpoint.height, head)
         if incoming is None:
@@ -458,14 +469,14 @@ class ApplyLoop:
         )
 
     async def roots(self) -> tuple[int, bytes, bytes]:
-        """Return height, state root and sessions root of the present state; waits for the current job."""
+        """Return the current height, state root and sessions root. May wait for the running job."""
         if self._roots is not None and self._roots[0] == self.executor.height:
             return self._roots
         roots: tuple[int, bytes, bytes] = await self.call(self.roots_now)
         return roots
 
     def roots_now(self) -> tuple[int, bytes, bytes]:
-        """Return the same as `roots`; call it in the worker thread."""
+        """Compute the result of `roots` synchronously. Must be called in the worker thread."""
         if self._roots is None or self._roots[0] != self.executor.height:
             self._roots = (self.executor.height, *self.executor.roots())
         return self._roots

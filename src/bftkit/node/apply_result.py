@@ -23,17 +23,17 @@ class ApplyResult(msgspec.Struct):
     applied: int = 0
     """Number of commands that the application has executed."""
     executed: list[Execute] = []
-    """Positions whose batches are all executed."""
+    """Positions that have been fully executed."""
     begun: list[Execute] = []
-    """The position, if any, whose last batches are not executed yet."""
+    """The position that has been only partly executed, if any."""
     followed: list[Followed] = []
-    """Reconfiguration commands, and other changes of the reconfiguration state."""
+    """Reconfiguration commands and other changes to the reconfiguration state."""
     invalid: list[tuple[int, BatchBody]] = []
     """Batches with a malformed or forged request, each with its height."""
     undone: list[Any] = []
-    """Jobs that are left for the next call; a part of the first may be done."""
+    """Jobs left for the next call. The first job may be partly done."""
     is_full: bool = False
-    """Whether a full disk is the reason."""
+    """Whether the call ended early because the disk is full."""
 
     @property
     def answers(self) -> list[Answer]:

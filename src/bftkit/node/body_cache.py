@@ -1,4 +1,4 @@
-"""Batch bodies by digest: the newest are cached in memory, the others are read from the log."""
+"""Look up batch bodies by digest. Recent bodies are cached in memory; older ones are read from the log."""
 
 from collections import OrderedDict
 
@@ -12,10 +12,10 @@ MEMORY_BYTES = 33_554_432
 
 
 class BodyCache:
-    """Returns batch bodies by digest.
+    """An index and cache of batch bodies, keyed by digest.
 
-    Used by the event loop and by the worker thread of the apply loop without a lock: each call reads or writes a table
-    in one step.
+    The event loop and the apply loop's worker thread share it without a lock, relying on each dictionary operation
+    being atomic.
     """
 
     def __init__(self, log: Log, memory_bytes: int = MEMORY_BYTES) -> None:
@@ -26,7 +26,7 @@ class BodyCache:
         self._young_bytes = 0
 
     def add(self, ref: BatchRef, index: int, header: bytes, blob: bytes | memoryview) -> None:
-        """Add a body that was appended to the log at an index."""
+        """Add a body that was appended to the log at `index`."""
         self._index[ref.digest] = index
         if ref.digest not in self._young:
             self._young[ref.digest] = (header, blob)
@@ -40,7 +40,7 @@ class BodyCache:
         self._index[digest] = index
 
     def get(self, digest: bytes) -> tuple[bytes, bytes | memoryview] | None:
-        """Return header and blob, or None if the body is unknown or was deleted."""
+        """Return the header and blob of a body, or None if the body is unknown or was deleted."""
         young = self._young.get(digest)
         if young is not None:
             return young
@@ -48,14 +48,14 @@ class BodyCache:
         return None if index is None else split_body(self._log.read(index))
 
     def held(self, ref: BatchRef | None) -> tuple[bytes, bytes | memoryview]:
-        """Return header and blob of a body that must exist; StorageError if it does not."""
+        """Return the header and blob of a body that must exist. Raises StorageError if it is missing."""
         body = None if ref is None else self.get(ref.digest)
         if body is None:
             raise StorageError("a record without content refers to a batch body that is not in the log")
         return body
 
     def sync(self) -> None:
-        """Make all records of the log durable; StorageFull if the disk has no space."""
+        """Make all log records durable. Raises StorageFull if the disk is full."""
         self._log.flush_and_sync()
 
     def forget(self, digests: tuple[bytes, ...]) -> None:

@@ -1,4 +1,4 @@
-"""A whole cluster in one process, for users' own tests and for experiments."""
+"""An in-process cluster for application tests and experiments."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
@@ -44,14 +44,14 @@ from bftkit.replication.replica.inputs import TimeWanted
 from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning
 
 _READY_S = 10.0
-"""How long a cluster waits at most until its nodes are ready: `adapt` may have broken a disk or a link on purpose."""
+"""Maximum time to wait for nodes to become ready. `adapt` may have broken a disk or link on purpose."""
 
 _POLL_S = 0.002
-"""How often `Cluster.advance` looks at the nodes."""
+"""Polling interval of `Cluster.advance`."""
 
 
 class _AdvancedClock:
-    """A node's clock, whose wall time is ahead by all that `Cluster.advance` has added."""
+    """A clock whose wall time includes the offset accumulated by `Cluster.advance`."""
 
     def __init__(self, clock: Clock, ahead: Callable[[], timedelta]) -> None:
         self._clock = clock
@@ -64,7 +64,7 @@ class _AdvancedClock:
 
 
 class _SignedCalls(TypedCalls):
-    """Submits with the key of one client."""
+    """Submits calls signed with a given client key."""
 
     def __init__(self: Self, key: SigningKey, cluster: "Cluster") -> None:
         self._key = key
@@ -73,11 +73,11 @@ class _SignedCalls(TypedCalls):
         self._groups = [type(self)(key, group) for group in cluster._groups]
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
-        """Submit one command, as `Node.submit`."""
+        """Submit one command; see `Node.submit`."""
         return await self._node().runtime.client_of(self._key).submit(command, timeout)
 
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
-        """Query as `Node.query` does: a query has no caller."""
+        """Run a query; see `Node.query`. Queries have no caller, so the key is not used."""
         return await self._node().query(request, timeout=timeout)
 
     async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
@@ -85,12 +85,12 @@ class _SignedCalls(TypedCalls):
 
 
 class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
-    """Nodes connected through memory; everything else is as in separate processes.
+    """A cluster of real nodes that run in one process, with an in-memory network and storage.
 
     ``async with Cluster.in_memory(4, Counter) as cluster: await cluster.call(Counter.add, 5)``
 
-    `call`, `submit`, `query` and `prove` are those of the first running node. Subscriptions use all nodes.
-    With several groups it routes as a `Client` does; `group(number)` has the network, `start` and `stop`.
+    `call`, `submit`, `query` and `prove` go to the first running node. Subscriptions use all nodes. A cluster with
+    several groups routes calls like a `Client`; use `group(number)` to reach a group's `network`, `start` and `stop`.
     """
 
     def __init__(
@@ -101,9 +101,17 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         factory: Callable[[], Application],
         first: Sequence[StateMachine],
     ) -> None:
-        """`factory` makes the state machines; those in `first` exist already."""
+        """Initialize a cluster. Most callers should use `in_memory` instead.
+
+        Args:
+            genesis: The genesis of the group.
+            options: The decoded engine options.
+            keys: The signing key of each member, by name.
+            factory: Creates a state machine whenever a node starts.
+            first: Existing state machines to use before calling `factory`.
+        """
         self.adapt: CustomizeComponents | None = None
-        """Replaces a node's components each time that it is started; see `in_memory`."""
+        """Customizes a node's components each time the node starts; see `in_memory`."""
         self.genesis: Genesis = genesis
         self.network: MemoryNetwork = MemoryNetwork()
         self._nodes: list[Node] = []
@@ -116,11 +124,11 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         self._ahead = timedelta()
         self.tuning: ReplicaTuning | None = None
         self.operator: SigningKey | None = None
-        """The key with which the nodes request reconfigurations."""
+        """The operator key that the nodes use to request reconfigurations."""
 
     @property
     def nodes(self) -> list[Node]:
-        """The running nodes, in the order of their groups and names."""
+        """The running nodes, sorted by group and name."""
         return [node for group in self._groups for node in group.nodes] or self._nodes
 
     @classmethod
@@ -137,15 +145,26 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         application_governs: bool = False,
         adapt: CustomizeComponents | None = None,
     ) -> Self:
-        """Return a cluster of so many nodes, each with a state machine from the factory; enter it to start it.
+        """Create an in-memory cluster.
 
-        With several `groups`, each has so many nodes.
-        `genesis_arguments` are those of the application's `@genesis`; entering raises ConfigurationError if that fails.
-        `application_governs` allows `change_members` and `change_engine`, as in a genesis file.
-        `adapt` may replace or wrap a node's storage, transport or clock each time that the node is started:
-        ``lambda parts: msgspec.structs.replace(parts, clock=MyClock())``.
+        Args:
+            members: Number of nodes in each group.
+            factory: Creates the state machine of each node; usually the application class.
+            groups: Number of groups.
+            engine: Name of the consensus engine.
+            options: Engine options that differ from the defaults.
+            limits: The cluster's limits, or None for the defaults.
+            genesis_arguments: Arguments for the application's `@genesis` method. If that method fails, starting the
+                cluster raises ConfigurationError.
+            application_governs: Whether the application may call `change_members` and `change_engine`.
+            adapt: Replaces or wraps a node's storage, transport or clock each time the node starts, for example
+                ``lambda parts: msgspec.structs.replace(parts, clock=MyClock())``.
 
-        Raises ConfigurationError if the engine refuses the options or the number of members.
+        Returns:
+            The cluster, not yet running. Start it with ``async with``.
+
+        Raises:
+            ConfigurationError: The factory, options, limits, or number of members or groups is invalid.
         """
         if callable(members):
             raise ConfigurationError(
@@ -192,7 +211,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         return cluster if groups == 1 else cluster._divided(groups)
 
     def _divided(self, count: int) -> Self:
-        """Make this cluster, which has not run, stand for so many groups with the same machines."""
+        """Split this cluster, which must not have run yet, into `count` groups on the same machines."""
         if not 1 <= count <= MAX_GROUPS:
             raise ConfigurationError(f"a cluster has from 1 to {MAX_GROUPS} groups, not {count}")
         replace, first = msgspec.structs.replace, self.genesis
@@ -207,10 +226,15 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         return self
 
     async def __aenter__(self) -> Self:
-        """Start all nodes, from their storages if they ran before, and wait up to 10 s until they are ready.
+        """Start all nodes and wait up to 10 seconds for them to become ready.
 
-        Any task may leave the context again.
-        Raises NotReady if the cluster is running already, and goes on to run.
+        Nodes that have run before recover from their storage. Any task may exit the context.
+
+        Returns:
+            This cluster.
+
+        Raises:
+            NotReady: The cluster is already running. It keeps running.
         """
         if self._home is not None:
             raise NotReady("this cluster is running already; close it first, or create another one")
@@ -241,7 +265,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Stop all nodes; raises the error of a node that has failed."""
+        """Stop all nodes. If a node has failed, raise its error."""
         if self._home is None:
             return
         self._home.require()
@@ -264,7 +288,18 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         self._home.require()
 
     async def start(self, name: str) -> Node:
-        """Start a node, or restart it from its storage; `Node.ready` waits until it has caught up."""
+        """Start a node, or restart it from its storage.
+
+        Args:
+            name: The member's name, such as "n0".
+
+        Returns:
+            The running node. Use `Node.ready` to wait until it has caught up.
+
+        Raises:
+            ConfigurationError: The node is already running or is not a member.
+            NotReady: The cluster is not running.
+        """
         self._require_running()
         if name in [node.name for node in self._nodes]:
             raise ConfigurationError(f"{name} is running already")
@@ -288,9 +323,14 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         return node
 
     async def stop(self, name: str) -> None:
-        """Stop a node; its storage stays.
+        """Stop a node and keep its storage. If the node has failed, raise its error.
 
-        Raises ConfigurationError if no such node is running, or the error of the node if it has failed.
+        Args:
+            name: The member's name, such as "n0".
+
+        Raises:
+            ConfigurationError: No node with this name is running.
+            NotReady: The cluster is not running.
         """
         self._require_running()
         node = next((node for node in self._nodes if node.name == name), None)
@@ -300,13 +340,18 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         await node.close()
 
     async def advance(self, by: timedelta, *, timeout: float = 10.0) -> None:
-        """Move the wall clocks of all members forward at once, also of those that are stopped.
+        """Move the wall clocks of all members forward, including those of stopped members.
 
-        Return when the agreed time has followed on every running node, and the timers that are due by then have run.
-        Timeouts of engines and clients do not notice it.
+        Waits until the agreed time has caught up on every running node and all due timers have fired. Engine and client
+        timeouts are not affected.
 
-        Raises ConfigurationError if `by` is no timedelta or negative, or if `clock_ms` is 0, and NotReady if the group
-        has not followed within `timeout` seconds; the clocks stay moved then.
+        Args:
+            by: How far to move the clocks.
+            timeout: Maximum time to wait, in seconds.
+
+        Raises:
+            ConfigurationError: `by` is not a non-negative timedelta, or the limit `clock_ms` is 0.
+            NotReady: The agreed time did not catch up within the timeout. The clocks remain advanced.
         """
         if self._groups:
             await in_all(self._groups, lambda group: group.advance(by, timeout=timeout))
@@ -332,28 +377,64 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         raise NotReady(f"the agreed time and its timers have not reached {date_of(time_ms)} within {timeout} s")
 
     def signed_by(self, key: SigningKey) -> TypedCalls:
-        """Return the calls of a client with a key: ``await cluster.signed_by(ann).call(Chain.pay, bob.public_key, 5)``.
+        """Make calls as the client that owns a key.
 
-        `caller()` in its commands and checks is `key.public_key`, which a genesis argument may name. Each call goes
-        to the first running node.
+        ``await cluster.signed_by(ann).call(Chain.pay, bob.public_key, 5)``
+
+        Args:
+            key: The client's signing key. In commands and checks, `caller()` returns `key.public_key`.
+
+        Returns:
+            An object that sends each call to the first running node.
         """
         return _SignedCalls(key, self)
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
-        """Submit one command to the first running node, as `Node.submit`."""
+        """Submit one command to the first running node. Raises the same errors as `Node.submit`.
+
+        Args:
+            command: The encoded command.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The receipt, which contains the command's result.
+        """
         return await self._first_node().submit(command, timeout=timeout)
 
     async def resubmit(self, command_id: CommandId, *, timeout: float = 10.0) -> Receipt:
-        """Continue to wait for a command of the first running node that timed out, as `Node.resubmit`."""
+        """Resume waiting for a command that timed out on the first running node; see `Node.resubmit`.
+
+        Args:
+            command_id: The ID from the `OutcomeUnknown` error.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The receipt, which contains the command's result.
+        """
         group = self.group(command_id.group) if isinstance(command_id, CommandIdInGroup) else self
         return await group._first_node().resubmit(command_id, timeout=timeout)
 
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
-        """Query the first running node, as `Node.query`."""
+        """Query the first running node. Raises the same errors as `Node.query`.
+
+        Args:
+            request: The encoded query.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The state machine's answer.
+        """
         return await self._first_node().query(request, timeout=timeout)
 
     async def newest_height(self, *, timeout: float = 5.0) -> int:
-        """Return the height of the first running node, as `Node.newest_height`."""
+        """Get the current height from the first running node; see `Node.newest_height`.
+
+        Args:
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            A height that covers every command acknowledged before the call.
+        """
         return await self._first_node().newest_height(timeout=timeout)
 
     def _feed(self) -> Feed:

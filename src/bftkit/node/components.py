@@ -1,4 +1,4 @@
-"""The components that a node is assembled from: settings, key, disk, network, clock. A program may replace each."""
+"""The replaceable components of a node: settings, key, disk, network and clock."""
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -31,81 +31,84 @@ class AuditParts(msgspec.Struct, kw_only=True):
     """Settings of a node's audit log."""
 
     storage: Storage = msgspec.field(default_factory=MemoryStorage)
-    """Stores the log in its folder `audit`; the default is lost when the node ends."""
+    """Holds the audit log in its `audit` directory. The default is in memory and is lost when the node stops."""
     keep_files: int = 1
-    """Number of files that are kept; 0 for all."""
+    """Number of audit files to keep; 0 keeps all files."""
     watched: Mapping[str, Path] = {}
-    """Files by their name in the log: the node records at its start which of them have changed since the last one."""
+    """Files to check for changes at each startup, keyed by their name in the audit log."""
 
 
 class NodeComponents(msgspec.Struct, kw_only=True):
     """The components of a node, except for the state machine.
 
-    Storage, transport and clock are interfaces: a test may put slow, faulty or simulated ones there.
+    Storage, transport and clock are interfaces, so tests can substitute slow, faulty or simulated implementations.
     """
 
     settings: ReplicaSettings
-    """The replica's settings in the first epoch that has this node as a member."""
+    """The replica's settings in the epoch in which this node joined the group."""
     first: Genesis | None = None
-    """Genesis of the group's first epoch; None if `settings` has it."""
+    """The genesis of the group's first epoch; None means `settings.genesis`."""
     links: tuple[EpochTransition, ...] = ()
-    """Transitions from the group's first epoch to that of `settings`."""
+    """The transitions from the group's first epoch to the epoch of `settings`."""
     chain: tuple[EpochTransition, ...] = ()
-    """All transitions in the chain file that an operator has given to the node, from the first epoch on."""
+    """All transitions in the chain file supplied by an operator, starting from the first epoch."""
     key: PrivateKey
-    """Signs the votes; with a `signer`, everything but those."""
+    """The node's signing key. If `signer` is set, this key signs everything except votes."""
     signer: SignerLink | None = None
     """The link to the signer that holds the member's keys, if there is one."""
     later_keys: Callable[[], Sequence[PrivateKey]] = tuple
-    """Returns the keys for epochs after a key rotation, the newest last."""
+    """Returns the node's rotated keys for later epochs, oldest first."""
     addresses: AddressExchange | None = None
-    """Announces where this node is, and learns where the others are; None without a network."""
+    """Announces this node's address and learns those of its peers; None without a network."""
     storage: Storage
     free_bytes: Callable[[], int] | None = None
-    """Returns the free space on the disk of `storage`, called in a thread; None if that is unknown."""
+    """Returns the free disk space of `storage` in bytes. Called in a thread. None if it cannot be measured."""
     evidence: Storage | None = None
-    """Where a node that freezes writes its evidence, for people to read; None for `storage`."""
+    """Where a frozen node writes evidence for operators; None means `storage`."""
     transport: Transport
     port: ClientListener | None = None
-    """Where clients connect; None if only the node's own program submits."""
+    """The client listener; None if only the embedding program submits commands."""
     certificate: CertificateWatch | None = None
     """Watches the files of the node's TLS certificate; None without TLS."""
     failure_domain: str = ""
     """The operator's name for the rack or zone of this machine."""
     metrics_address: str = ""
-    """Where `/livez`, `/readyz` and `/metrics` are served, "host:port"; empty for nowhere."""
+    """The "host:port" address that serves `/livez`, `/readyz` and `/metrics`; empty disables them."""
     first_start: FirstStart | None = None
     """Decides whether the node may start without a log; None if it always may."""
     start_file: Path | None = None
     """The backup that the first members of a restored cluster start from."""
     skip: frozenset[tuple[int, int]] = frozenset()
-    """Height and index of commands that fail without being executed; the same on every member."""
+    """The height and index of commands to fail without executing them. Must be the same on every member."""
     accept_other_results: bool = False
-    """Whether a typed application executes the log behind the stable checkpoint again, and may get other results."""
+    """Whether a typed application re-executes the log after the stable checkpoint and accepts different results."""
     history_bytes: int | None = 0
-    """How much of the history of blocks the node keeps in its storage; None for all. The newest are in memory."""
+    """Bytes of block history to keep in storage; None keeps everything. Recent blocks are always kept in memory."""
     max_observers: int = 1
-    """Observers that the node serves at a time."""
+    """Maximum number of observers served concurrently."""
     workers: int = 0
     """Number of processes that verify signatures ahead of the event loop."""
     uses_tls: bool | None = None
-    """Whether connections use TLS; None if there are none over a network."""
+    """Whether connections use TLS; None if the node has no network connections."""
     may_block: bool = False
-    """Whether the node may block its event loop with short writes and commands, because nothing else runs there."""
+    """Whether short writes and commands may block the event loop. Enable only if the node has the loop to itself."""
     clock: Clock = msgspec.field(default_factory=SystemClock)
     find_engine: Callable[[str], EngineSpec] = load_engine
     """Returns the engine of a later epoch by name; raises EngineError if it is not installed."""
     operators: tuple[PrivateKey, ...] = ()
-    """Operators' keys, with which this node may change the group; most nodes have none."""
+    """Operator keys that this node may use to reconfigure the group. Most nodes have none."""
     on_epoch: Callable[[EpochConfig, PrivateKey], None] = lambda config, key: None
-    """Called with each later epoch and the node's key in it, so that handshakes present them."""
+    """Called with each new epoch and the node's key in that epoch, to update what handshakes present."""
     on_offer: Callable[[OfferEpochs], None] = lambda offer: None
-    """Called with an operator's chain, which may show that the group has moved away; raises Rejected or NotReady."""
+    """Called with an epoch chain from an operator, which may show that the group has moved to other machines.
+
+    May raise Rejected or NotReady.
+    """
     present_program: Callable[[str, bytes], None] = lambda name, first_schema: None
-    """Called once, before any connection, with the name of the application and the schema of its first state."""
+    """Called once, before any connection is made, with the application's name and initial schema."""
     audit: AuditParts = msgspec.field(default_factory=AuditParts)
     hit: Hit = pass_by
-    """Called at each failpoint; storages have their own, see `FailpointStorage`."""
+    """Called at each failpoint. Storage failpoints are separate; see `FailpointStorage`."""
 
     @property
     def first_genesis(self) -> Genesis:
@@ -113,7 +116,18 @@ class NodeComponents(msgspec.Struct, kw_only=True):
         return self.first or self.settings.genesis
 
     def key_in(self, settings: ReplicaSettings) -> PrivateKey:
-        """Return the key that an epoch lists for this node; raises ConfigurationError or NotReady if it has none."""
+        """Find this node's key for an epoch.
+
+        Args:
+            settings: The replica's settings in that epoch.
+
+        Returns:
+            The private key that matches the public key listed in the epoch.
+
+        Raises:
+            ConfigurationError: The node does not have the key.
+            NotReady: The node's signer has not certified this run with the key.
+        """
         registered = settings.membership.public_key(settings.own)
         own_keys = (self.key,) if self.key.public_key == registered else self.later_keys()
         key = next((key for key in own_keys if key.public_key == registered), None)
@@ -128,7 +142,11 @@ class NodeComponents(msgspec.Struct, kw_only=True):
         return key
 
     def refusals(self) -> list[Refusals]:
-        """Return the refused connections of each port that listens on a network."""
+        """Collect the records of refused connections.
+
+        Returns:
+            One record for each network listener.
+        """
         return [
             port.refusals for port in (self.transport, self.port) if isinstance(port, TcpTransport | ClientListener)
         ]

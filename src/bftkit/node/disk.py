@@ -1,4 +1,4 @@
-"""What a member keeps on its disk. The node and the simulator both perform the member's writes through this."""
+"""A member's on-disk data. Both the node and the simulator perform the member's writes through this module."""
 
 from contextlib import suppress
 
@@ -11,7 +11,7 @@ from bftkit.replication.replica.outputs import Append
 
 
 class ReplicaDisk:
-    """The log of one replica with the batch bodies in it, and its state with the snapshots."""
+    """A replica's log, batch bodies, state and snapshots."""
 
     def __init__(self, log: Log, bodies: BodyCache, state: StateKeeper, hit: Hit = pass_by) -> None:
         self.log = log
@@ -19,7 +19,7 @@ class ReplicaDisk:
         self.state = state
         self._hit = hit
         self.trimmed_below: int = 0
-        """The index below which this run has last deleted records."""
+        """The index below which the log was last trimmed; 0 if it has not been trimmed since startup."""
 
     def append(self, output: Append) -> int:
         """Queue a record for the next sync, and return its index."""

@@ -1,8 +1,8 @@
-"""Drive a member or an observer with sockets, threads and files: one turn for each pass of the event loop.
+"""Drive a member or observer with sockets, threads and files, one turn per event loop iteration.
 
-Connections only queue what they have read, and the turn comes after the last of them. It performs the member's effects,
-and ends with one write to each peer. A sync or commands that are known to be short then run in place, and their results
-continue the turn; longer ones run in threads, and their results begin another.
+Connections only queue the data they read; the turn runs after all of them. A turn performs the member's effects and
+ends with one write to each peer. Syncs and commands that are known to be short then run inline, and their results
+extend the turn. Longer work runs in threads, and its results start a new turn.
 """
 
 from collections import OrderedDict
@@ -37,20 +37,20 @@ from bftkit.replication.replica.replica import Replica
 M = TypeVar("M", bound=MemberMachine | ObserverMachine)
 
 LITTLE_BYTES = 32 * 1024
-"""Most bytes that are written and synced in place."""
+"""Maximum number of bytes to write and sync inline on the event loop."""
 
 OWN_BATCHES_TIMED = 256
-"""Newest own batches whose creation time is kept, for the metric of the finality delay."""
+"""Maximum number of this member's batches whose creation time is tracked for the finality delay metric."""
 
 FINALITY_BUCKETS_MS = (1, 2, 3, 5, 7, 10, 15, 20, 30, 50, 70, 100, 200, 500, 1000, 2000, 5000, 10_000, 30_000)
 SYNC_BUCKETS_US = (100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000, 5_000_000)
 
 LONGEST_SLEEP_MS = 500
-"""Longest wait for a deadline: a clock of a program may run at another pace than the event loop's."""
+"""Maximum sleep before rechecking a deadline. A custom clock may run at a different rate than the event loop's."""
 
 
 class DriverCounters(msgspec.Struct):
-    """Events in a driver since its start; `bftkit.node.monitoring.metrics` explains each."""
+    """Driver statistics since startup. `bftkit.node.monitoring.metrics` describes each counter."""
 
     messages_sent: int = 0
     dropped: int = 0
@@ -62,7 +62,7 @@ class DriverCounters(msgspec.Struct):
 
 
 class MachineDriver(Generic[M]):
-    """Runs the turns of a member or an observer, and performs what they ask of disk and application."""
+    """Runs the turns of a member or observer and performs its disk and application effects."""
 
     def __init__(
         self,
@@ -75,22 +75,22 @@ class MachineDriver(Generic[M]):
         *,
         may_block: bool,
     ) -> None:
-        """Prepare; `on_report` gets the reports, and `on_failure` the error after which there is no further turn."""
+        """Initialize the driver. `on_report` receives reports; `on_failure` receives a fatal error from a turn."""
         self.member: M = member
         self.counters: DriverCounters = DriverCounters()
         self.sync_times_us: Histogram = Histogram(SYNC_BUCKETS_US)
         self.running_sync: int | None = None
-        """A number that tells the sync in progress from others; any thread may read it."""
+        """An ID for the sync in progress, or None. Safe to read from any thread."""
         self._clock = clock
         self._hit: Hit = pass_by
         self._flush: Callable[[], None] = lambda: None
-        """Writes what a turn has queued for other members."""
+        """Sends the messages that a turn has queued for peers."""
         self._disk, self._application = disk, application
         self._on_report: Callable[[Any], Any] = on_report
         self._on_failure = on_failure
         self._next_turn = ScheduledCall(self.turn)
         self.wake: Callable[[], None] = self._next_turn.schedule
-        """Have a turn follow this pass of the event loop; call it after passing anything to the member."""
+        """Schedules a turn after this event loop iteration. Call it after passing any input to the member."""
         self._wakes_at = 0
         self._is_turning = self._has_results = False
         self._syncer = BlockingWorker(may_block=may_block, pauses=True)
@@ -106,9 +106,9 @@ class MachineDriver(Generic[M]):
             outputs.StoreChunk: self._store_chunk,
             outputs.InstallSnapshot: self._install,
         }
-        """Performs each effect, by type. The node adds those that concern its other parts."""
+        """The handler for each effect type. The node adds handlers for its other components."""
         self.on_synced: Callable[[int], None] | None = None
-        """Gets the last durable index after each sync, in the thread that has synced."""
+        """Called with the last durable index after each sync, in the thread that performed the sync."""
 
     async def run(self) -> None:
         """Serve the member until cancelled. Raises StorageError, which stops the node."""
@@ -119,14 +119,14 @@ class MachineDriver(Generic[M]):
     # -- inputs -----------------------------------------------------------------------------------
 
     def done(self, result: Any) -> None:
-        """Pass a result to the member, in the present turn or else after this pass of the event loop."""
+        """Pass a result to the member, either in the current turn or after this event loop iteration."""
         self.member.done(result)
         self._has_results = True
         if not self._is_turning:
             self._next_turn.schedule()
 
     def handle(self, *events: Any) -> None:
-        """Pass inputs to the replica at once, or at the end of the present turn."""
+        """Pass inputs to the replica immediately or, if a turn is in progress, at the end of that turn."""
         self.member.done(*events)
         self._has_results = True
         self.turn()
@@ -134,7 +134,7 @@ class MachineDriver(Generic[M]):
     # -- turns ------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Let the member handle all that it was given, and perform its effects; do nothing within a turn."""
+        """Let the member process its pending inputs, and perform the effects. Reentrant calls do nothing."""
         if self._is_turning:
             return
         self._is_turning, began_ns = True, perf_counter_ns()
@@ -174,7 +174,7 @@ class MachineDriver(Generic[M]):
     # -- the log ----------------------------------------------------------------------------------
 
     def _begin_sync(self, job: effects.Sync) -> None:
-        """Sync in place if there is little to write and the disk is fast: a thread would cost more."""
+        """Start a sync. Small writes to a fast disk run inline, because a thread would cost more."""
         self._wanted_sync, disk = None, self.member.disk
         is_little = not job.trim_below and disk.unsynced_bytes <= LITTLE_BYTES and not disk.is_full
         if is_little and self._syncer.runs_inline():
@@ -200,7 +200,7 @@ class MachineDriver(Generic[M]):
     # -- the state --------------------------------------------------------------------------------
 
     async def run_checks(self, job: effects.RunChecks) -> None:
-        """Run the checks of the application in its thread, and pass their results to the machine."""
+        """Run the application's checks in its worker thread and pass the results to the member or observer."""
         loop = self._application
         self.done(effects.Checked(await loop.call(check_requests, loop.executor, job.requests)))
 
@@ -213,7 +213,7 @@ class MachineDriver(Generic[M]):
         self._chunks.put(keep, lambda lost: self.done(effects.ChunkStored(lost)))
 
     def _install(self, output: outputs.InstallSnapshot) -> None:
-        """Queue an installation behind the chunks that are not written yet."""
+        """Queue a snapshot installation to run after all pending chunk writes."""
 
         def enqueue(job: outputs.InstallSnapshot) -> None:
             self._application.enqueue(job)
@@ -223,7 +223,7 @@ class MachineDriver(Generic[M]):
 
 
 class MemberDriver(MachineDriver[MemberMachine]):
-    """Adds what only a member has: its peers, its reads, and the times of its batches."""
+    """The driver of a member. Adds peer connections, reads and batch latency measurement."""
 
     def __init__(
         self,
@@ -234,14 +234,14 @@ class MemberDriver(MachineDriver[MemberMachine]):
         on_report: Callable[[Any], None],
         on_failure: Callable[[BaseException], None],
     ) -> None:
-        """Prepare; `on_report` gets the reports, and `on_failure` the error after which there is no further turn."""
+        """Initialize the driver. `on_report` receives reports; `on_failure` receives a fatal error from a turn."""
         super().__init__(member, parts.clock, disk, application, on_report, on_failure, may_block=parts.may_block)
         self._transport, self._flush, self._hit = parts.transport, parts.transport.flush, parts.hit
         self.replica: Replica = member.replica
         self.finality_delays_ms: Histogram = Histogram(FINALITY_BUCKETS_MS)
-        """From the creation of each own batch to its decision."""
+        """Time from creation to decision for the batches that this member creates."""
         self._made: OrderedDict[bytes, int] = OrderedDict()
-        """Creation times of own batches."""
+        """Creation times of this member's batches, by digest."""
         self.performers.update(
             {
                 effects.TransmitFrame: self._transmit,
@@ -255,19 +255,19 @@ class MemberDriver(MachineDriver[MemberMachine]):
         )
 
     def on_frames(self, peer: str, frames: list[Frame]) -> None:
-        """Take the frames of one read from a peer."""
+        """Queue the frames received from a peer for the next turn."""
         self.member.ingress.receive(peer, frames)
         self._next_turn.schedule()
 
     def on_link(self, peer: str, *, is_up: bool) -> None:
-        """Take note that a connection has begun or ended, after the frames that came before that."""
+        """Notify the member that a peer connected or disconnected, after any frames received earlier."""
         if not is_up:  # else that turn could pause the new connection for the frames of the old one
             self.turn()
         self.member.link(peer, is_up=is_up)
         self.handle()
 
     def read(self, read: Read) -> None:
-        """Take a read that is not ordered in the log."""
+        """Queue a read that bypasses the log."""
         self.member.read(read)
         self._next_turn.schedule()
 

@@ -1,7 +1,7 @@
-"""The events of a node: one for each change of its state, none for single messages.
+"""Events that report changes in a node's state. Individual messages do not produce events.
 
-``str(event)`` is a sentence for people. The node logs the same sentence, and the event's fields, to the logger
-`bftkit.node`; only `Committed` is not logged.
+``str(event)`` is a human-readable description. The node logs this description and the event's fields to the
+`bftkit.node` logger, for every event except `Committed`.
 """
 
 import logging
@@ -17,14 +17,14 @@ def _snake_case(name: str) -> str:
 
 
 class _Event(msgspec.Struct, frozen=True, gc=False, tag_field="event", tag=_snake_case):
-    """Base class: in JSON, and in log records, `event` is the name of the class in lower case, as in "peer_up"."""
+    """Base class of events. In JSON and log records, `event` is the class name in snake case, such as "peer_up"."""
 
     level: ClassVar[int] = logging.INFO
     """Level of the log record."""
 
 
 class Started(_Event, frozen=True):
-    """The node has executed its log, and takes part."""
+    """The node has replayed its log and is participating in the group."""
 
     engine: str
     height: int
@@ -36,23 +36,23 @@ class Started(_Event, frozen=True):
 class Committed(_Event, frozen=True):
     """The group has decided commands, and this node has executed them.
 
-    One event covers all commands since the listener took the one before, so a slow listener gets fewer events.
+    Each event covers all commands since the listener received the previous one, so a slow listener gets fewer events.
     """
 
     height: int
     """Height of the last batch."""
     commands: int
-    """Number of commands. Reads, and sessions that begin or end, cause no event."""
+    """Number of commands. Reads and the opening or closing of sessions are not counted."""
 
     def __str__(self) -> str:
         return f"executed {self.commands} commands up to height {self.height}"
 
 
 class LeaderChanged(_Event, frozen=True):
-    """The node names another leader, or none: the member that a quorum backs. It is no lock on that member's work."""
+    """The leader that a quorum supports has changed, as seen by this node. Do not use leadership as a lock."""
 
     leader: str | None
-    """Name of the member; None during an election or a reconfiguration, and if this node is cut off or stops."""
+    """The leader's name; None during an election or reconfiguration, or if this node is partitioned or stopping."""
     view: int
     """The engine's view, term or round."""
 
@@ -61,19 +61,19 @@ class LeaderChanged(_Event, frozen=True):
 
 
 class EngineChanged(_Event, frozen=True):
-    """A new epoch has begun: with another engine, other options, members or keys."""
+    """A new epoch has begun, with a different engine, options, members or keys."""
 
     epoch: int
     engine: str
     height: int
-    """Height of its first batch."""
+    """Height of the epoch's first batch."""
 
     def __str__(self) -> str:
         return f"epoch {self.epoch} runs {self.engine} from height {self.height}"
 
 
 class ChangeProgress(_Event, frozen=True):
-    """A reconfiguration has reached its next step, or cannot reach it."""
+    """A reconfiguration has advanced to its next step or is blocked."""
 
     step: str
 
@@ -82,7 +82,7 @@ class ChangeProgress(_Event, frozen=True):
 
 
 class PeerUp(_Event, frozen=True):
-    """A member is connected."""
+    """A connection to a member was established."""
 
     peer: str
 
@@ -91,7 +91,7 @@ class PeerUp(_Event, frozen=True):
 
 
 class PeerDown(_Event, frozen=True):
-    """The connection to a member has ended; the node connects again by itself."""
+    """The connection to a member was lost. The node reconnects automatically."""
 
     peer: str
     reason: str
@@ -101,7 +101,7 @@ class PeerDown(_Event, frozen=True):
 
 
 class PeerRefused(_Event, frozen=True):
-    """This node or another program has refused to be connected. A repetition within a minute is not reported."""
+    """This node or the remote side refused a connection. Repeats within a minute are not reported."""
 
     level: ClassVar[int] = logging.WARNING
     address: str
@@ -112,7 +112,7 @@ class PeerRefused(_Event, frozen=True):
 
 
 class PeerMisbehaved(_Event, frozen=True):
-    """A member has sent what a correct one never sends. Further cases within a minute are not reported."""
+    """A member sent a message that violates the protocol. Repeats within a minute are not reported."""
 
     level: ClassVar[int] = logging.WARNING
     peer: str | None
@@ -135,14 +135,14 @@ class StateCertified(_Event, frozen=True):
 
 
 class StatesDiffer(_Event, frozen=True):
-    """The members' states differ so much that no state has a quorum: the node takes no commands.
+    """The members' states have diverged so far that no state has a quorum.
 
-    It takes them again once a quorum has signed one state.
+    The node rejects commands until a quorum signs the same state.
     """
 
     level: ClassVar[int] = logging.ERROR
     height: int
-    """Height at which the members have compared their states."""
+    """Height at which the members compared their states."""
     reason: str
 
     def __str__(self) -> str:
@@ -150,7 +150,7 @@ class StatesDiffer(_Event, frozen=True):
 
 
 class FellBehind(_Event, frozen=True):
-    """The node fetches a snapshot, because the others no longer have the commands that it lacks."""
+    """The node is fetching a snapshot because its peers no longer have the commands that it is missing."""
 
     level: ClassVar[int] = logging.WARNING
     reason: str
@@ -160,7 +160,7 @@ class FellBehind(_Event, frozen=True):
 
 
 class ReachedOthers(_Event, frozen=True):
-    """The node has fetched everything that it lacked."""
+    """The node has caught up with its peers."""
 
     position: int
 
@@ -169,7 +169,7 @@ class ReachedOthers(_Event, frozen=True):
 
 
 class SignatureWithheld(_Event, frozen=True):
-    """The node has not signed a message of its engine, because it contradicts an earlier one."""
+    """The node refused to sign an engine message that conflicts with an earlier message."""
 
     level: ClassVar[int] = logging.WARNING
     reason: str
@@ -179,7 +179,7 @@ class SignatureWithheld(_Event, frozen=True):
 
 
 class SignerLost(_Event, frozen=True):
-    """The node's signer is gone, slow, or cannot sign; the member casts no signed vote until `SignerBack`."""
+    """The node's signer is unreachable, slow or unable to sign. The member signs no votes until `SignerBack`."""
 
     level: ClassVar[int] = logging.WARNING
     reason: str
@@ -189,14 +189,14 @@ class SignerLost(_Event, frozen=True):
 
 
 class SignerBack(_Event, frozen=True):
-    """The node's signer signs again."""
+    """The node's signer is available again."""
 
     def __str__(self) -> str:
         return "gets signatures again"
 
 
 class DiskScarce(_Event, frozen=True):
-    """The disk is too small for the limit of the log, so the node has lowered that."""
+    """The node has lowered its log size limit because disk space is low."""
 
     level: ClassVar[int] = logging.WARNING
     free_bytes: int
@@ -210,7 +210,7 @@ class DiskScarce(_Event, frozen=True):
 
 
 class DiskFull(_Event, frozen=True):
-    """The node waits for space on its disk."""
+    """The disk is full, and the node is waiting for free space."""
 
     level: ClassVar[int] = logging.ERROR
 
@@ -219,14 +219,14 @@ class DiskFull(_Event, frozen=True):
 
 
 class DiskHasSpace(_Event, frozen=True):
-    """The disk was full, and the node continues."""
+    """The disk is no longer full, and the node has resumed."""
 
     def __str__(self) -> str:
         return "the disk has space again: the node continues, and nothing was lost"
 
 
 class Stalled(_Event, frozen=True):
-    """A sync of the log, a command or other work has not ended for seconds."""
+    """A log sync, a command or other work has been running for several seconds without finishing."""
 
     level: ClassVar[int] = logging.ERROR
     reason: str
@@ -236,14 +236,14 @@ class Stalled(_Event, frozen=True):
 
 
 class StallEnded(_Event, frozen=True):
-    """The work that was stalled has ended."""
+    """The stalled work has finished."""
 
     def __str__(self) -> str:
         return "no longer stalled: the node continues"
 
 
 class AgreedTimeAhead(_Event, frozen=True):
-    """The agreed time is ahead of the node's clock: this clock is slow, or several clocks were ahead."""
+    """The agreed time is ahead of the node's clock. Either this clock is slow, or several other clocks were fast."""
 
     level: ClassVar[int] = logging.WARNING
     ahead_ms: int
@@ -256,7 +256,7 @@ class AgreedTimeAhead(_Event, frozen=True):
 
 
 class PeerSilent(_Event, frozen=True):
-    """A member is connected, but has not answered for seconds."""
+    """A member is connected but has not responded for several seconds."""
 
     level: ClassVar[int] = logging.WARNING
     peer: str
@@ -267,7 +267,7 @@ class PeerSilent(_Event, frozen=True):
 
 
 class QuorumLost(_Event, frozen=True):
-    """The node hears too few members to decide or to lead."""
+    """Too few members are responding for the node to decide or lead."""
 
     level: ClassVar[int] = logging.WARNING
     reason: str
@@ -277,7 +277,7 @@ class QuorumLost(_Event, frozen=True):
 
 
 class DiskDamaged(_Event, frozen=True):
-    """The node has found damaged data at its start, which it repairs."""
+    """The node found damaged data at startup and is repairing it."""
 
     level: ClassVar[int] = logging.WARNING
     damage: str
@@ -306,7 +306,7 @@ class CertificateRenewed(_Event, frozen=True):
 
 
 class CertificateRefused(_Event, frozen=True):
-    """The node's certificate files have changed and are unusable; it keeps the certificate that it has in memory."""
+    """The node's certificate files have changed but are invalid. The node keeps using its previous certificate."""
 
     level: ClassVar[int] = logging.WARNING
     reason: str
@@ -316,7 +316,7 @@ class CertificateRefused(_Event, frozen=True):
 
 
 class Frozen(_Event, frozen=True):
-    """The node takes no more part, and waits for an operator: its state or its votes contradict the others'."""
+    """The node has stopped participating and needs an operator, because its state or votes conflict with its peers'."""
 
     level: ClassVar[int] = logging.ERROR
     reason: str
@@ -326,7 +326,7 @@ class Frozen(_Event, frozen=True):
 
 
 class EvidenceFound(_Event, frozen=True):
-    """A frozen node has saved evidence, or has found out more about the cause."""
+    """A frozen node has saved evidence or learned more about why it froze."""
 
     level: ClassVar[int] = logging.ERROR
     finding: str
@@ -336,7 +336,7 @@ class EvidenceFound(_Event, frozen=True):
 
 
 class Missed(_Event, frozen=True):
-    """The listener was too slow: as many events are missing here. It is sent to this listener only."""
+    """Events were dropped at this point because the listener was too slow. Only that listener receives this event."""
 
     events: int
 
@@ -349,7 +349,7 @@ class Stopped(_Event, frozen=True):
 
     reason: str
     error: str = ""
-    """Type of the exception that has stopped the node; empty if it was stopped in order."""
+    """Name of the exception type that stopped the node; empty after a graceful shutdown."""
 
     def __str__(self) -> str:
         return f"failed with {self.error}: {self.reason}" if self.error else f"stopped: {self.reason}"
@@ -389,4 +389,4 @@ NodeEvent = (
     | Missed
     | Stopped
 )
-"""Every event of `Node.events`."""
+"""Any event that `Node.events` can yield."""

@@ -69,12 +69,12 @@ from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning, 
 _LOGGER = logging.getLogger("bftkit.node")
 
 FIRST_GENESIS_FILE = "first-genesis.toml"
-"""Name in the node's data folder of a copy of the genesis file, made at the first start."""
+"""Name of the copy of the genesis file that a node saves in its data directory on first start."""
 ABSENT_FILE = "absent.json"
-"""Name in a group's data folder of a chain of epochs whose last one is without this machine."""
+"""File in a group's data directory that holds an epoch chain whose last epoch excludes this machine."""
 _APPLICATION_NAME, _MIN_FAULTS = "cluster.application_name", "cluster.min_faults"
 _LASTING = (_APPLICATION_NAME, _MIN_FAULTS)
-"""Settings of the genesis file that no reconfiguration changes."""
+"""Genesis settings that a reconfiguration cannot change."""
 
 _LaterKeys = Callable[[], Sequence[PrivateKey]]
 
@@ -86,17 +86,25 @@ class EditedGenesis(ConfigurationError):
 
 
 def node_parts(path: str | Path, clock: Clock | None = None, group: int | None = None) -> NodeComponents:
-    """Return the components of the node that a configuration file, or its folder, describes.
+    """Build a node's components from its configuration files.
 
-    `clock` is the machine's by default. A machine of a sharded cluster has a node for each `group`.
-    Raises ConfigurationError with the problems of the file, its genesis or keys.
+    Args:
+        path: The node's configuration file, or the directory that contains it.
+        clock: The node's clock. Defaults to the system clock.
+        group: The group number. In a sharded cluster, a machine runs one node per group.
+
+    Returns:
+        The components, ready to pass to `Node`.
+
+    Raises:
+        ConfigurationError: The configuration, genesis or key files are invalid.
     """
     return parts_of(group_config(load_node_config(path, load_engines()), group), clock or SystemClock())
 
 
 @reading_files()
 def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
-    """Return the components of a node with these settings; raises as `node_parts`."""
+    """Build a node's components from a loaded configuration. Raises the same errors as `node_parts`."""
     if (Path(config.node.data) / ABSENT_FILE).is_file():
         raise ConfigurationError(f"group {config.genesis.cluster.group} is on other machines than {config.node.name}")
     prepare_data_folder(Path(config.node.data))  # before `_first_genesis` writes there
@@ -131,9 +139,10 @@ def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
 
 
 def checked_start(config: NodeConfig) -> GenesisConfig:
-    """Return the genesis that a node would start with, and change nothing.
+    """Return the genesis that a node would start with, without modifying any files.
 
-    Raises ConfigurationError as `node_parts` does for its key, its chain, and settings that were edited since it ran.
+    Raises:
+        ConfigurationError: The key or chain is invalid, or shared settings were edited after the first start.
     """
     key = own_keys(config).first
     if config.node.chain and links_until_joined(own_chain(config), config):
@@ -143,18 +152,18 @@ def checked_start(config: NodeConfig) -> GenesisConfig:
 
 
 def is_placed(config: NodeConfig) -> bool:
-    """Return whether this machine is in the group of `config`, as far as its files show."""
+    """Return whether this machine belongs to the group of `config`, according to its local files."""
     has_joined = bool(config.node.chain) or any(member.name == config.node.name for member in config.genesis.members)
     return has_joined and not (Path(config.node.data) / ABSENT_FILE).is_file()
 
 
 def own_chain(config: NodeConfig) -> ChainFile:
-    """Return the verified chain that a node has joined with; raises ConfigurationError."""
+    """Read and verify the epoch chain that the node joined with. Raises ConfigurationError if it is invalid."""
     return read_proved_chain(Path(config.node.chain), Path(config.node.genesis), config.genesis.cluster.group)
 
 
 def own_keys(config: NodeConfig) -> KeyFiles | SignerLink:
-    """Return the keys of a node, without connecting to its signer; raises ConfigurationError."""
+    """Return a node's keys without connecting to its signer. Raises ConfigurationError if they are misconfigured."""
     first = Path(config.keys.consensus)
     if config.signer.address and first.exists():
         raise ConfigurationError(
@@ -165,7 +174,7 @@ def own_keys(config: NodeConfig) -> KeyFiles | SignerLink:
 
 
 def key_listed_in(epoch: EpochConfig, name: str, keys: KeyFiles | SignerLink) -> PrivateKey | None:
-    """Return the key that an epoch lists for a node; None if it lists none that the node has."""
+    """Return the node's private key for an epoch, or None if the node is not listed or lacks that key."""
     listed = keys_of(epoch.members + epoch.learners).get(name)
     return keys.find(listed) if listed else None
 
@@ -194,9 +203,10 @@ def connected_parts(
     hints: Hints | None = None,
     later_keys: _LaterKeys | None = None,
 ) -> NodeComponents:
-    """Return components with a disk, and with connections to members and clients; `first` is the first epoch's genesis.
+    """Build components with file storage and TCP connections to members and clients.
 
-    Without `credentials`, the connections have no TLS. `hints` are addresses of members beside those of the genesis.
+    `first` is the genesis of the first epoch. Without `credentials`, TLS is disabled. `hints` supplies member addresses
+    in addition to those in the genesis file.
     """
     own = own_addresses(config.node, config.genesis)
     if not (own.listen and own.client_listen):
@@ -262,7 +272,7 @@ def _tuning(config: NodeConfig) -> ReplicaTuning:
 
 
 def _workers(config: NodeConfig, address: str, others: Sequence[str]) -> int:
-    """Return the number of signature workers; "auto" divides the cores among the members with this node's host."""
+    """Return the number of signature workers. "auto" divides the cores among the members on this host."""
     if config.runtime.workers != "auto":
         return config.runtime.workers
     hosts = [host_key(other.rpartition(":")[0]) for other in others]
@@ -270,7 +280,7 @@ def _workers(config: NodeConfig, address: str, others: Sequence[str]) -> int:
 
 
 def _audit(config: NodeConfig) -> AuditParts:
-    """Return the settings of the audit log; if it is disabled, it is kept in memory only."""
+    """Return the audit log settings. A disabled audit log is kept in memory only."""
     if not config.audit.enabled:
         return AuditParts()
     watched = {NODE_FILE: config.path, GENESIS_FILE: config.node.genesis}
@@ -292,10 +302,11 @@ def _settings_in(genesis: Genesis, config: NodeConfig) -> ReplicaSettings:
 
 
 def links_until_joined(chain: ChainFile, config: NodeConfig) -> tuple[EpochTransition, ...]:
-    """Return the transitions up to the epoch that a node has joined; none for a member of the first one.
+    """Return the transitions up to the epoch in which a node joined; empty for a founding member.
 
-    It has joined the first epoch that lists its name with its key, so a longer chain gives the same result. A machine
-    of a sharded cluster may have been in the group before, with another log, and joins with any of its keys.
+    A node joins in the first epoch that lists its name and key, so a longer chain gives the same result. A machine in a
+    sharded cluster may have been in the group before, with a different log. Its most recent arrival counts, with any of
+    its keys.
     """
     name, epochs = config.node.name, (chain.genesis.config, *(link.config for link in chain.links))
     keys = own_keys(config)
@@ -315,8 +326,8 @@ def links_until_joined(chain: ChainFile, config: NodeConfig) -> tuple[EpochTrans
 def _first_genesis(config: NodeConfig, first_start: FirstStart) -> GenesisConfig:
     """Return the genesis with the engine of the first epoch.
 
-    Operators request another engine by editing the genesis file, so the original one is kept in the data folder. Raise
-    ConfigurationError if any other setting has changed: the log belongs to the original ones.
+    Operators request a hot swap by editing the genesis file, so the node keeps the original in its data directory.
+    Raises ConfigurationError if any other setting has changed, because the log depends on the original settings.
     """
     kept = Path(config.node.data) / FIRST_GENESIS_FILE
     if first_start.is_allowed():
@@ -364,7 +375,7 @@ def _credentials(config: NodeConfig, clock: Clock) -> CredentialFiles | None:
 
 
 def checked_credentials(config: NodeConfig, now: datetime | None = None) -> CredentialFiles:
-    """Return a node's TLS files; raises ConfigurationError unless its certificate is its own, and valid `now`."""
+    """Return a node's TLS files. Raises ConfigurationError unless the certificate names it and is valid at `now`."""
     keys = config.keys
     files = credential_files(Path(keys.tls_certificate), Path(keys.tls_key), Path(keys.authority), now=now)
     if (files.cluster_id, files.role, files.name) != (config.genesis.cluster.id, "node", config.node.name):
@@ -376,7 +387,7 @@ def checked_credentials(config: NodeConfig, now: datetime | None = None) -> Cred
 
 
 def _by_key(settings: Mapping[str, bytes], genesis: GenesisConfig) -> dict[str, bytes]:
-    """Return the settings with all members' values of one key in one entry: a hello has no room for every member."""
+    """Merge per-member settings into one entry per field, because a hello is too small for an entry per member."""
     entries = {name: value for name, value in settings.items() if not name.startswith("members.")}
     members = sorted(genesis.members, key=lambda member: member.name)
     entries["members.name"] = " ".join(member.name for member in members).encode()
@@ -388,7 +399,7 @@ def _by_key(settings: Mapping[str, bytes], genesis: GenesisConfig) -> dict[str, 
 def hello_of(
     config: NodeConfig, genesis: Genesis, key: PrivateKey, later_keys: _LaterKeys | None = None
 ) -> HelloFactory:
-    """Return what a node presents in handshakes, beginning with the first epoch's `genesis`."""
+    """Return the factory for the node's handshake identity, starting from the first epoch's `genesis`."""
     settings = {name: value.encode() for name, value in consensus_settings(config.genesis)}
     # Signatures name the version of the engine, so members with different ones would reject all of each other's votes.
     settings["engine_version"] = str(genesis.config.engine_version).encode()

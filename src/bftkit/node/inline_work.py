@@ -1,9 +1,10 @@
-"""Do blocking work in a thread, or in the process of a node in place (on the event loop) while it is short.
+"""Run blocking work in a thread, or inline on the event loop when it is known to be short.
 
-A round trip to a thread wakes two threads, and while both run Python they take the interpreter lock from each other. On
-virtual machines that costs more processor time than a small write to a fast disk, or than a thousand quick commands.
-But work in place blocks the event loop. So a piece is done in place only if the latest ones suggest that it is short.
-An embedded node does none in place: a stall of its disk or its state machine must not stop the program around it.
+A round trip to a thread wakes two threads, which then contend for the GIL. On virtual machines, that costs more CPU
+time than a small write to a fast disk or a thousand fast commands.
+
+Inline work blocks the event loop, however, so a job runs inline only if recent jobs were short. An embedded node never
+runs jobs inline: a stalled disk or state machine must not block the embedding program.
 """
 
 import time
@@ -18,17 +19,16 @@ import anyio.to_thread
 T = TypeVar("T")
 
 SHORT_S = 0.01
-"""Longest expected duration of work in place; heartbeat intervals and timeouts are far longer."""
+"""Maximum expected duration of an inline job. Heartbeat intervals and timeouts are far longer."""
 
 FORGET = 0.95
-"""Factor by which each piece makes the earlier ones count less: after a stall of one second, work returns to the event
-loop after some 30 short pieces."""
+"""Decay factor of the average job duration. After a one-second stall, inlining resumes after about 30 short jobs."""
 
 
 class BlockingWorker:
-    """Does work of one kind, one piece at a time; call it only from the event loop.
+    """Runs blocking jobs of one kind, one at a time. Use it only from the event loop.
 
-    The *size* of a piece is a number to which its duration is proportional, such as the commands to execute.
+    The *size* of a job is any number proportional to its duration, such as the number of commands to execute.
     """
 
     __slots__ = ("_ended_s", "_limiter", "_may_block", "_pauses", "_progress", "_recent_s", "_recent_size", "_timer")
@@ -41,11 +41,14 @@ class BlockingWorker:
         progress: Callable[[], int] = int,
         timer: Callable[[], float] = time.perf_counter,
     ) -> None:
-        """`may_block` allows work in place, except for the first piece; `timer` returns seconds.
+        """Initialize the worker.
 
-        With `pauses`, a piece runs in place only after a pause as long as itself. That suits work which waits for a
-        device: under load the event loop has other things to do meanwhile. `progress` returns the size of all pieces
-        so far, as it has turned out; without it, each has the size 1.
+        Args:
+            may_block: Whether short jobs may run inline. The first job always runs in a thread.
+            pauses: Whether a job runs inline only after an idle period as long as the job itself. This suits I/O,
+                because under load the event loop has other work to do while the device is busy.
+            progress: Returns the actual total size of all jobs so far. By default, each job has size 1.
+            timer: Returns the current time in seconds.
         """
         self._may_block = may_block
         self._pauses = pauses
@@ -53,13 +56,13 @@ class BlockingWorker:
         self._timer = timer
         self._limiter = anyio.CapacityLimiter(1)
         self._recent_s = self._recent_size = 0.0
-        """Duration and size of the latest pieces together."""
+        """Exponentially decayed sums of the durations and sizes of recent jobs."""
         self._ended_s = 0.0
 
     async def do(self, function: Callable[..., T], *arguments: Any, size: int = 1, is_little: bool = True) -> T:
-        """Call a blocking function after the earlier ones, and return its result.
+        """Call a blocking function once earlier jobs have finished, and return its result.
 
-        `size` is the most that it may have. Without `is_little` it runs in a thread in any case.
+        `size` is an upper bound on the job's size. If `may_inline` is false, the job always runs in a thread.
         """
         if is_little and self.runs_inline(size):
             await anyio.lowlevel.checkpoint()
@@ -69,25 +72,25 @@ class BlockingWorker:
         return await self.do_in_thread(self.do_in_place, function, *arguments)
 
     async def do_in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call a function in a thread after the earlier ones; for work of unknown duration."""
+        """Call a function in a thread once earlier jobs have finished. Use this for work of unknown duration."""
         return await anyio.to_thread.run_sync(function, *arguments, limiter=self._limiter)
 
     def size_within(self, seconds: float) -> int | None:
-        """Return the size of a piece that takes so long, judged by the latest ones; None before any has taken time.
+        """Estimate the size of a job that would take `seconds`. Return None if nothing has been measured yet.
 
-        The running piece may call this too.
+        The running job may also call this method.
         """
         return int(seconds * self._recent_size / self._recent_s) if self._recent_s > 0 else None
 
     def runs_inline(self, size: int = 1) -> bool:
-        """Return whether a piece may run in place now."""
+        """Return whether a job of this size may run inline now."""
         if not self._may_block or not self._recent_size or self._limiter.borrowed_tokens:
             return False
         expected_s = size * self._recent_s / self._recent_size
         return expected_s < SHORT_S and (not self._pauses or self._timer() - self._ended_s > expected_s)
 
     def do_in_place(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call a function in the caller's thread, and measure it."""
+        """Call a function in the current thread and record its duration."""
         began_s, before = self._timer(), self._progress()
         try:
             return function(*arguments)
@@ -98,7 +101,7 @@ class BlockingWorker:
 
 
 class JobQueue:
-    """Does blocking jobs one after the other in a thread, so that a slow disk does not delay votes."""
+    """Runs blocking jobs sequentially in a thread, so that a slow disk does not delay votes."""
 
     def __init__(self, worker: BlockingWorker) -> None:
         self._jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
@@ -111,7 +114,7 @@ class JobQueue:
         self._wake.set()
 
     async def run(self) -> None:
-        """Do the queued jobs in order until cancelled; raises their errors."""
+        """Run queued jobs in order until cancelled. Exceptions from jobs propagate."""
         while True:
             while self._jobs:
                 work, then = self._jobs.popleft()

@@ -20,14 +20,23 @@ from bftkit.core.genesis_arguments import EncodedArguments
 from bftkit.errors import ConfigurationError, TemporaryProblem
 
 DEFAULT_APPLICATION = "bftkit.batteries.store:Store"
-"""What a node runs where the genesis file names no application."""
+"""The application that a node runs if the genesis file does not specify one."""
 
 
 def load_application(name: str, data: Path | None = None) -> StateMachine:
-    """Return a new state machine of the class "package.module:Class"; ConfigurationError if that fails.
+    """Import and instantiate an application.
 
-    An empty name stands for the key-value store. A state machine of bytes that stores files has a class method
-    `in_folder`, which is called with the data folder of the node.
+    Args:
+        name: The class, as "package.module:Class". An empty name selects the key-value store.
+        data: The node's data directory. If an untyped state machine has the class method `in_folder`, that method is
+            called with this directory in place of the constructor.
+
+    Returns:
+        A new state machine.
+
+    Raises:
+        ConfigurationError: The class cannot be imported or is not a valid application.
+        TemporaryProblem: The constructor failed with an error that may be transient.
     """
     name = name or DEFAULT_APPLICATION
     make = import_application(name)
@@ -48,9 +57,9 @@ def load_application(name: str, data: Path | None = None) -> StateMachine:
 
 
 def try_genesis(name: str, arguments: EncodedArguments, limits: Limits, governed: EpochConfig | None) -> None:
-    """Run the genesis of "package.module:Class" on an object that is discarded; raises as `run_genesis`.
+    """Dry-run an application's genesis on a throwaway instance. Raises the same errors as `run_genesis`.
 
-    A class that cannot be imported here is left to its nodes.
+    If the class cannot be imported on this machine, the check is left to the nodes.
     """
     try:
         kind = import_application(name)
@@ -70,7 +79,7 @@ def name_at(path: str) -> str:
 
 
 def import_application(name: str) -> Any:
-    """Return the class "package.module:Class" without calling it; ConfigurationError if it cannot be imported."""
+    """Import and return the class "package.module:Class". Raises ConfigurationError if the import fails."""
     module, _, attribute = name.partition(":")
     if not (module and attribute):
         raise ConfigurationError(f"the application {name!r} cannot be made: name it as package.module:Class")

@@ -1,4 +1,4 @@
-"""A member of a group inside a program: ``async with Node.open("net/n0", Counter()) as node`` runs it."""
+"""Embed a group member in a program: ``async with Node.open("net/n0", Counter()) as node``."""
 
 from abc import abstractmethod
 from collections.abc import Sequence
@@ -50,50 +50,89 @@ class EmbeddedNode(BackgroundNode, TypedCalls, RowProofs, Subscriptions):
         return machine
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
-        """Submit one command, and return once the group has decided it and this node has executed it.
+        """Submit one command and wait until the group has decided it and this node has executed it.
 
-        A member's receipt has the certificate of its position if the engine issues one. Raises `Rejected`,
-        `Overloaded`, `OutcomeUnknown` after `timeout` seconds, and `NotReady` if the node is not running or the group
-        has decided nothing for it in that time.
+        Args:
+            command: The encoded command.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The receipt. On a member, it includes the certificate for the command's position if the engine issues one.
+
+        Raises:
+            Rejected: The command was refused.
+            Overloaded: The group is too busy to accept the command.
+            OutcomeUnknown: The timeout expired. The command may still be executed; see `resubmit`.
+            NotReady: The node is not running, or could not open a session within the timeout.
         """
         return await self._local().submit(command, timeout)
 
     async def submit_many(self, commands: Sequence[bytes], *, timeout: float = 10.0) -> list[Receipt]:
-        """Submit commands in order, and return once all are executed; raises the errors of `submit`."""
+        """Submit commands in order and wait until all have been executed. Raises the same errors as `submit`.
+
+        Args:
+            commands: The encoded commands.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            One receipt per command, in the same order.
+        """
         return await self._local().submit_many(commands, timeout)
 
     async def resubmit(self, command_id: CommandId, *, timeout: float = 10.0) -> Receipt:
-        """Continue to wait for a command that timed out; it is still executed at most once.
+        """Resume waiting for a command that timed out.
 
-        Raises the errors of `submit`; an `OutcomeUnknown` with `is_final` if the result can no longer be obtained, for
-        example after a restart of this node.
+        The command is still executed at most once. Any error of `submit` may be raised.
+
+        Args:
+            command_id: The ID from the `OutcomeUnknown` error.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The receipt, which contains the command's result.
+
+        Raises:
+            OutcomeUnknown: The timeout expired again. If `is_final` is set, the result can no longer be obtained, for
+                example because this node has restarted.
         """
         return await self._local().resubmit(command_id, timeout)
 
     def events(self) -> EventStream:
-        """Return the events from now on, for ``async for``, also before the start; the last one is `Stopped`."""
+        """Subscribe to the node's events. This may be called before the node starts.
+
+        Returns:
+            An async iterator over all future events. The last event is `Stopped`.
+        """
         return self._node_tasks().events()
 
     async def run_until_stopped(self) -> None:
-        """Wait until the node has stopped; raises why it has failed, if it has. A frozen node waits for `stop`."""
+        """Wait until the node has stopped, and raise its error if it failed. A frozen node runs until `stop`."""
         await self._node_tasks().ended.wait()
         if (failure := self._node_tasks().failure) is not None:
             raise failure
 
     def stop(self) -> None:
-        """Let the node end in order, also during or before its start; `run_until_stopped` waits for the end."""
+        """Request a graceful shutdown, even before or during startup. Use `run_until_stopped` to wait for it."""
         self._node_tasks().stop()
 
 
 class Node(EmbeddedNode):
-    """One member of a group; create it with `open`, and enter its context to run it.
+    """One member of a group. Create it with `open` and run it with ``async with``.
 
-    Any task may enter and leave the context. All calls belong into the event loop that has entered it; elsewhere they
-    raise NotReady, which says what to use instead.
+    Any task may enter or exit the context. All calls must be made on the event loop that started the node; calls from
+    elsewhere raise NotReady.
     """
 
     def __init__(self, config: NodeSetup | NodeComponents, machine: Application) -> None:
-        """Prepare a node that is described in code; raises ConfigurationError with what is wrong."""
+        """Create a node that is configured in code.
+
+        Args:
+            config: The node's setup, or its assembled components.
+            machine: The application instance to replicate.
+
+        Raises:
+            ConfigurationError: The configuration or the application is invalid.
+        """
         machine = self._adopt(machine)
         parts = config.components() if isinstance(config, NodeSetup) else config
         self._runtime = NodeRuntime(machine, parts)
@@ -111,19 +150,27 @@ class Node(EmbeddedNode):
         clock: Clock | None = None,
         group: int | None = None,
     ) -> Self:
-        """Return the node that a configuration file or its folder describes.
+        """Create a node from its configuration files.
 
-        Enter it (``async with``) to start it, or await it: ``node = await Node.open(...)`` needs `close` in the end.
-        `adapt` may replace components, such as the storage or the transport. The whole node uses `clock`.
-        In a sharded cluster, a node is the member of one `group`.
-        Raises ConfigurationError with every problem of the file, its genesis and its keys.
+        Args:
+            path: The node's configuration file, or the directory that contains it.
+            machine: The application instance to replicate.
+            adapt: Replaces components, such as the storage or the transport.
+            clock: The clock for all components. Defaults to the system clock.
+            group: In a sharded cluster, the number of the group that this node belongs to.
+
+        Returns:
+            The node, not yet running. Start it with ``async with``, or await it and call `close` when done.
+
+        Raises:
+            ConfigurationError: The configuration, genesis or key files are invalid.
         """
         parts = node_parts(path, clock, group)
         return cls(parts if adapt is None else adapt(parts), machine)
 
     @property
     def runtime(self) -> NodeRuntime:
-        """The parts of the node, for operators' tools and tests; raises NotReady outside the node's event loop."""
+        """The node's internals, for operator tools and tests. Raises NotReady outside the node's event loop."""
         if self._home is not None:
             self._home.require()
         return self._runtime
@@ -135,10 +182,21 @@ class Node(EmbeddedNode):
         return self.runtime.parts().local
 
     async def query(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> bytes:
-        """Query the state machine; the answer reflects every command acknowledged before the call (linearizable).
+        """Query the state machine.
 
-        With `stale_ok` this node answers from its present state, which may be old. Raises `Rejected` if the state
-        machine raises, `NotReady` if there is no answer within `timeout` seconds.
+        By default the read is linearizable: it reflects every command acknowledged before the call.
+
+        Args:
+            request: The encoded query.
+            timeout: Maximum time to wait, in seconds.
+            stale_ok: Whether to answer from this node's current state, which may be out of date.
+
+        Returns:
+            The state machine's answer.
+
+        Raises:
+            Rejected: The state machine raised an exception.
+            NotReady: No answer was available within the timeout.
         """
         local = self.runtime.parts().local
         if local.spans is None:
@@ -147,7 +205,17 @@ class Node(EmbeddedNode):
             return await local.query(request, timeout, stale_ok=stale_ok)
 
     async def newest_height(self, *, timeout: float = 5.0) -> int:
-        """Return a height that covers every command acknowledged before; NotReady after `timeout` seconds."""
+        """Get the current height with a linearizable read.
+
+        Args:
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            A height that covers every command acknowledged before the call.
+
+        Raises:
+            NotReady: No answer was available within the timeout.
+        """
         await self.query(READY_QUERY, timeout=timeout)
         return self.runtime.apply_loop.executor.height
 
@@ -160,24 +228,40 @@ class Node(EmbeddedNode):
         return await parts.prover.own_proof(self._first_genesis, row, await parts.local.barrier(timeout), deadline)
 
     async def status(self) -> NodeStatus:
-        """Return the state of this node; `mode` is "frozen" for a frozen one."""
+        """Get the status of this node.
+
+        Returns:
+            The current status. If the node is frozen, `mode` is "frozen".
+
+        Raises:
+            NotReady: The node is not running.
+        """
         return await self.runtime.status()
 
     def export_metrics(self, registry: "CollectorRegistry | None" = None) -> None:
-        """Show this node's metrics in a registry of `prometheus_client`, by default its global one, while it runs.
+        """Export this node's metrics to a `prometheus_client` registry while the node is running.
 
-        Call it before or after the start. Any number of nodes may share a registry, and any thread may collect from it.
-        Raises ConfigurationError if the registry has a running node with the same cluster, group and name, or other
-        metrics with one of the names.
+        This may be called before or after startup. Any number of nodes may share a registry, and any thread may collect
+        from it.
+
+        Args:
+            registry: The registry to use. Defaults to the global registry.
+
+        Raises:
+            ConfigurationError: The registry already has a running node with the same cluster, group and name, or other
+                metrics with conflicting names.
         """
         from bftkit.node.monitoring.collector import export
 
         export(self._runtime.metrics, registry)
 
     async def ready(self) -> None:
-        """Wait until the next read succeeds, linearizable or stale; this writes nothing to the log.
+        """Wait until the node can serve both linearizable and stale reads. This writes nothing to the log.
 
-        Until then, `activity` in the status says what the node does. A learner is ready once it has become a member.
-        Raises NotReady, with the reason, if the node does not run any more.
+        Until then, `activity` in the status describes what the node is doing. A learner is ready once it has become a
+        member.
+
+        Raises:
+            NotReady: The node is no longer running.
         """
         await self.runtime.parts().local.ready()

@@ -56,16 +56,19 @@ T = TypeVar("T")
 
 
 GC_THRESHOLD = 50_000
-"""New objects between two garbage collections: the objects that a node creates in its loops have no cycles."""
+"""Allocations between garbage collections. It can be high because a node's hot paths create no reference cycles."""
 SWITCH_INTERVAL_S = 0.0005
-"""Longest time for which the thread of the state machine may hold the interpreter lock. The replica loop releases the
-lock at each read, write and sync; with Python's default of 5 ms it would then wait for most of a batch's latency."""
+"""Maximum time that the state machine's thread may hold the GIL.
+
+The event loop releases the GIL on every read, write and sync. With Python's default of 5 ms, waiting to reacquire it
+would dominate batch latency.
+"""
 
 _LOGGER = logging.getLogger("bftkit.process")
 
 
 class _Role(NamedTuple):
-    """A member, a sharded machine or an observer, and what its process does differently."""
+    """The process behaviour that differs between a member, a sharded machine and an observer."""
 
     node: BackgroundNode
     why_not_ready: WhyNotReady
@@ -76,12 +79,22 @@ class _Role(NamedTuple):
 
 @ignoring_sighup()
 def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, clock: Clock | None = None) -> int:
-    """Run the node in a folder until SIGTERM or SIGINT; return the exit code of its process.
+    """Run a node until the process receives SIGTERM or SIGINT.
 
-    Raises the reason if the node cannot start. The node itself logs a later failure. The level of the root logger
-    becomes that of the node's configuration, which SIGHUP reloads.
+    Startup errors are raised; later failures are logged and reflected in the exit code. The root logger's level is set
+    from the node's configuration, which SIGHUP reloads.
 
-    `adapt` and `clock` are those of `Node.open`. Failpoints from the environment wrap the adapted components.
+    Args:
+        path: The node's configuration file, or the directory that contains it.
+        adapt: Replaces components, as in `Node.open`. Failpoints from the environment wrap the adapted components.
+        clock: The node's clock, as in `Node.open`.
+
+    Returns:
+        The exit code for the process.
+
+    Raises:
+        ConfigurationError: The node's files are invalid, or `adapt` or `clock` was passed for an observer or a sharded
+            machine.
     """
     parse_failpoints(os.environ.get(VARIABLE, ""))  # for its error, also where only workers use them
     settings = _load_settings(Path(path))
@@ -114,7 +127,7 @@ def _load_settings(path: Path) -> NodeConfig | ObserverFile:
 
 
 def _warn_of_misspelled_variables(settings: NodeConfig | ObserverFile) -> None:
-    """Log them here, because `doctor` seldom runs in the environment of a unit or a pod."""
+    """Warn about misspelled environment variables, since `doctor` rarely runs in the service's environment."""
     own, layout = (settings.observer, ObserverFile) if isinstance(settings, ObserverFile) else (settings.node, NodeFile)
     for wrong, right in misspelled_variables(layout).items():
         log_event(_LOGGER, logging.WARNING, own.name, "variable_ignored", f"ignores {wrong}: did you mean {right}?")
@@ -126,7 +139,7 @@ def _set_log_level(settings: NodeConfig | ObserverFile) -> None:
 
 
 async def reloaded_settings(name: str, path: Path) -> NodeConfig | ObserverFile | None:
-    """Read the files of a running node again, and use their log level; log why and return None if they are invalid."""
+    """Reload a running node's settings and apply the log level. If they are invalid, log why and return None."""
     try:
         settings = await anyio.to_thread.run_sync(_load_settings, path, abandon_on_cancel=True)
     except Exception as error:  # no file may end a node that runs
@@ -137,7 +150,10 @@ async def reloaded_settings(name: str, path: Path) -> NodeConfig | ObserverFile 
 
 
 def armed_failpoints(config: NodeConfig) -> CustomizeComponents:
-    """Return what adds the failpoints of the environment to a node. Call it before a log level can hide its warning."""
+    """Return a function that adds the failpoints set in the environment to a node's components.
+
+    Call this before setting the log level, which could suppress the warning about armed failpoints.
+    """
     text = os.environ.get(VARIABLE, "")
     if not (failpoints := parse_failpoints(text)):
         return lambda parts: parts
@@ -152,7 +168,7 @@ def armed_failpoints(config: NodeConfig) -> CustomizeComponents:
 
 
 def tune_process(config: NodeConfig, nodes: int = 1) -> None:
-    """Set up the interpreter, the limit of open files and the log level, before the nodes of this process are made."""
+    """Configure the interpreter, the open file limit and the log level. Call this before creating any nodes."""
     _tune(nodes * config.runtime.max_clients, config)
 
 
@@ -164,7 +180,7 @@ def _tune(clients: int, settings: NodeConfig | ObserverFile) -> None:
 
 
 def freeze_heap() -> None:
-    """Exclude all objects so far from later garbage collections: they live as long as the process."""
+    """Exclude all existing objects from garbage collection, since they live as long as the process."""
     gc.collect()
     gc.freeze()
     # Collections are rare, so the older generations must not wait for many of them: a closed connection is a cycle, and
@@ -173,14 +189,14 @@ def freeze_heap() -> None:
 
 
 def run_loop(settings: NodeConfig | ObserverFile, function: Callable[[], Awaitable[T]]) -> T:
-    """Run an async function in the event loop that a node's settings choose."""
+    """Run an async function on the event loop implementation selected by the node's settings."""
     is_wanted = isinstance(settings, ObserverFile) or settings.runtime.uvloop
     options = {"use_uvloop": is_wanted and importlib.util.find_spec("uvloop") is not None}
     return run_near_fixed_depth(lambda: anyio.run(function, backend_options=options))
 
 
 def propose_changes(tasks: anyio.abc.TaskGroup, node: Node, config: NodeConfig) -> None:
-    """Start the tasks that propose what the genesis file of a running node calls for."""
+    """Start the tasks that propose reconfigurations requested by the genesis file's edits or schedule."""
     genesis, has_key = Path(config.node.genesis), bool(config.keys.operator)
     proposer = Proposer(node.runtime.changes, node.runtime.audit, has_key=has_key)
     tasks.start_soon(watch_genesis_file, genesis, proposer.propose_edit)
@@ -246,7 +262,7 @@ def _log_listening(node: BackgroundNode, text: str, **fields: Any) -> None:
 
 
 async def _serve(make_role: Callable[[], _Role], path: Path, settings: NodeConfig | ObserverFile) -> int:
-    """Run a node, and return the exit code; raises a failure that the node has not logged, or at its start."""
+    """Run a node and return the exit code. Raises startup errors and any failure that the node has not logged."""
     role, has_started = make_role(), anyio.Event()
     node, failure, is_logged = role.node, None, False
     give_up = partial(_stop_if_frozen, node)
@@ -326,7 +342,7 @@ def log_refusal(error: Exception) -> int:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the node in a folder, `[--parent PID] FOLDER`; return the exit code."""
+    """Run a node with the command-line arguments `[--parent PID] DIRECTORY` and return the exit code."""
     arguments = list(arguments)
     if arguments[:1] == ["--parent"]:
         die_with_parent(int(arguments[1]))

@@ -1,4 +1,4 @@
-"""Recover executor and replica after a restart, from the kept state and the log."""
+"""Recover the executor and replica from the stored state and the log after a restart."""
 
 from collections.abc import Callable, Iterable
 from hashlib import sha256
@@ -43,7 +43,7 @@ def open_state(
     *,
     accepts_other_results: bool = False,
 ) -> StateKeeper:
-    """Return what keeps the state of an executor in a storage, for `recover_replica`; close it in the end."""
+    """Open the persistent state of an executor, for use with `recover_replica`. The caller must close it."""
     snapshots, machine = SnapshotStore(storage, SNAPSHOT_DIRECTORY, chunk_bytes), typed_machine_in(executor.application)
     if machine is None:
         return StateInFiles(executor, snapshots, hit)
@@ -63,11 +63,14 @@ def recover_replica(  # noqa: PLR0913  # all that a node has found on its disk
     *,
     has_begun: bool = False,
 ) -> Replica:
-    """Recover executor and replica from the newest snapshot and the log.
+    """Recover the executor and replica from the latest snapshot and the log.
 
-    `settings` are those of the first epoch that has this replica as a member, and `links` the transitions to it. Raises
-    ConfigurationError if snapshot, log and genesis do not match, or need another application than that of the executor,
-    and CorruptLog if a needed batch is lost for good. `has_begun` says that the application's genesis has run.
+    `settings` describes the epoch in which this replica joined, and `links` holds the transitions leading to that
+    epoch. `has_begun` indicates that the application's genesis has already run.
+
+    Raises:
+        ConfigurationError: The snapshot, log and genesis are inconsistent, or require a different application.
+        CorruptLog: A required batch is permanently lost.
     """
     application = executor.application
     try:

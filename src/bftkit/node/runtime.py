@@ -1,7 +1,7 @@
-"""The parts of one running node, their start and their end: a replica with its disk, peers and clients.
+"""Assemble, start and stop a node: a replica with its disk, peers and clients.
 
-A node stops if its disk fails or its state machine raises. It freezes if its state differs from the one that a quorum
-certified: see `bftkit.node.safety.freeze`.
+A node stops if its disk fails or its state machine raises an exception. It freezes if its state differs from the state
+that a quorum certified; see `bftkit.node.safety.freeze`.
 """
 
 import random
@@ -91,28 +91,28 @@ LOG_DIRECTORY = "log"
 
 
 class NodeTasks(ABC):
-    """The tasks of a running member or observer: the failure of one ends all."""
+    """The tasks of a running member or observer. If one task fails, all are cancelled."""
 
     def __init__(self, name: str, clock: Clock) -> None:
         self.name: str = name
         self.failure: BaseException | None = None
-        """Why the node has stopped by itself, or has frozen."""
+        """The error that stopped or froze the node, if any."""
         self._events = NodeEvents(self.name)
         self._reports = ReportEvents(clock)
         self._tasks: TaskGroup | None = None
         self._asked: dict[object, tuple[int, Reply]] = {}
-        """The requests of `ask` that have no response yet."""
+        """Requests started with `ask` that are awaiting a response."""
         self._stopped = anyio.Event()
         self._reason = "its program has stopped it"
-        """Why the node stops, unless it fails."""
+        """The reason to report for a graceful shutdown."""
         self.ended: anyio.Event = anyio.Event()
-        """Set when `run` has ended; `failure` is final then."""
+        """Set when `run` has finished. After that, `failure` does not change."""
         self.is_running: bool = False
         """Whether the node is started and not stopped."""
 
     @abstractmethod
     async def _run_on_disk(self, task_status: TaskStatus[None]) -> None:
-        """Open the disk, run all tasks until the node stops, and close it."""
+        """Open the storage, run all tasks until the node stops, and close the storage."""
 
     @abstractmethod
     def stop(self) -> None:
@@ -120,16 +120,17 @@ class NodeTasks(ABC):
 
     @abstractmethod
     def _refuse_work(self, reason: str) -> None:
-        """Refuse all waiting and all later requests."""
+        """Refuse all pending and future requests."""
 
     @abstractmethod
     async def take_admin(self, ask: AdminRequest, reply: Reply) -> None:
-        """Handle a request of the node's own program."""
+        """Handle an admin request from the embedding program."""
 
     async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Run the node until `stop` is called; it has started once it has executed its log again.
+        """Run the node until `stop` is called. Startup is complete once the log has been replayed.
 
-        Raises why the node could not start or has failed, after its tasks have ended and its disk is closed.
+        If the node cannot start or fails later, the error is raised after all tasks have finished and the storage is
+        closed.
         """
         try:
             await self._guarded(self._check_and_run, task_status)
@@ -151,7 +152,7 @@ class NodeTasks(ABC):
         await self._run_on_disk(task_status)
 
     async def _guarded(self, function: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> None:
-        """Run a task whose failure ends the node."""
+        """Run a task, and stop the node if the task fails."""
         try:
             await function(*arguments, **options)
         except anyio.get_cancelled_exc_class():
@@ -160,7 +161,7 @@ class NodeTasks(ABC):
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
-        """End all tasks because of an error; `run` raises it."""
+        """Cancel all tasks and record the error for `run` to raise."""
         if self.failure is None:
             # Callers expect the error itself, not the task groups around it.
             while isinstance(error, BaseExceptionGroup):
@@ -172,11 +173,11 @@ class NodeTasks(ABC):
             self._tasks.cancel_scope.cancel()
 
     def events(self) -> EventStream:
-        """Return the events from now on, for ``async for``; the last one is `Stopped`."""
+        """Return an async iterator over all future events. The last event is `Stopped`."""
         return self._events.listen()
 
     def ask(self, request: AdminRequest, reply: Reply) -> bool:
-        """Begin a request of the node's own program, whose response comes later; return False if it does not run."""
+        """Start an admin request from the embedding program. Return False if the node is not running."""
         if not self.is_running or self._tasks is None:
             return False
         key = object()
@@ -204,9 +205,9 @@ class NodeRuntime(NodeTasks):
     def __init__(self, application: StateMachine, parts: NodeComponents) -> None:
         super().__init__(parts.settings.name, parts.clock)
         self.damage: str = ""
-        """Damage that was found on the disk at the start, and how it is repaired; empty if there was none."""
+        """A description of the disk damage found at startup and its repair; empty if there was none."""
         self.is_removed: bool = False
-        """Whether the node has stopped because it is no member any more."""
+        """Whether the node stopped because it was removed from the group."""
         self._application = application
         self._parts = parts
         self.metrics: MetricsSource = MetricsSource(parts.settings)
@@ -250,7 +251,10 @@ class NodeRuntime(NodeTasks):
                     self._state.close(self.failure)
 
     async def _wait_for_signer(self, signer: SignerLink) -> bool:
-        """Answer only probes until the run key, which every handshake needs, is certified; False after `stop`."""
+        """Wait for the signer to certify the run key, which every handshake needs.
+
+        Only the monitoring endpoints are served in the meantime. Returns False if the node is stopped first.
+        """
         self.metrics.before_start = WITHOUT_SIGNER
         async with anyio.create_task_group() as tasks:
 
@@ -268,7 +272,7 @@ class NodeRuntime(NodeTasks):
 
     @property
     def awaited_signer(self) -> str:
-        """Say why the node waits for its signer, or was waiting at its stop, and so has no parts; else empty."""
+        """Why startup is waiting for the signer, or was when the node stopped; otherwise empty."""
         return "" if self._parts.signer is None else self._parts.signer.awaited
 
     async def _live(self, task_status: TaskStatus[None]) -> None:
@@ -366,7 +370,7 @@ class NodeRuntime(NodeTasks):
             replica, self.clients, self.reads, self.member.health.activity, spans, group
         )
         self.on_frames: Callable[[str, list[Frame]], None] = driver.on_frames
-        """Takes the frames of a member."""
+        """Receives the frames sent by peers."""
         self.member.observers.slots = parts.max_observers
         driver.performers |= gossip_performers(disk.bodies, self._report_fault)
         driver.performers |= self.clients.performers() | {
@@ -424,7 +428,7 @@ class NodeRuntime(NodeTasks):
         )
 
     async def _start(self, tasks: TaskGroup) -> None:
-        """Start all tasks, then execute the log again; the node serves members and clients meanwhile."""
+        """Start all tasks, then replay the log. The node serves members and clients during the replay."""
         parts, loop, changes, health = self._parts, self.apply_loop, self.changes, self._view.health
         blocks, watches = self._view.blocks, self._view.watches
         for run in (
@@ -501,12 +505,12 @@ class NodeRuntime(NodeTasks):
             tasks.cancel_scope.cancel()  # A frozen node disconnects from its peers.
 
     def use_peers(self, peers: Mapping[str, str]) -> None:
-        """Replace the table `[peers]`, for the connections that are dialled from now on."""
+        """Replace the `[peers]` address table. Only new connections are affected."""
         if self._parts.addresses is not None:
             self._parts.addresses.book.peers = dict(peers)
 
     def client_of(self, key: SigningKey) -> MemberClient:
-        """Return a client in this process whose commands a key signs; raises NotReady unless the node runs."""
+        """Return an in-process client that signs with `key`. Raises NotReady if the node is not running."""
         return self.parts().local.signed_by(key, self._start_task)
 
     def _fail(self, error: BaseException) -> None:
@@ -515,7 +519,7 @@ class NodeRuntime(NodeTasks):
             self._end_lead()
 
     def stop(self) -> None:
-        """Let `run` end the node in order."""
+        """Begin a graceful shutdown."""
         if self.is_running:
             self._refuse_work(STOPPING)
             # The log stays on the disk, so the next start can execute it as well.
@@ -540,7 +544,7 @@ class NodeRuntime(NodeTasks):
         return self.replica.settings
 
     def parts(self) -> NodeView:
-        """Return the parts of the running node; raises NotReady, with the reason, if it does not run or is frozen."""
+        """Return the parts of the running node. Raises NotReady if the node is not running or is frozen."""
         if self.failure is not None:
             raise _stopped(f"the node has stopped: {self.failure}")
         if not self.is_running:
@@ -605,7 +609,7 @@ class NodeRuntime(NodeTasks):
             self.driver.done(effects.Applied(result.batches, result.events))
 
     def _on_report(self, report: reports.Report) -> None:
-        """Publish what the replica reports; stop or freeze the node where the report demands it."""
+        """Publish a report from the replica, and stop or freeze the node if the report requires it."""
         event = self._reports.event(report, self.settings.membership, self.replica.commits.position)
         if event is not None:
             self._events.publish(event)
@@ -625,7 +629,7 @@ class NodeRuntime(NodeTasks):
             self.local.end()
 
     async def status(self) -> NodeStatus:
-        """Return the state of this node; `mode` is "frozen" for a frozen one."""
+        """Return the node's status. If the node is frozen, `mode` is "frozen"."""
         if not self.is_running:
             raise _stopped("the node is not running")
         return await status_of(self._view)

@@ -1,4 +1,4 @@
-"""Describe a node in a program, without configuration files."""
+"""Configure a node in code, without configuration files."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -31,43 +31,52 @@ from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning
 
 
 class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
-    """One member of a group, for `Node(setup, machine)`. The members must agree on all fields of the group."""
+    """The configuration of one member, for `Node(setup, machine)`. Group-wide fields must match on all members."""
 
     name: str
     """Name of this member."""
     key: PrivateKey
-    """Signs its votes; `members` has the public key."""
+    """The key that signs this member's votes. Its public key must be listed in `members`."""
     data: Path
-    """Folder for the log and snapshots."""
+    """Directory for the log and snapshots."""
     tls: CredentialFiles | None
-    """Certificate and keys for connections, see `bftkit.admin.read_credentials`. None for connections without TLS: only
-    for tests on one machine."""
+    """The TLS certificate and keys; see `bftkit.admin.read_credentials`. None disables TLS, for local tests only."""
     max_log_bytes: int | None = None
-    """Limit of the log's size, as `max_log_bytes` in `[storage]`; None for "auto"."""
+    """Maximum log size, like `max_log_bytes` in `[storage]`; None means "auto"."""
 
     members: tuple[Member, ...]
     """All members of the group."""
     addresses: Mapping[str, str]
-    """Where members reach each other, "host:port" by name: this member, and at least one other that knows the rest."""
+    """Peer addresses as "host:port", by name. Include this member and at least one peer that knows the others."""
     listen: str = ""
-    """Where this member listens, if not at its address. This and the next two are the keys of `[node]`."""
+    """The address to bind, if it differs from this member's advertised address.
+
+    `listen`, `client_address` and `client_listen` have the same meaning as in `[node]`.
+    """
     client_address: str = ""
     client_listen: str = ""
     cluster: str
     """Name of the group. It is part of everything that is signed."""
     engine: str = "pbft"
     options: Mapping[str, Any] = {}
-    """Options of the engine; those that are left out have their defaults."""
+    """Engine options. Omitted options take their default values."""
     genesis_arguments: Mapping[str, Any] = {}
     """Arguments of the application's `@genesis`, by name."""
     limits: Limits = Limits()
     operators: Operators = Operators()
-    """Public keys of those who may change the running group."""
+    """The operators who may reconfigure the running group."""
     application_governs: bool = False
-    """Whether the application may change the members and the engine too."""
+    """Whether the application may also change the membership and the engine."""
 
     def components(self) -> NodeComponents:
-        """Return the components of the node; raises ConfigurationError with what is wrong."""
+        """Validate the setup and build the node's components.
+
+        Returns:
+            The components, ready to pass to `Node`.
+
+        Raises:
+            ConfigurationError: The setup is invalid.
+        """
         if self.max_log_bytes is not None and (problem := log_limit_rule(self.max_log_bytes)):
             raise ConfigurationError(f"max_log_bytes: {problem}")
         if problem := operators_problem(self.operators):
@@ -93,7 +102,7 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def _config(self, options: dict[str, Any]) -> NodeConfig:
-        """Return the same as the configuration files of such a node would say."""
+        """Convert this setup to the equivalent of loaded configuration files."""
         members = (
             MemberSection(
                 name=member.name,

@@ -1,8 +1,7 @@
-"""The main program of a signature worker: ``python -m bftkit.node.signature_process``.
+"""The entry point of a signature worker: ``python -m bftkit.node.signature_process``.
 
-It reads messages from its standard input, each after its length, and answers each job with the signatures that are
-valid. An empty answer comes first, to say that it is ready. It ends when its input is closed, which the system also
-does when the node is killed.
+The worker reads length-prefixed jobs from standard input and answers each job with the valid signatures. It first sends
+an empty answer to signal readiness. It exits when its input is closed, which also happens if the node is killed.
 """
 
 import signal
@@ -21,15 +20,15 @@ from bftkit.replication.member.signature_pipeline import valid_signatures
 from bftkit.replication.replica.settings import ReplicaSettings
 
 LENGTH_BYTES = 4
-"""Length of the length prefix, which is big-endian."""
+"""Size of the big-endian length prefix."""
 
 
 class WorkerJob(msgspec.Struct, frozen=True, array_like=True):
-    """A job, and the epoch of its frames unless the worker knows that already."""
+    """A verification job, with the epoch of its frames if the worker does not know that epoch yet."""
 
     verify: Verify
     epoch: tuple[str, Genesis] | None = None
-    """The name of the node, and the genesis."""
+    """The node's name and the epoch's genesis."""
 
 
 def with_length(message: Any) -> bytes:
@@ -46,7 +45,7 @@ def _codec_of(name: str, genesis: Genesis) -> PeerCodec | None:
 
 
 def serve(requests: BinaryIO, answers: BinaryIO) -> None:
-    """Do jobs until the input ends."""
+    """Process verification jobs until the input is closed."""
     codec, verifier, decoder = None, SignatureVerifier(), msgspec.msgpack.Decoder(WorkerJob)
     answers.write(with_length([]))
     answers.flush()

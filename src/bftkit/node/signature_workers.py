@@ -21,10 +21,10 @@ from bftkit.replication.replica.settings import ReplicaSettings
 COMMAND: Final = (sys.executable, "-m", "bftkit.node.signature_process")
 
 RESTART_S: Final = 1.0
-"""Pause before an ended worker is replaced."""
+"""Delay before restarting a worker that has exited."""
 
 MOST: Final = 4
-"""Most workers that one event loop can keep busy."""
+"""Maximum number of workers that one event loop can keep busy."""
 
 _decode_answer = msgspec.msgpack.Decoder(list[SignedBytes]).decode
 
@@ -40,24 +40,24 @@ class SignatureWorkers:
     def __init__(self, count: int, settings: ReplicaSettings, done: Callable[[Verified], None]) -> None:
         self.count = count
         self.settings = settings
-        """Those of the epoch that the node has entered last."""
+        """The replica's settings in the current epoch."""
         self.ready: set[int] = set()
-        """The shards whose worker runs."""
+        """The shards whose worker is ready for jobs."""
         self.endings: int = 0
-        """Workers that have ended by themselves."""
+        """Number of unexpected worker exits."""
         self.verified: int = 0
-        """Signatures that workers have found valid."""
+        """Number of signatures that the workers found valid."""
         self.jobs: int = 0
-        """Jobs that workers have answered."""
+        """Number of jobs that the workers have completed."""
         self.worked_ns: int = 0
-        """Total time from job to answer."""
+        """Total round-trip time of all completed jobs."""
         self._done = done
         self._wanted = [anyio.Event() for _ in range(count)]
         self._jobs: dict[int, tuple[Verify, ReplicaSettings]] = {}
         self._has_come_up = False
 
     def verify(self, job: Verify) -> None:
-        """Give a job to its shard."""
+        """Dispatch a job to the worker for its shard."""
         self._wanted[job.shard].set()
         if job.shard in self.ready:
             self._jobs[job.shard] = job, self.settings
@@ -71,7 +71,7 @@ class SignatureWorkers:
                 tasks.start_soon(self._keep_one, shard)
 
     async def _keep_one(self, shard: int) -> None:
-        """Restart one worker whenever it ends. If no worker has ever started, this program cannot start any: stop."""
+        """Restart a worker whenever it exits. Give up if no worker has ever started successfully."""
         await self._wanted[shard].wait()
         while True:
             with suppress(OSError, anyio.IncompleteRead, anyio.BrokenResourceError, *DECODE_ERRORS):

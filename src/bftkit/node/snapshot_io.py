@@ -1,4 +1,4 @@
-"""Read and write snapshot chunks, for lagging members and for the downloads of this node."""
+"""Read snapshot chunks for lagging members, and store the chunks that this node downloads."""
 
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot

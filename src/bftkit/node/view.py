@@ -1,4 +1,4 @@
-"""The parts of a running node that its status, its metrics and administrative requests read."""
+"""The parts of a running node that are used for status reports, metrics and admin requests."""
 
 from collections.abc import Callable, Sequence
 
@@ -53,6 +53,6 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     """Refused connections, by port."""
     addresses: AddressExchange | None
     damage: str
-    """Damage that was found on the disk at the start; empty if there was none."""
+    """A description of the disk damage found at startup; empty if there was none."""
     uses_tls: bool | None
-    """Whether connections use TLS; None if there are none over a network."""
+    """Whether connections use TLS; None if the node has no network connections."""

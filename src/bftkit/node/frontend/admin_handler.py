@@ -40,7 +40,7 @@ _ALWAYS_SERVED = (
     admin_messages.GetEpochs,
     admin_messages.OfferEpochs,
 )
-"""What a node still answers when it is frozen or stops."""
+"""Requests that a node still answers while it is frozen or stopping."""
 
 HistoryOperation = (
     admin_messages.Subscription | admin_messages.GetBodies | admin_messages.ProveBatch | admin_messages.ProveRow
@@ -85,9 +85,9 @@ class AdminHandler:
         self._node = node
 
     async def take(self, ask: admin_messages.AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
-        """Handle an authorized request; `asker` is None if it comes from the program that the node runs in.
+        """Handle an authorized request. `asker` is the client's connection, or None for the embedding program.
 
-        The reply to a read or a subscription may come after this has returned.
+        The reply to a read or subscription may be sent after this method returns.
         """
         operation = ask.operation
         if isinstance(operation, admin_messages.AnyQuery):
@@ -103,7 +103,7 @@ class AdminHandler:
     def read(
         self, number: int, operation: admin_messages.AnyQuery, reply: Reply, asker: ClientConnection | None
     ) -> None:
-        """Begin a read; `asker` is as in `take`."""
+        """Start a read. `asker` is the client's connection, or None for the embedding program."""
         node, query, client = self._node, operation.query, b"" if asker is None else asker.holder
         limits, problem = node.replica.settings.limits, None
         if isinstance(operation, admin_messages.LinearizableQuery):
@@ -174,13 +174,13 @@ class AdminHandler:
 
 
 def _with_named_leader(node: NodeView) -> EngineStatus:
-    """Return the replica's status with the leader that the member names, in place of the engine's."""
+    """Return the replica's status with the quorum-backed leader in place of the leader that the engine reports."""
     leader, members = node.member.leadership.leader, node.replica.settings.membership
     return msgspec.structs.replace(node.replica.status(), leader=None if leader is None else members.index(leader))
 
 
 async def _roots_unless_stalled(node: NodeView) -> tuple[int, bytes, bytes]:
-    """Return height and roots of the state; empty roots if they wait for work that is stalled."""
+    """Return the state's height and roots. The roots are empty if a stall prevents computing them."""
 
     async def give_up_when_stalled() -> None:
         await anyio.sleep(CHECK_S)
@@ -202,7 +202,7 @@ async def _roots_unless_stalled(node: NodeView) -> tuple[int, bytes, bytes]:
 
 
 async def status_of(node: NodeView) -> NodeStatus:
-    """Return the state of a node."""
+    """Collect the status of a node."""
     height, state_root, sessions_root = await _roots_unless_stalled(node)
     # Read everything else after this await: another epoch may have begun meanwhile.
     replica, settings = node.replica, node.replica.settings

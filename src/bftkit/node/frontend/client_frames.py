@@ -1,4 +1,4 @@
-"""What clients send to a node: requests go to the member, administrative ones to their handler."""
+"""Dispatch client frames: commands go to the member, and admin requests go to the admin handler."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -27,12 +27,12 @@ class Administration(Protocol):
         ...
 
     async def take_admin(self, ask: AdminRequest, reply: Reply, asker: ClientConnection) -> None:
-        """Answer any other request."""
+        """Answer an admin request other than a read."""
         ...
 
 
 class ClientFrames:
-    """The `ClientHandler` of a node's port, and the edge of its local client."""
+    """Dispatches the requests of remote clients and of the in-process client. Implements `ClientHandler`."""
 
     def __init__(
         self,
@@ -42,18 +42,18 @@ class ClientFrames:
         start_task: Callable[..., None],
         traces: MemberTraces | None,
     ) -> None:
-        """`wake` has the member's next turn come; `start_task` runs an async function among the node's tasks."""
+        """Initialize the dispatcher. `wake` schedules a turn; `start_task` spawns a task in the node's task group."""
         self.requests = requests
         self._traces = traces
         self._wake = wake
         self._admin = admin
         self._start_task = start_task
         self._pauses = Counter[Any]()
-        """For how many reasons each connection is not read."""
+        """Number of outstanding pauses per connection. Reading resumes when it drops to zero."""
         self.connect: Callable[[Connection], None] = requests.connect
 
     def performers(self) -> dict[type[Any], Callable[[Any], None]]:
-        """Return the function that performs each of the member's effects for clients."""
+        """Return the handlers for the member's client-related effects, by effect type."""
         return {
             Respond: lambda effect: effect.connection.send(effect.frames),
             SendConfirmation: _send_confirmation,
@@ -72,13 +72,13 @@ class ClientFrames:
         self._wake()
 
     def take_notes(self, connection: Connection, notes: Sequence[bytes | memoryview]) -> None:
-        """Take the trace contexts of requests that wait for the next turn, or follow; without an SDK, drop them."""
+        """Record the trace contexts of queued or upcoming requests. They are dropped if tracing is disabled."""
         if self._traces is not None:
             for note in notes:
                 self._traces.on_client_note(connection, note)
 
     def take_frames(self, connection: ClientConnection, frames: list[Frame]) -> None:
-        """Handle the frames of one read; the caller closes the connection on a WireError."""
+        """Handle frames received from a client. If this raises WireError, the caller closes the connection."""
         if connection.is_backlogged:
             self._pause(connection, is_paused=True)
             self._start_task(self._answer, connection, [])
@@ -103,7 +103,7 @@ class ClientFrames:
             self._start_task(self._answer, connection, asks)
 
     async def _answer(self, connection: ClientConnection, asks: list[AdminRequest]) -> None:
-        """Answer requests one by one, no faster than their client reads; then end one pause of its connection."""
+        """Answer requests in order, no faster than the client reads, then release one pause on the connection."""
         await connection.wait_for_reader()
         for ask in asks:
             await self._admin.take_admin(ask, partial(_reply, connection), connection)

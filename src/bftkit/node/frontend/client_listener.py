@@ -25,17 +25,17 @@ from bftkit.protocol.wire.permissions import ALLOWED, SenderRole, denial
 from bftkit.protocol.wire.pieces import PIECE_PAYLOAD_BYTES, pieces_of
 
 CLIENT_ROLES: Final = frozenset({"client", "admin", "observer"})
-"""Roles in a certificate that may connect to this port."""
+"""Certificate roles that may connect to the client port."""
 MAX_OPERATOR_CONNECTIONS: Final = 64
-"""Limit of connections in the name of one operator, which do not count as those of clients."""
+"""Maximum number of connections per operator. These do not count towards the client limit."""
 MAX_OBSERVER_CONNECTIONS: Final = 4
-"""The same for one observer. Its old connection may not have ended yet when it dials again."""
+"""Maximum number of connections per observer. An observer may reconnect before its old connection has closed."""
 CLIENT_BACKLOG_BYTES: Final = 16 * 1024 * 1024
-"""While a client has this many unread bytes, the node reads no further requests of it."""
+"""Outbox size at which the node stops reading a client's requests."""
 CLIENT_UNREAD_BYTES: Final = 64 * 1024 * 1024
-"""While it has this many, further replies to it are dropped, and it repeats their requests."""
+"""Outbox size at which the node drops replies to a client. The client then retries those requests."""
 CLIENT_OUTBOX_BYTES: Final = 1024 * 1024 * 1024
-"""Default capacity of a client's outbox: more than the unread bytes and the longest reply that any limits allow."""
+"""Default capacity of a client's outbox. It exceeds `CLIENT_UNREAD_BYTES` plus the largest possible reply."""
 
 _SENDER_ROLES: Final = {
     "client": SenderRole.CLIENT,
@@ -65,17 +65,17 @@ class ClientConnection:
         self.role: str = connection.peer.role
         """"client", "admin" or "observer"; "peer" for a member that an observer has dialled."""
         self.name: str = connection.peer.name
-        """The name in the certificate; on an insecure port, only what the client claims."""
+        """The name in the client's certificate. Without TLS, the name is unverified."""
         self.holder: bytes = self.name.encode()
-        """The same, as the member takes it."""
+        """`name` as bytes, which is how the member identifies the client."""
         self.certificate_digest: bytes = connection.peer.certificate_digest
         """SHA-256 of the certificate's signed part; empty on an insecure port."""
         self.sender_role: SenderRole = _SENDER_ROLES[self.role]
-        """Its role in the table of permissions. On an insecure port a client is a reader: it could claim any role."""
+        """The role used for authorization. Without TLS, a client is only a reader, since it could claim any role."""
         if self.role == "client" and (connection.peer.is_reader or not self.certificate_digest):
             self.sender_role = SenderRole.READER
         self.public_key: bytes = connection.peer.public_key
-        """The key that the client has proved to hold."""
+        """The public key that the client authenticated with."""
         self.address: str = connection.address
         """The client's network address, for log lines."""
 
@@ -86,7 +86,7 @@ class ClientConnection:
 
     @property
     def is_backlogged(self) -> bool:
-        """Whether the client must read replies before the node does more for it."""
+        """Whether the client has so many unread replies that the node applies backpressure."""
         return self._connection.outbox.waiting_bytes >= CLIENT_BACKLOG_BYTES
 
     def authorized_requests(self, frames: Iterable[Frame]) -> Iterator[AdminRequest]:
@@ -108,9 +108,9 @@ class ClientConnection:
         await self._connection.wait_until_below(CLIENT_BACKLOG_BYTES)
 
     def send(self, buffers: Sequence[bytes | memoryview]) -> bool:
-        """Queue replies without waiting; return False if any was dropped, because the client has too much to read.
+        """Queue replies without blocking. Return False if any reply was dropped because the outbox is too full.
 
-        Each buffer is one whole message with its header, and must not change afterwards.
+        Each buffer holds one complete message with its header and must not be modified afterwards.
         """
         connection = self._connection
         if connection.outbox.waiting_bytes < CLIENT_UNREAD_BYTES and sum(map(len, buffers)) <= PIECE_PAYLOAD_BYTES:
@@ -118,7 +118,7 @@ class ClientConnection:
         return all(connection.outbox.waiting_bytes < CLIENT_UNREAD_BYTES and self.notify(each) for each in buffers)
 
     def notify(self, message: bytes | memoryview) -> bool:
-        """Queue a message however much the client has to read; return False if the connection has ended."""
+        """Queue a message regardless of the client's backlog. Return False if the connection is closed."""
         # One entry of the outbox for each piece, so that the event loop does other work between their writes.
         return all(self._connection.send(piece, CLIENTS) for piece in pieces_of(message)) or self._give_up()
 
@@ -127,11 +127,11 @@ class ClientConnection:
         return False
 
     def pause_reading(self) -> None:
-        """Pass on no frames of this connection until `resume_reading`; this may be repeated."""
+        """Stop delivering frames from this connection until `resume_reading` is called. Idempotent."""
         self._connection.pause_reading()
 
     def resume_reading(self) -> None:
-        """End the pause, if there is one; frames come later, never within this call."""
+        """Resume delivering frames if paused. No frames are delivered during this call."""
         self._connection.resume_reading()
 
     def close(self, reason: str, key: str = "") -> None:
@@ -173,10 +173,10 @@ class ClientListener:
         max_connections: int = MAX_CLIENTS,
         clock: Clock | None = None,
     ) -> None:
-        """Prepare to listen at "host:port"; `hello` identifies this replica in handshakes.
+        """Initialize a listener for a "host:port" address. `hello` identifies this replica in handshakes.
 
-        Without `credentials` there is no TLS, and the name of a client is not verified: for tests, or with the setting
-        `insecure`. Clients receive the records of `addresses`.
+        Without `credentials`, TLS is disabled and client names are not verified; this is meant for tests and the
+        `insecure` setting. New clients receive the address records in `addresses`.
         """
         self.refusals: Refusals = Refusals()
         """The latest refused connections."""
@@ -191,23 +191,23 @@ class ClientListener:
         self._max_connections = room_for_clients(max_connections)
         self._limit = "runtime.max_clients" if self._max_connections == max_connections else "the limit of open files"
         self._by_name: dict[str, dict[str, list[ClientConnection]]] = {role: {} for role in sorted(CLIENT_ROLES)}
-        """The connections that count, by role and name, the oldest first."""
+        """The connections that count towards the limits, by role and name, oldest first."""
         self._counts = dict.fromkeys(self._by_name, 0)
         self._announcements: dict[int, bytes] = {}
 
     @property
     def address(self) -> str:
-        """The address "host:port"; port 0 is replaced by the real one once it listens."""
+        """The listening address as "host:port". Port 0 is replaced by the assigned port once the socket is bound."""
         return self._listener.address
 
     @property
     def is_open(self) -> bool:
-        """Whether it listens; not while it waits for its name or address."""
+        """Whether the port is listening. False while its host name or address is not yet available."""
         return self._listener.is_open
 
     @property
     def listener(self) -> Listener:
-        """The port itself, without the node behind it."""
+        """The underlying network listener."""
         return self._listener
 
     async def run(
@@ -230,14 +230,14 @@ class ClientListener:
         await self._listener.run(partial(self._serve, handler, observers, on_refused), on_refused)
 
     def broadcast(self, news: AdminResponse) -> None:
-        """Send a response to all connections that did not request it, such as a new epoch."""
+        """Send an unsolicited notification, such as a new epoch, to all connections except observers."""
         frame = reply_frame(FrameType.ADMIN_REPLY, news)
         for connection in self.connections:
             if connection.role != "observer":
                 connection.notify(frame)
 
     def announce(self, news: AdminResponse) -> None:
-        """Send a response to all connections, and to each new one until the next call with the same id."""
+        """Broadcast a notification and repeat it to each new client, until another with the same ID replaces it."""
         self._announcements[news.id] = reply_frame(FrameType.ADMIN_REPLY, news)
         self.broadcast(news)
 
@@ -246,7 +246,7 @@ class ClientListener:
         self._endpoint.use_credentials(credentials)
 
     def close_revoked(self) -> None:
-        """Close the connections whose certificates the present epoch refuses."""
+        """Close the connections whose certificates are revoked in the current epoch."""
         local = self._endpoint.hello()
         for client in self.connections:
             if (problem := revocation_problem(local, client.name, client.certificate_digest)) is not None:
@@ -297,7 +297,10 @@ class ClientListener:
                 del by_name[client.name]
 
     def _make_room(self, client: ClientConnection) -> str | None:
-        """Return why a connection is refused, or None. On a full port, the name with the most gives way to others."""
+        """Enforce the connection limits. Return the reason for refusing `client`, or None to accept it.
+
+        If the port is full, the client with the most connections loses one to make room for other clients.
+        """
         by_name = self._by_name[client.role]
         own = len(by_name.get(client.name, ()))
         if client.role != "client":
@@ -316,6 +319,6 @@ class ClientListener:
 
 
 def reply_frame(kind: FrameType, message: msgspec.Struct) -> bytes:
-    """Return a message to a client with its header."""
+    """Encode a message to a client, including its header."""
     payload = msgspec.msgpack.encode(message)
     return message_header(kind, len(payload)) + payload

@@ -1,4 +1,4 @@
-"""The connections between observers and their sources: frames become payloads for the machine, and the reverse."""
+"""Convert between frames and gossip payloads on the connections between observers and their sources."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
@@ -13,7 +13,7 @@ from bftkit.replication.member.gossip.messages import MAX_GOSSIP_BYTES
 
 
 class GossipEnd(Protocol):
-    """The part of a machine that serves observers, or that follows sources."""
+    """One side of the gossip protocol, which either serves observers or follows sources."""
 
     def receive(self, connection: Connection, payloads: Sequence[bytes | memoryview], /) -> None:
         """Queue encoded messages for the next turn."""
@@ -25,10 +25,10 @@ class GossipEnd(Protocol):
 
 
 class GossipFrames:
-    """The `ClientHandler` for such connections."""
+    """The `ClientHandler` for connections between observers and their sources."""
 
     def __init__(self, end: GossipEnd, connect: Callable[[ClientConnection], None], wake: Callable[[], None]) -> None:
-        """`connect` gives a new connection to `end`; `wake` has the next turn come."""
+        """Initialize the handler. `connect` registers a new connection with `end`; `wake` schedules a turn."""
         self._end, self._connect, self._wake = end, connect, wake
         self._pieces: dict[ClientConnection, PieceJoiner] = {}
 
@@ -39,7 +39,7 @@ class GossipFrames:
         self._wake()
 
     def take_frames(self, connection: ClientConnection, frames: list[Frame]) -> None:
-        """Handle the frames of one read; the caller closes the connection on a WireError."""
+        """Handle received frames. If this raises WireError, the caller closes the connection."""
         if messages := self._pieces[connection].join(frames, MAX_GOSSIP_BYTES):
             self._end.receive(connection, [message.payload for message in messages])
             self._wake()
@@ -54,7 +54,7 @@ class GossipFrames:
 def gossip_performers(
     bodies: BodyCache, on_fault: Callable[[str, str], None]
 ) -> dict[type[Any], Callable[[Any], None]]:
-    """Return what performs the effects on these connections; `on_fault` gets the name of a faulty side, and why."""
+    """Return the handlers for gossip effects. `on_fault` is called with a faulty peer's name and the reason."""
 
     def send(effect: Any) -> None:
         connection: ClientConnection = effect.connection

@@ -36,10 +36,10 @@ if TYPE_CHECKING:
     from bftkit.client.spans import Spans
 
 PROBE_S = 2 * ORDER_AFTER_MS / 1000
-"""How long `ready` waits for its first read, before it looks at the node again."""
+"""Initial timeout of the probe read in `MemberClient.ready`."""
 
 CLOSE_S = 0.25
-"""Longest time that a stopping node waits for the end of its session."""
+"""Maximum time that a stopping node waits for its client session to close."""
 
 
 class LocalClient:
@@ -82,10 +82,10 @@ class LocalClient:
             return self._proofs.proven(await client.resubmit(command_id, timeout=timeout))
 
     async def _open(self, timeout: float, spent: float = 0) -> tuple[Client, float]:
-        """Return the client, and the seconds that are left of the timeout; the first call opens the client.
+        """Return the client and the remaining timeout in seconds. The first call opens the client.
 
-        Raises NotReady if the node refuses requests, or if the group opens no session in time. The client keeps trying
-        to open one, for the next caller.
+        Raises NotReady if the node is refusing requests or no session opens in time. The client keeps trying to open a
+        session for the next caller.
         """
         self._require_writable()
         self._wanted.set()
@@ -163,14 +163,14 @@ class MemberClient(LocalClient):
         holder = f"node {name}".encode()  # no certificate can have this name
         super().__init__(name, holder, edge, lambda: replica.settings.limits, group)
         self.spans: Spans | None = spans
-        """Records the program's calls; None without an SDK."""
+        """Records tracing spans for local calls; None if tracing is disabled."""
         self._activity = activity
         self._replica = replica
         self._reads = reads
         self._further: dict[bytes, MemberClient] = {}
 
     def signed_by(self, key: SigningKey, start: Callable[[Callable[[], Awaitable[None]]], None]) -> "MemberClient":
-        """Return the client whose commands a key signs; `start` runs a new one among the node's tasks."""
+        """Return the client that signs with `key`, creating it if needed. `start` spawns a new client's task."""
         self._require_work()
         if key.public_key not in self._further:
             client = MemberClient(self._replica, self._edge, self._reads, self._activity, self.spans, self._group)
@@ -199,13 +199,13 @@ class MemberClient(LocalClient):
             return await client.query(request, timeout=timeout)
 
     async def barrier(self, timeout: float) -> int:
-        """Order a request without any effect; see `ClientAdmin.changed_height`."""
+        """Order a no-op request through consensus; see `ClientAdmin.changed_height`."""
         with self._explained():
             client, timeout = await self._open(timeout)
             return await client.admin.changed_height(timeout=timeout)
 
     async def ready(self) -> None:
-        """Wait until the member says that it is ready, and a read has confirmed that."""
+        """Wait until the member reports that it is ready and a probe read succeeds."""
         pause_s, timeout = 0.001, ReadTimeout(PROBE_S)
         while self._activity() is not None or not await self._can_read(timeout):
             self._require_work()
@@ -228,7 +228,7 @@ class MemberClient(LocalClient):
 
     @contextmanager
     def _explained(self) -> Iterator[None]:
-        """Add to errors what the node is doing, if it is not ready."""
+        """Add the node's current activity to errors that are raised while it is not ready."""
         try:
             yield
         except (NotReady, OutcomeUnknown) as error:
@@ -245,7 +245,7 @@ class MemberClient(LocalClient):
             raise NotReady(f"{error}: {lack}", activity) from None
 
     async def end_session(self) -> None:
-        """Have the group remove the session before the node stops; wait briefly, and only if it can decide."""
+        """Close the session before the node stops. Waits briefly, and only if enough members are connected."""
         replica = self._replica
         if self._client is None or self._scope.cancel_called or lack_of_members(replica.settings, replica.peers):
             return
@@ -254,7 +254,7 @@ class MemberClient(LocalClient):
             await ClientInternals(self._client).end_sessions()
 
     def end(self) -> None:
-        """Cancel the client and all its callers: this node will send no more replies."""
+        """Cancel all local clients and their pending calls, because the node will send no more replies."""
         super().end()
         for client in self._further.values():
             client.end()
@@ -268,14 +268,14 @@ class MemberClient(LocalClient):
             raise NotReady(self._requests.closed, self._activity())
 
     def _require_vote(self) -> None:
-        """Raise NotReady if this node takes no commands, because it is a learner or the members' states differ."""
+        """Raise NotReady if this node rejects commands because it is a learner or the members' states differ."""
         problem = self._replica.checkpoints.divergence if self._replica.settings.has_vote else NO_VOTE.text
         if problem:
             raise NotReady(problem, self._activity())
 
 
 class LocalChannel:
-    """Pass reply frames from the node to the client; the member's `Connection` for it."""
+    """The member's `Connection` to the in-process client, which delivers replies directly."""
 
     def __init__(self, public_key: bytes, sink: ClientSink, holder: bytes) -> None:
         self.public_key = public_key
@@ -284,12 +284,12 @@ class LocalChannel:
         self._sink = sink
 
     def send(self, buffers: Sequence[bytes | memoryview]) -> bool:
-        """Pass replies on; each buffer is one whole reply with its header."""
+        """Deliver replies to the client. Each buffer holds one complete reply with its header."""
         self._sink.on_replies(0, [buffer[HEADER_BYTES:] for buffer in buffers])
         return True
 
     def pause_reading(self) -> None:
-        """Do nothing: the session bounds what is in flight."""
+        """Do nothing, because the session already limits the number of requests in flight."""
 
     resume_reading = pause_reading
 
@@ -306,7 +306,7 @@ class LocalConnector:
         self._edge = edge
         self._channel: LocalChannel | None = None
         self.sink: ClientSink | None = None
-        """The client, once it runs."""
+        """The client's receiver for replies; None until `run` starts."""
 
     async def run(self, sink: ClientSink, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
         """Stay connected until cancelled."""

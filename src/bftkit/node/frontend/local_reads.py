@@ -1,4 +1,4 @@
-"""Reads that one node answers without a log entry; the member says when its state is recent enough for each."""
+"""Serve reads without a log entry. The member determines when the state is recent enough for each read."""
 
 from collections.abc import Callable
 
@@ -16,13 +16,13 @@ from bftkit.replication.member.effects import Queried, RefuseRead, RunQueries, S
 from bftkit.replication.member.reads import NO_READ_INDEX, Read
 
 REPLAYING = "the node executes its log again after a restart: try again later"
-"""Why reads are refused meanwhile: the state is older than it was before the restart."""
+"""The refusal for reads during log replay, when the state is older than it was before the restart."""
 
 AT_ONCE = 64
-"""Readers that are served by one call into the application's thread."""
+"""Maximum number of reads per call into the application's thread."""
 
 _OWN = Read(None)
-"""A linearizable read of this process."""
+"""The template for a linearizable read by the embedding program."""
 
 
 class ReadOutcome(msgspec.Struct, frozen=True, gc=False):
@@ -45,7 +45,7 @@ _REFUSED = ReadOutcome(refusal=OVERLOADED)
 
 
 def query_state(executor: Executor, request: bytes) -> ReadOutcome:
-    """Query the present state; an answer that is too large is refused."""
+    """Query the current state. An oversized answer is turned into a refusal."""
     answer = executor.query(request)
     if problem := answer_problem(answer, executor.limits):
         return ReadOutcome(b"", executor.height, problem)
@@ -53,12 +53,12 @@ def query_state(executor: Executor, request: bytes) -> ReadOutcome:
 
 
 class RemoteReader(msgspec.Struct, frozen=True):
-    """The connection that a read has come by."""
+    """Callbacks for the connection on which a read arrived."""
 
     notify: Callable[[], None]
-    """Tells the client that queries are slow, and that its answer will follow."""
+    """Notifies the client that its query is still in progress."""
     is_backlogged: Callable[[], bool]
-    """Returns whether it has too much to read already."""
+    """Returns whether the client already has too many unread replies."""
 
 
 class _Reader(msgspec.Struct, eq=False):
@@ -69,27 +69,27 @@ class _Reader(msgspec.Struct, eq=False):
 
 
 class LocalReads:
-    """Serves the reads of one node. `done` of each read is called exactly once, also when the node stops."""
+    """Serves a node's reads. Each read's `done` callback is called exactly once, even if the node stops."""
 
     def __init__(self, application: ApplyLoop, wait: Callable[[Read], None], done: Callable[[Queried], None]) -> None:
-        """`wait` passes a read to the member, and `done` a result."""
+        """Initialize the service. `wait` submits a read to the member; `done` reports finished queries to it."""
         self._application = application
         self._wait, self._done = wait, done
         self._open: dict[_Reader, None] = {}
         self._due: list[_Reader] = []
         self._running: _Reader | None = None
-        """The reader whose query runs now, in the application's thread."""
+        """The reader whose query is currently running in the application's thread."""
         self._noticed: _Reader | None = None
-        """The same at the last notice."""
+        """The reader that was running at the previous `StillReading` effect, used to detect slow queries."""
         self._wake = anyio.Event()
         self._closed: Reason | None = None
         self.count: int = 0
-        """Reads answered since the start."""
+        """Number of reads answered since startup."""
 
     def read(self, request: bytes, done: Done, read: Read = _OWN, remote: RemoteReader | None = None) -> None:
-        """Query the state machine once it is recent enough; calls `done` then, or with a refusal.
+        """Run a query once the state is recent enough, and call `done` with the answer or a refusal.
 
-        `read` has the kind of the read and its client.
+        `read` specifies the consistency level and the client.
         """
         self._add(_Reader(request, done, remote), read)
 
@@ -101,9 +101,14 @@ class LocalReads:
         self._wait(msgspec.structs.replace(read, reader=reader))
 
     async def answer(self, request: bytes, timeout: float) -> bytes | None:
-        """Answer a linearizable read of this process; raises `Rejected`, or `NotReady` after `timeout` seconds.
+        """Answer a linearizable read from the embedding program.
 
-        Returns None if the read has to be ordered in the log.
+        Returns:
+            The answer, or None if the read must be ordered through the log.
+
+        Raises:
+            Rejected: The query failed.
+            NotReady: The node cannot serve the read, or `timeout` seconds have passed.
         """
         outcomes: list[ReadOutcome] = []
         is_done = anyio.Event()
@@ -127,9 +132,11 @@ class LocalReads:
         raise NotReady(NO_READ_INDEX.text)
 
     async def stale_answer(self, request: bytes) -> bytes:
-        """Answer a read of this process from the present state, which may be old.
+        """Answer a read from the embedding program using the current state, which may be stale.
 
-        Raises `Rejected` if the state machine raises, `NotReady` while the node executes its log again.
+        Raises:
+            Rejected: The query failed.
+            NotReady: The node is replaying its log.
         """
         if self._application.is_replaying:
             raise NotReady(REPLAYING)
@@ -139,7 +146,7 @@ class LocalReads:
         return answer_in(outcome.body)
 
     def on_due(self, effect: RunQueries) -> None:
-        """Queue readers for the state machine."""
+        """Queue the reads that are now ready to run."""
         self._due += effect.readers
         self._wake.set()
 
@@ -148,7 +155,10 @@ class LocalReads:
         self._finish(effect.reader, ReadOutcome(refusal=effect.reason))
 
     def on_still_reading(self, effect: StillReading) -> None:
-        """Tell clients to wait while queries run. Send those behind a slow one to another member, before theirs run."""
+        """Notify clients that their queries are in progress.
+
+        Reads that are queued after a slow query are refused, so that their clients try another member.
+        """
         running = self._running
         is_slow, self._noticed = running is self._noticed, running
         for reader in effect.readers if running is not None else ():
@@ -182,7 +192,7 @@ class LocalReads:
                     self._finish(reader, outcome)
 
     def _answer(self, readers: list[_Reader]) -> list[ReadOutcome]:
-        """Answer the first readers, until the answers are long together."""
+        """Run queries in order until their answers total `MAX_ANSWERS_BYTES`."""
         outcomes, room = list[ReadOutcome](), MAX_ANSWERS_BYTES
         for reader in readers:
             self._running, reader.has_run = reader, True
@@ -195,7 +205,7 @@ class LocalReads:
         return outcomes
 
     def close(self, reason: str) -> None:
-        """Refuse all waiting and all later readers. This needs no turn of the member, which may have failed."""
+        """Refuse all pending and future reads. This works without the member, which may have failed."""
         self._closed = self._closed or Reason.unavailable(reason)
         for reader in tuple(self._open):
             self._finish(reader, ReadOutcome(refusal=self._closed))

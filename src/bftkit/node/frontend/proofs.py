@@ -1,4 +1,4 @@
-"""Proofs for light clients, which hold neither log nor state: of one batch and its height, or of one row."""
+"""Batch inclusion proofs and row proofs for light clients, which store neither the log nor the state."""
 
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -23,18 +23,17 @@ from bftkit.replication.observer.chain import ObservedChain
 from bftkit.replication.replica.replica import Replica
 
 CERTIFICATE_BYTES = 64 * 1024
-"""Room in a reply for the certificate of a proof."""
+"""Space reserved in a reply for the proof's certificate."""
 
 CHECKPOINT_PAUSE_S = 1.0
-"""Shortest pause between two checkpoints that this node brings about for proofs: each takes an interval of
-positions."""
+"""Minimum delay between checkpoints forced for proofs. Each uses up to a checkpoint interval of log positions."""
 BARRIER_S = 5.0
 POLL_S = 0.02
-"""Pause between two looks at the stable checkpoint, for the node's own program."""
+"""Interval at which a proof for the embedding program polls the stable checkpoint."""
 
 
 class Prover:
-    """Proves what one node has in its log and in its state."""
+    """Builds proofs from a node's log and state."""
 
     def __init__(
         self,
@@ -44,15 +43,16 @@ class Prover:
         barrier: Callable[[float], Awaitable[object]],
         fields: Iterable[str],
     ) -> None:
-        """Prepare; `fields` are the names of the application's fields, with those of its parts.
+        """Initialize the prover.
 
-        `barrier` has the group decide a further position within so many seconds, or raises ClientError.
+        `fields` lists the application's field names, including those of nested parts. `barrier` takes a timeout in
+        seconds and makes the group decide one more position, or raises ClientError.
         """
         names = list(fields)
         self._in_parts = {
             name.split(".", depth)[-1].encode(): name for name in names for depth in range(1, name.count(".") + 1)
         }
-        """Fields of parts, by the shorter names that their own classes give them."""
+        """Maps the unqualified field names of nested parts to their fully qualified names."""
         for name in names:
             self._in_parts.pop(name.encode(), None)
         self._replica = replica
@@ -61,7 +61,7 @@ class Prover:
         self._barrier = barrier
         self._wanted_height = 0
         self._wanted = anyio.Event()
-        """Set when a proof of a row waits for a checkpoint."""
+        """Set when a row proof is waiting for a checkpoint."""
 
     def prove(self, height: int) -> InclusionProof:
         """Return a proof that a batch is in the log at a height; `inclusion_problem` verifies it.
@@ -90,8 +90,9 @@ class Prover:
     async def prove_row(self, request: ProveRow) -> RowAnswer:
         """Return the proof of a row at the stable checkpoint.
 
-        Raises NotReady if that is older than the request allows, and Rejected if the application is not typed, the
-        table is named without its part, or the proof is too large to be sent.
+        Raises:
+            NotReady: The stable checkpoint is older than the requested height, or its state is unavailable.
+            Rejected: The application is not typed, the table name is not fully qualified, or the proof is too large.
         """
         state, stable, height = self._apply_loop.state, self._replica.checkpoints.stable, request.height
         if not isinstance(state, StateInDatabase):
@@ -115,13 +116,13 @@ class Prover:
         return RowAnswer(stable, tuple(steps), tuple(schema))
 
     def _require_room(self, what: str, size: int) -> None:
-        """Raise Rejected if a client would take a proof for too long, and close its connection."""
+        """Raise Rejected if a proof exceeds the reply size limit, which would make the client disconnect."""
         limits = self._replica.settings.limits
         if size + CERTIFICATE_BYTES > longest_reply(limits):
             raise Rejected(excess(what, size, limits, "max_answer_bytes"))
 
     async def own_proof(self, first: Genesis, row: bytes, height: int, deadline: float) -> RowEvidence:
-        """Return the evidence for a row at a height or later, for the node's own program; raises as `Node.prove`."""
+        """Prove a row at `height` or later for the embedding program. Raises the same errors as `Node.prove`."""
         request = ProveRow(row, height)
         while True:
             try:
@@ -135,7 +136,7 @@ class Prover:
             await anyio.sleep(POLL_S)
 
     async def run(self) -> None:
-        """Move the log to its next checkpoint whenever a proof waits for one, until cancelled."""
+        """Advance the log to the next checkpoint whenever a proof needs one, until cancelled."""
         while True:
             await self._wanted.wait()
             commits = self._replica.commits

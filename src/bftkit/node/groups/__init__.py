@@ -1,1 +1,4 @@
-"""A machine of a sharded cluster: a supervisor, and worker processes that run one node for each group."""
+"""A machine in a sharded cluster: a supervisor and the worker processes that run one node per group.
+
+Start with `supervisor.py`.
+"""

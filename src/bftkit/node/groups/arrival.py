@@ -1,8 +1,10 @@
-"""A machine's place in one group: it stands by until the group moves to it, and again after the group has moved away.
+"""Handle a group moving to or away from this machine.
 
-While it stands by, the machine listens at the group's port for clients. It gives them the chain of epochs, so that they
-find the present members, and takes longer chains from operators. Its chain only grows, and covers every epoch in which
-it has run. So a chain that names it again does so in an epoch in which it has never voted, and an empty log is safe.
+While the group is elsewhere, the machine is on standby and listens on the group's client port. It serves the epoch
+chain to clients, so that they can find the current members, and accepts longer chains from operators.
+
+It is safe for the machine to rejoin with an empty log. Its chain only grows and covers every epoch in which it has run.
+A chain that lists the machine again must therefore do so in an epoch in which the machine has never voted.
 """
 
 import logging
@@ -58,19 +60,22 @@ from bftkit.protocol.wire.framing import Frame, FrameType
 from bftkit.replication.replica.replica import Replica
 
 LEFT_FOLDER = "left"
-"""In a machine's data folder: the data of groups that have moved away. Operators may delete it."""
+"""Subdirectory that holds the data of groups that have moved to other machines. Operators may delete it."""
 ABSENT = "the group is not on this machine"
 MOST_CLIENTS = 64
-"""Connections of clients to a machine that stands by; they stay only until they have the chain."""
+"""Maximum number of client connections on standby. Clients disconnect once they have the epoch chain."""
 
 _LOGGER = logging.getLogger("bftkit.node")
 
 
 class GroupPlace:
-    """One turn of a machine in a group: `wait_until_placed`, then a node with `dismisses`, then `on_stopped`."""
+    """One period of a machine's membership in a group.
+
+    Call `wait_until_placed`, run a node that passes offers to `dismisses`, and finally call `on_stopped`.
+    """
 
     def __init__(self, config: NodeConfig) -> None:
-        """Read what the machine knows about the group of `config`; raises ConfigurationError for a damaged file."""
+        """Load the epoch chain and keys for the group of `config`. Raises ConfigurationError if a file is damaged."""
         self._config, self._data = config, Path(config.node.data)
         genesis, absent = config.genesis, self._data / ABSENT_FILE
         self.chain: ChainFile = (
@@ -97,7 +102,7 @@ class GroupPlace:
         await _Standby(self._config, self, has_failed=has_failed).run(on_standby)
 
     def dismisses_failed(self, offer: OfferEpochs) -> bool:
-        """Do as `dismisses` and `on_stopped` for a node that has failed, whose log may be unreadable."""
+        """Combine `dismisses` and `on_stopped` for a failed node, whose log may be unreadable."""
         # The log began with this chain at the latest, and cannot reach beyond a later epoch without this machine.
         arrival = len(own_chain(self._config).links) if self._config.node.chain else 0
         if has_left := self.dismisses(offer, arrival):
@@ -105,7 +110,7 @@ class GroupPlace:
         return has_left
 
     def admits(self, offer: OfferEpochs) -> bool:
-        """Take an offer while no node runs; return whether one can start now. Raises Rejected."""
+        """Process an offer on standby and return whether a node can start. Raises Rejected if it is unusable."""
         self._extend(offer)
         config, name = _newest(self.chain).config, self._config.node.name
         if not offer.is_last:
@@ -125,7 +130,7 @@ class GroupPlace:
         return True
 
     def dismisses(self, offer: OfferEpochs, epoch: int) -> bool:
-        """Take an offer while a node runs in an epoch; return whether it has missed its removal. Raises Rejected."""
+        """Return whether an offer shows that the node was removed after `epoch`. Raises Rejected if it is invalid."""
         self._extend(offer)
         return offer.is_last and self._has_left(epoch)
 
@@ -156,7 +161,7 @@ class GroupPlace:
         self.chain = ChainFile(chain.genesis, chain.links + links, addresses=offer.addresses)
 
     def _put_away(self) -> None:
-        """Move the data of the last node out of the group's folder; after a crash, this continues."""
+        """Move the previous node's data out of the group's directory. Safe to repeat after a crash."""
         old = [path for path in self._data.glob("*") if path.name not in (ABSENT_FILE, ADDRESSES_FILE)]
         if not (self._data / ABSENT_FILE).is_file():
             if any(path.is_dir() for path in old):
@@ -178,7 +183,7 @@ def _newest(chain: ChainFile) -> Genesis:
 
 
 class _Standby:
-    """The port for clients of a group that is on other machines, or whose node has failed; a `ClientHandler`."""
+    """The `ClientHandler` for a group that runs on other machines or whose local node has failed."""
 
     def __init__(self, config: NodeConfig, place: GroupPlace, *, has_failed: bool) -> None:
         self._name, self._place, self._has_failed = config.node.name, place, has_failed
@@ -218,13 +223,13 @@ class _Standby:
         self._port.close_revoked()
 
     def connect(self, connection: ClientConnection) -> None:
-        """Keep nothing for a connection."""
+        """Do nothing, because a standby keeps no per-connection state."""
 
     def disconnect(self, connection: ClientConnection) -> None:
-        """Keep nothing for a connection."""
+        """Do nothing, because a standby keeps no per-connection state."""
 
     def take_frames(self, connection: ClientConnection, frames: list[Frame]) -> None:
-        """Answer admin requests. Commands are dropped: their client repeats them at the members."""
+        """Answer admin requests. Commands are dropped; clients resend them to the current members."""
         for ask in connection.authorized_requests(frame for frame in frames if frame.type is FrameType.ADMIN):
             if connection.is_backlogged:
                 connection.close("answers are not read quickly enough")

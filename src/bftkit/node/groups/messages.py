@@ -1,4 +1,4 @@
-"""What a supervisor and its workers send each other over a socket pair. Frames of peers and clients do not pass."""
+"""Control messages between a supervisor and its workers. Peer and client traffic bypasses the supervisor."""
 
 from collections.abc import Mapping
 from enum import IntEnum
@@ -15,25 +15,27 @@ class WorkerRequest(IntEnum):
     STATES = 0
     METRICS = 1
     RELOAD = 2
-    """As STATES, after the worker has read its settings again."""
+    """Reload the settings, then report as for `STATES`."""
 
 
 class GroupState(msgspec.Struct, frozen=True):
     """The state of one group on one machine."""
 
     mode: Literal["starting", "running", "frozen", "failed", "silent"]
-    """A group that has failed is started again. A silent one has a worker that does not answer, and is killed if
-    that lasts."""
+    """The group's lifecycle state.
+
+    A failed group is restarted. "silent" means that the worker is unresponsive; it is killed if it does not recover.
+    """
     problem: str
-    """Why it cannot serve now; empty if it can."""
+    """Why the group cannot serve requests; empty if it can."""
     worker: int
-    """Process id of its worker."""
+    """Process ID of the group's worker."""
     has_invalid_files: bool = False
-    """Whether it has failed in a way that another start alone does not mend."""
+    """Whether the group failed because of invalid files, which a restart alone will not fix."""
 
 
 class WorkerReport(msgspec.Struct, frozen=True, tag=True):
-    """The groups of a worker, without those that this machine is no member of."""
+    """The states and metrics of a worker's groups, excluding groups that this machine is not a member of."""
 
     request: WorkerRequest
     groups: dict[int, GroupState]
@@ -41,6 +43,6 @@ class WorkerReport(msgspec.Struct, frozen=True, tag=True):
 
 
 class WorkerLog(msgspec.Struct, frozen=True, tag=True):
-    """A log record of a worker."""
+    """A log record that a worker forwards to its supervisor."""
 
     attributes: dict[str, Any]

@@ -1,4 +1,4 @@
-"""Run all groups of a machine in worker processes, start those again that end, and report on them (decision 0080)."""
+"""Run a machine's groups in worker processes, restart workers that exit, and report their status (decision 0080)."""
 
 import logging
 import os
@@ -28,13 +28,13 @@ from bftkit.node.signature_process import LENGTH_BYTES
 from bftkit.plugins import load_engines
 
 ANSWER_S = 2.0
-"""How long a worker may take for a report; then its groups count as silent."""
+"""Timeout for a worker's report, after which its groups are reported as silent."""
 SILENT_S = 60.0
-"""How long a worker may be silent, unless the watchdog of systemd has another period; then it is killed."""
+"""Time after which an unresponsive worker is killed. The systemd watchdog period overrides it, if set."""
 POLL_S = 0.1
-"""Pause between two reports while a caller waits for the groups."""
+"""Polling interval while waiting for groups to start or become ready."""
 STOP_S = 20.0
-"""How long a worker may take to stop; then it is killed."""
+"""Grace period for a worker to stop before it is killed."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.25, 16.0
 
 _LOGGER = logging.getLogger("bftkit.process")
@@ -42,7 +42,7 @@ _decode = msgspec.msgpack.Decoder(WorkerReport | WorkerLog).decode
 
 
 class RestartPause:
-    """Exponential backoff for something that is started again; it begins anew after a long run."""
+    """Exponential backoff between restarts. The delay resets after a long run."""
 
     def __init__(self) -> None:
         self._pause_s = self._started_s = 0.0
@@ -56,7 +56,7 @@ class RestartPause:
 
 
 class _WorkerProcess:
-    """One worker, through all its restarts."""
+    """Supervises one worker process across restarts."""
 
     def __init__(self, config: NodeConfig, groups: list[int]) -> None:
         self._config, self._groups = config, groups
@@ -65,7 +65,7 @@ class _WorkerProcess:
         """The groups that this machine was a member of at the last report."""
         self._silent_s = 0.0
         self._is_watched = False
-        """Not while a group starts: to read a large state blocks the event loop."""
+        """Whether to kill the worker if it hangs. False during startup, when loading a large state blocks it."""
         self._socket: socket.socket | None = None
         self._asked: dict[WorkerRequest, anyio.Event] = {}
         self._reports: dict[WorkerRequest, WorkerReport] = {}
@@ -123,7 +123,10 @@ class _WorkerProcess:
         return code
 
     def _spawn(self, other: socket.socket) -> "subprocess.Popen[bytes]":
-        """Start the process from this thread: the kernel kills it when the thread ends, and trio's would soon."""
+        """Spawn the worker from the current thread.
+
+        The kernel kills the worker when the spawning thread exits, and trio would spawn it from a short-lived thread.
+        """
         arguments = map(str, (os.getpid(), other.fileno(), self._config.path, *self._groups))
         process = subprocess.Popen(
             # Without -P, a file such as queue.py in the working directory would replace a module that bftkit needs.
@@ -140,7 +143,7 @@ class _WorkerProcess:
         return process
 
     async def _read(self, own: socket.socket, received: bytearray) -> None:
-        """Handle the messages of the process until it ends."""
+        """Handle messages from the worker until it exits."""
         with suppress(ConnectionError):
             while True:
                 await anyio.wait_readable(own)
@@ -164,7 +167,7 @@ class _WorkerProcess:
             self._asked.pop(message.request).set()
 
     async def report(self, request: WorkerRequest) -> WorkerReport:
-        """Return the worker's report, or one that says why there is none. Concurrent callers share a request."""
+        """Return the worker's report, or a placeholder if it does not respond. Concurrent callers share a request."""
         with anyio.move_on_after(ANSWER_S), suppress(ConnectionError):
             if self._socket is not None:
                 if request not in self._asked:
@@ -177,15 +180,24 @@ class _WorkerProcess:
 
 
 class ShardedNode(BackgroundNode):
-    """All groups of one machine of a sharded cluster: ``async with ShardedNode.open("net/n0") as node``.
+    """Runs one machine's groups in a sharded cluster: ``async with ShardedNode.open("net/n0") as node``.
 
-    They run in worker processes, which import the application that the genesis file names; call it through a `Client`.
-    The workers' log records go to the loggers of this program, with the attribute `group`.
-    Entering waits until each group listens or has failed, and raises ConfigurationError if all have failed.
+    The groups run in worker processes, which import the application named in the genesis file. Use a `Client` to call
+    the application. Workers forward their log records to this program's loggers, with an added `group` attribute.
+
+    Entering the context waits until each group is listening or has failed. If all groups fail, it raises
+    ConfigurationError, or TemporaryProblem if a retry may succeed.
     """
 
     def __init__(self, path: str | Path) -> None:
-        """Prepare, as `open` does."""
+        """Load the machine's configuration.
+
+        Args:
+            path: The configuration file, or the directory that contains it.
+
+        Raises:
+            ConfigurationError: The configuration is invalid, or the cluster is not sharded.
+        """
         require_posix("a sharded node")
         config = self._config = load_node_config(path, load_engines())
         if not config.genesis.groups:
@@ -196,7 +208,17 @@ class ShardedNode(BackgroundNode):
 
     @classmethod
     def open(cls, path: str | Path) -> Self:
-        """Return the machine that a configuration file or its folder describes; raises ConfigurationError."""
+        """Create a sharded node from its configuration files.
+
+        Args:
+            path: The configuration file, or the directory that contains it.
+
+        Returns:
+            The node, not yet running. Start it with ``async with``.
+
+        Raises:
+            ConfigurationError: The configuration is invalid, or the cluster is not sharded.
+        """
         return cls(path)
 
     async def _run(self, *, task_status: TaskStatus[None]) -> None:
@@ -224,31 +246,53 @@ class ShardedNode(BackgroundNode):
             raise errors.exceptions[0] from None
 
     async def status(self) -> dict[int, GroupState]:
-        """Return the state of each group that this machine is a member of, within two seconds; NotReady unless open."""
+        """Collect the status of all groups, waiting at most two seconds for the workers.
+
+        Returns:
+            The state of each group that this machine is a member of, by group number.
+
+        Raises:
+            NotReady: The node is not running.
+        """
         return dict(sorted((await self._report(WorkerRequest.STATES)).groups.items()))
 
     async def ready(self) -> None:
-        """Wait until this machine has caught up in each of its groups, and each can decide; NotReady unless open."""
+        """Wait until this machine has caught up in all its groups and every group can decide.
+
+        Raises:
+            NotReady: The node is not running.
+        """
         while True:
             if not await self.why_not_ready():
                 return
             await anyio.sleep(POLL_S)
 
     async def run_until_stopped(self) -> None:
-        """Wait until this object is closed, or has failed: then `close` raises why."""
+        """Wait until the node has stopped or failed. After a failure, `close` raises the error."""
         if self._task is not None:
             await self._task.ended.wait()
 
     def stop(self) -> None:
-        """Let all groups hand over their leadership and stop; `run_until_stopped` waits for the workers."""
+        """Ask all groups to transfer leadership and stop. Use `run_until_stopped` to wait for the workers."""
         self._stopped.set()
 
     async def reload(self) -> None:
-        """Let the workers take `log_level` and `[peers]` from the node's file again; NotReady unless open."""
+        """Make the workers reload `log_level` and `[peers]` from the configuration file.
+
+        Raises:
+            NotReady: The node is not running.
+        """
         await self._report(WorkerRequest.RELOAD)
 
     async def metrics(self) -> bytes:
-        """Return the metrics of all groups and workers in the text format of Prometheus; NotReady unless open."""
+        """Collect the metrics of all groups and workers.
+
+        Returns:
+            The metrics in the Prometheus text format.
+
+        Raises:
+            NotReady: The node is not running.
+        """
         from bftkit.node.monitoring.collector import page_of_groups
 
         report, cluster = await self._report(WorkerRequest.METRICS), self._config.genesis.cluster.id
@@ -279,12 +323,19 @@ class ShardedNode(BackgroundNode):
         return _problems({group: each for group, each in states.items() if each.mode in ("frozen", "silent")})
 
     async def why_not_ready(self) -> str:
-        """Return the problems of all groups; empty if each can serve. NotReady unless open."""
+        """Explain why the node is not ready.
+
+        Returns:
+            The problems of all groups, or an empty string if every group can serve requests.
+
+        Raises:
+            NotReady: The node is not running.
+        """
         return _problems(await self.status())
 
 
 def groups_of_workers(config: NodeConfig, cores: int) -> list[list[int]]:
-    """Deal all groups to the workers of a machine: first those that it is a member of, then those that may come."""
+    """Assign all groups to workers round-robin, starting with the groups that this machine is a member of."""
     groups = range(len(config.genesis.groups))
     in_turn = sorted(groups, key=lambda group: not is_placed(group_config(config, group)))
     count = min(len(groups), cores if config.runtime.workers == "auto" else max(1, config.runtime.workers))

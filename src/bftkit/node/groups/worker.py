@@ -45,14 +45,14 @@ from bftkit.node.signature_process import with_length
 from bftkit.plugins import load_engines
 
 MOST_RECORDS = 10_000
-"""Log records that wait for the supervisor; further ones are dropped."""
+"""Maximum number of log records queued for the supervisor. Additional records are dropped."""
 
 _LOGGER = logging.getLogger("bftkit.process")
 _group: ContextVar[int | None] = ContextVar("bftkit_group", default=None)
 
 
 class _Supervisor(logging.Handler):
-    """Sends log records and reports from a thread, so that a blocked supervisor holds up no group."""
+    """Sends log records and reports from a thread, so that a blocked supervisor cannot stall the groups."""
 
     def __init__(self, descriptor: int) -> None:
         super().__init__()
@@ -90,7 +90,7 @@ class _Supervisor(logging.Handler):
 
 
 class _Worker:
-    """The groups of this process."""
+    """Runs the groups assigned to this worker process."""
 
     def __init__(self, machine: NodeConfig, groups: Sequence[int], supervisor: _Supervisor) -> None:
         self._machine, self._groups, self._supervisor = machine, groups, supervisor
@@ -99,7 +99,7 @@ class _Worker:
         self._failures: dict[int, GroupState] = {}
 
     async def run(self) -> None:
-        """Run the groups until SIGTERM, or the end of the supervisor; then stop them in order."""
+        """Run the groups until SIGTERM arrives or the supervisor exits, then shut them down gracefully."""
         with anyio.open_signal_receiver(signal.SIGTERM) as signals:
             async with anyio.create_task_group() as tasks:
                 for group in self._groups:
@@ -135,7 +135,7 @@ class _Worker:
                     await self._wait_until_dismissed(group)
 
     async def _wait_until_dismissed(self, group: int) -> None:
-        """Return if a group that has failed moves away. Without this, the machine would never be ready again."""
+        """Wait until a failed group moves to other machines, so that this machine can become ready again."""
         try:
             if is_placed(config := group_config(self._machine, group)):
                 await GroupPlace(config).wait_until_dismissed()
@@ -205,7 +205,7 @@ class _Worker:
 
 
 def main(parent: str, descriptor: str, path: str, *groups: str) -> int:
-    """Run groups of the machine that a file describes; return the exit code."""
+    """Run the given groups with the configuration at `path`, and return the exit code."""
     die_with_parent(int(parent))
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # the supervisor asks for a reload
     supervisor = _Supervisor(int(descriptor))

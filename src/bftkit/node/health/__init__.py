@@ -1,1 +1,4 @@
-"""Members that are half dead: stalls of this node, silent peers, and whether clients should send commands here."""
+"""Health checks for a node: stall detection, the event loop watchdog and process exit codes.
+
+Start with `monitor.py`.
+"""

@@ -1,4 +1,4 @@
-"""The exit codes of a node's process, from which a service manager decides whether to start it again."""
+"""Process exit codes, which a service manager uses to decide whether to restart a node."""
 
 import sqlite3
 import ssl
@@ -18,7 +18,7 @@ from bftkit.errors import (
 from bftkit.host.storage.plain_file import is_wrong_path
 
 FAILED = 1
-"""Another start may succeed. After the other codes, it would not."""
+"""The node failed, but a restart may succeed. With the other failure codes, restarting does not help."""
 INVALID_FILES = 2
 FROZEN = 4
 REMOVED = 5
@@ -27,14 +27,14 @@ _TEMPORARY = TemporaryProblem, StorageFull, StorageLocked, StateDamaged, sqlite3
 
 
 def is_temporary(error: BaseException | None) -> bool:
-    """Return whether an error, or one that has caused it, comes from the state of the machine and not from a file."""
+    """Return whether an error or one of its causes is a transient system condition rather than an invalid file."""
     if isinstance(error, OSError):
         return not (isinstance(error, ssl.SSLError) or is_wrong_path(error))
     return error is not None and (isinstance(error, _TEMPORARY) or is_temporary(error.__cause__))
 
 
 def start_error(error: Exception) -> Exception:
-    """Return why a node cannot start: as a ConfigurationError if the files in its data folder are at fault."""
+    """Return the error to report for a failed start. Permanent storage errors become ConfigurationError."""
     if not isinstance(error, StorageError) or is_temporary(error):
         return error
     more = "; `bftkit wal inspect` says what the log holds" if isinstance(error, CorruptLog) else ""

@@ -1,4 +1,4 @@
-"""Look for stalled work at regular intervals; report it, and let the member judge its health by it."""
+"""Check periodically for stalled work, and report stalls to the member and as events."""
 
 import time
 from contextlib import nullcontext
@@ -25,7 +25,7 @@ PAUSE_BUCKETS_MS = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 10_000)
 
 
 class HealthMonitor:
-    """Samples the work of one node."""
+    """Monitors a node for stalls, event loop lag and clock skew."""
 
     def __init__(self, parts: NodeComponents, driver: MemberDriver, application: ApplyLoop, events: NodeEvents) -> None:
         self._driver = driver
@@ -34,9 +34,9 @@ class HealthMonitor:
         self.stalls: StallSampler = StallSampler(
             lambda: driver.running_sync, lambda: application.executor.runner.running
         )
-        """The work of this node that does not end."""
+        """Detects stalled syncs and commands, and a blocked event loop."""
         self.loop_pauses_ms: Histogram = Histogram(PAUSE_BUCKETS_MS)
-        """How late the event loop has begun each check."""
+        """Event loop lag, measured as the delay of each periodic check."""
         self._is_reported = False
         self._is_time_reported = False
 
@@ -63,7 +63,7 @@ class HealthMonitor:
         return max(0, self._driver.member.replica.readings.agreed_ms - milliseconds_of(self._parts.clock.wall_time()))
 
     def _check_time(self) -> None:
-        """Report an agreed time that is ahead, once until the clock has caught up."""
+        """Report that the agreed time is ahead of the local clock. Reports only once until the clock catches up."""
         ahead_ms = self.time_ahead_ms()
         if not ahead_ms:
             self._is_time_reported = False
@@ -72,14 +72,14 @@ class HealthMonitor:
             self._events.publish(AgreedTimeAhead(ahead_ms))
 
     def explain(self) -> list[str]:
-        """Return sentences about the problems that the last check has found."""
+        """Return human-readable descriptions of the problems found by the last check."""
         sentences = [f"It is stalled: {self.stalls.reason}."] if self.stalls.reason else []
         if silent := self._driver.member.health.silent_peers:
             sentences.append(f"It hears nothing from {', '.join(silent)}, although there is a connection.")
         return sentences
 
     def _log_stall(self, reason: str) -> None:
-        """Log a stall from the stand-in's thread."""
+        """Log a stall. Called by the watchdog, outside the event loop's thread."""
         if not self._is_reported:
             self._is_reported = True
             self._events.log(Stalled(reason))

@@ -1,4 +1,4 @@
-"""Detect work of this node that does not end: a sync of the log, a command, or anything else on the event loop."""
+"""Detect stalled work: a log sync, a command, or anything else that blocks the event loop."""
 
 import threading
 from collections.abc import Callable
@@ -8,22 +8,26 @@ from bftkit.replication.member.health import STALL_MS, Duration
 
 
 class StallSampler:
-    """Looks at the work in progress from time to time, so that the work itself need not read a clock; thread-safe."""
+    """Samples the work in progress periodically, so that the work itself need not read a clock. Thread-safe."""
 
     def __init__(self, sync: Callable[[], int | None], command: Callable[[], tuple[int, int] | None]) -> None:
-        """`sync` returns the number of the running sync, `command` height and index of the running command."""
+        """Initialize the sampler.
+
+        `sync` returns the ID of the running sync, and `command` returns the height and index of the running command.
+        Both return None when idle.
+        """
         self._sync, self._command = sync, command
         self._of_sync, self._of_command, self._of_loop = Duration(), Duration(), Duration()
         self._lock = threading.Lock()
         self.reason: str = ""
-        """What was stalled at the last sample, in words; empty if nothing was."""
+        """A description of the stall found by the last sample; empty if there was none."""
         self.stalled_command: tuple[int, int] | None = None
-        """Height and index of the command that `reason` names, if it names one."""
+        """The height and index of the stalled command, if a command is the cause."""
         self.disk_hangs: bool = False
         """Whether a sync was stalled at the last sample."""
 
     def sample(self, now_ms: int, blocked_in: str | None = None) -> str:
-        """Update and return `reason`; `blocked_in` is the function in which the event loop stands, if it is blocked."""
+        """Update and return `reason`. `blocked_in` names the function that is blocking the event loop, if any."""
         with self._lock:
             command = self._command()
             sync_ms = self._of_sync.sample(self._sync(), now_ms)

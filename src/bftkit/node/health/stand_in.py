@@ -1,7 +1,7 @@
-"""A thread that reports a blocked event loop, and answers on the client port in its place.
+"""A watchdog thread that reports a blocked event loop and answers on the client port until the loop recovers.
 
-The process of a node runs quick commands and short syncs on its event loop. If one of them never returns, the loop can
-neither log nor answer. The thread touches no state of the node: it only says why the node does nothing.
+A node process runs fast commands and short syncs on its event loop. If one of them hangs, the loop can neither log nor
+respond. The watchdog never touches the replica's state; it only reports why the node is unresponsive.
 """
 
 import sys
@@ -28,10 +28,10 @@ from bftkit.protocol.wire.framing import Frame, FrameType
 from bftkit.replication.member.requests import CLOSED_RETRY_MS, request_id
 
 CHECK_S = 0.25
-"""Pause between two checks whether the event loop has turned."""
+"""Interval between checks that the event loop is making progress."""
 
 MOST_CONNECTIONS = 128
-"""Connections that the thread serves at a time: the node must not run out of file descriptors."""
+"""Maximum number of concurrent watchdog connections, so that the node does not run out of file descriptors."""
 
 _decode_question = msgspec.msgpack.Decoder(AdminRequest).decode
 
@@ -40,7 +40,7 @@ class StandIn:
     """Watches the event loop of the thread that creates it."""
 
     def __init__(self, stalls: StallSampler, listener: Listener | None, log: Callable[[str], None]) -> None:
-        """`listener` is that of the client port. `log` is called with the reason of each stall, in another thread."""
+        """Initialize the watchdog for the client port's `listener`. `log` is called in a thread for each stall."""
         self._stalls = stalls
         self._listener = listener
         self._log = log
@@ -48,11 +48,11 @@ class StandIn:
         self._ended = threading.Event()
         self._connections = 0
         self.beats = 0
-        """The event loop increments this more often than `CHECK_S`."""
+        """A heartbeat counter, which the event loop increments at least once every `CHECK_S`."""
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Run the thread."""
+        """Run the watchdog thread for the duration of the context."""
         threading.Thread(target=self._watch, name="bftkit stand-in", daemon=True).start()
         try:
             yield

@@ -1,1 +1,4 @@
-"""The blocks that a node keeps, and the readers that wait for blocks or for other answers."""
+"""A node's block history, and the long-poll requests that wait for new blocks or changed query results.
+
+Start with `store.py`, then `block_server.py`.
+"""

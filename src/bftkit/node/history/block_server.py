@@ -1,4 +1,4 @@
-"""Serve the history of a node. A reader has one request at a time, so a slow one costs nothing while it is away."""
+"""Serve a node's block history. Readers pull one request at a time, so a slow reader costs nothing in between."""
 
 import anyio
 import anyio.to_thread
@@ -23,13 +23,13 @@ class BlockServer:
         self.waiting: Waiting = Waiting(self._forget)
         self._wake = anyio.Event()
         self._reading = anyio.CapacityLimiter(1)
-        """Readers of old blocks take one thread together, and none that the log or the application needs."""
+        """Limits reads of old blocks to one thread, separate from the log and application threads."""
 
     def _forget(self, waiter: Waiter) -> None:
         del self._after[waiter]
 
     async def list_after(self, after: int, waiter: Waiter) -> None:
-        """Respond with the summaries of the blocks after a height: now, or once there is one. Raises NotReady."""
+        """Reply with the block summaries above a height, as soon as there are any. May raise NotReady."""
         if after < self._executor.height:
             waiter.reply(AdminResponse(waiter.number, await self._list(after)))
         elif self.waiting.add(waiter):
@@ -42,7 +42,7 @@ class BlockServer:
         return BLOCK_LISTS.encode(BlockList(oldest, tuple(blocks) if oldest == after + 1 else ()))
 
     async def bodies(self, request: GetBodies) -> bytes:
-        """Return a part of the bodies of successive blocks; raises NotReady if it does not have them."""
+        """Return a byte range of consecutive block bodies. Raises NotReady if the node does not have the blocks."""
         parts, offset, missing, height = list[bytes](), request.offset, min(request.length, BODIES_BYTES), request.first
         while missing:
             blocks = await self._read(height)
@@ -65,12 +65,12 @@ class BlockServer:
         )
 
     def on_applied(self) -> None:
-        """Handle that the height may have risen."""
+        """Wake waiting readers, because new blocks may have been executed."""
         if self._after:
             self._wake.set()
 
     async def run(self) -> None:
-        """Respond to the readers that wait, until cancelled."""
+        """Respond to waiting readers as blocks arrive, until cancelled."""
         while True:
             await self._wake.wait()
             self._wake, lists = anyio.Event(), dict[int, bytes]()

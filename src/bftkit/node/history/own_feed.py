@@ -14,7 +14,7 @@ from bftkit.node.runtime import NodeTasks
 def own_feed(
     names: Sequence[str], find: Callable[[str], NodeTasks | None], require_open: Callable[[], object], first: Genesis
 ) -> Feed:
-    """Return a feed from the nodes with these names; `find` returns None for one that is not there."""
+    """Return a feed from the named in-process nodes. `find` returns None for a node that is not running."""
     queries = AdminQueries(Quorum.of(FaultModel.CRASH, len(names)), names)
 
     def send(index: int, request: AdminRequest) -> bool:

@@ -1,9 +1,9 @@
-"""The blocks that a node has executed: the newest in memory, and as many as it is told to keep in files.
+"""Store executed blocks: the most recent in memory, and a configurable amount in files.
 
-A *segment* is a run of successive blocks; its file is named by the first height. A block is synced before the state
-after it is committed. Whenever the node does not continue its last segment (after a restart or a
-fetched snapshot), it begins another one. So no file is ever repaired: a segment ends at its first damaged record or
-where the next one begins, and readers are told of each gap (decision 0075).
+A *segment* is a run of consecutive blocks, stored in a file named after its first height. A block is synced before the
+resulting state is committed. After a restart or a snapshot installation, the node starts a new segment, so files never
+need repair. A segment ends at its first damaged record or where the next segment begins, and gaps are reported to
+readers (decision 0075).
 """
 
 import logging
@@ -29,14 +29,14 @@ DIRECTORY = "history"
 MAGIC, VERSION = b"bfthist\0", 1
 
 SEGMENT_BYTES = 4 * 1024 * 1024
-"""Size from which on a segment takes no further block."""
+"""Size at which a segment is closed and a new segment begins."""
 BLOCK_OVERHEAD_BYTES = 512
-"""What a block takes in memory beside its body."""
+"""Estimated memory use of a block, excluding its body."""
 SEGMENTS_IN_MEMORY = 2
-"""The newest segments stay in memory, and so many that were read from their files."""
+"""Number of recent segments kept in memory, and also the size of the cache for segments read from disk."""
 
 _RECORD = struct.Struct(">IIQ")
-"""CRC-32 of summary and body, and the lengths of the two."""
+"""The record header: CRC-32 of the summary and body, summary length, and body length."""
 _NAME = re.compile(r"(\d{20})\.blocks")
 _decode_summary = msgspec.msgpack.Decoder(BlockSummary).decode
 _log = logging.getLogger("bftkit")
@@ -50,34 +50,34 @@ class _Segment(NamedTuple):
     blocks: list[StoredBlock]
 
     def starting_at(self, height: int, most: int) -> list[StoredBlock]:
-        """Return blocks from a height on; none unless it has that height."""
+        """Return up to `limit` blocks starting at `height`; empty if this segment does not contain that height."""
         return self.blocks[height - self.first : height - self.first + most] if height >= self.first else []
 
 
 class BlockStore:
-    """The blocks of one node. One thread appends, and any may sync or read."""
+    """A node's block history. Only one thread may append, but any thread may sync or read."""
 
     def __init__(self, storage: Storage, max_bytes: int | None, segment_bytes: int = SEGMENT_BYTES) -> None:
-        """Keep about `max_bytes` in files: none with 0, all with None. Raises StorageError."""
+        """Open a store that keeps about `max_bytes` on disk (0: nothing, None: no limit). May raise StorageError."""
         self._storage = storage
         self._max_bytes = max_bytes
         self._segment_bytes = segment_bytes
         self._lock = Lock()
-        """Guards the lists; nothing holds it while it uses the disk."""
+        """Guards the segment lists. Never held during disk I/O."""
         self._syncing = Lock()
         """Held while files are synced or removed."""
         self._listed = 0
-        """First height of the newest file whose name is durable."""
+        """First height of the newest file whose directory entry is durable."""
         self._newest: list[_Segment] = []
         self._loaded: deque[_Segment] = deque(maxlen=SEGMENTS_IN_MEMORY)
         self._next, self._room = 0, 0
-        """The height that continues the last segment, and the bytes that this still takes."""
+        """The next height expected in the last segment, and that segment's remaining capacity in bytes."""
         self._file: AppendFile | None = None
         self._written, self._is_failing = 0, False
-        """How many blocks of the last segment its file has, and whether the last write has failed."""
+        """Number of blocks written to the last segment's file, and whether the last write failed."""
         self._unsynced: set[int] = set()
         self._damaged: set[int] = set()
-        """Files whose damage is logged."""
+        """Files whose damage has already been logged, by first height."""
         self._sizes: dict[int, int] = {}
         """The length of each file, by its first height."""
         # With 0, files of an earlier setting are neither read nor removed: a mistake must not cost an archive.
@@ -91,7 +91,7 @@ class BlockStore:
         self._remove(self._beyond_limit())
 
     def append(self, summary: BlockSummary, body: bytes) -> None:
-        """Keep a block that was just executed, in place of any from its height on. An error of the disk is logged."""
+        """Store a newly executed block, replacing any blocks at or above its height. Disk errors are only logged."""
         height = summary.header.height
         if height != self._next or self._room <= 0:
             self._begin(height)
@@ -120,7 +120,7 @@ class BlockStore:
         self._remove(self._beyond_limit())
 
     def discard_after(self, height: int) -> None:
-        """Durably remove the blocks above a height. Raises StorageError: a false block must not survive."""
+        """Durably remove the blocks above a height. Raises StorageError, since incorrect blocks must not survive."""
         self.close()
         kept = bisect_right(self._firsts, height)
         with self._syncing:
@@ -153,7 +153,7 @@ class BlockStore:
         self._listed = 0
 
     def _write(self, segment: _Segment) -> None:
-        """Append the blocks of the last segment that its file lacks: more than one after a failed write."""
+        """Append the segment's unwritten blocks to its file. There may be several after a failed write."""
         first = segment.first
         if self._file is None:
             self._file = self._storage.open_append(_path(first))
@@ -184,7 +184,7 @@ class BlockStore:
                     _log.warning("a file of the history is not removed: %s", error)
 
     def _beyond_limit(self) -> list[int]:
-        """Return the oldest files, without which the others still have `max_bytes`."""
+        """Return the oldest files that can be deleted while still retaining `max_bytes` of history."""
         if self._max_bytes is None:
             return []
         excess = sum(self._sizes.values()) - self._max_bytes
@@ -192,7 +192,7 @@ class BlockStore:
         return self._firsts[: sum(end <= excess for end in ends)]
 
     def sync(self) -> None:
-        """Make the appended blocks durable. An error of the disk is logged."""
+        """Make the appended blocks durable. Disk errors are only logged."""
         with self._syncing:
             with self._lock:
                 unsynced, self._unsynced = sorted(self._unsynced), set()
@@ -207,15 +207,15 @@ class BlockStore:
                 _log.error("the history may not survive a loss of power: %s", error)
 
     def in_memory(self, height: int, most: int) -> list[StoredBlock]:
-        """Return some successive blocks from a height on, if that needs no file."""
+        """Return up to `limit` consecutive blocks starting at `height`; empty if they are not in memory."""
         with self._lock:
             segments = [*self._newest, *self._loaded]
         return next(filter(None, (segment.starting_at(height, most) for segment in segments)), [])
 
     def read(self, height: int, most: int) -> list[StoredBlock]:
-        """Return some successive blocks from a height on, or else from the next height that is kept; or none.
+        """Return up to `limit` consecutive blocks, starting at the first stored height at or above `height`.
 
-        A file that cannot be read is a gap.
+        An unreadable file is treated as a gap.
         """
         if blocks := self.in_memory(height, most):
             return blocks
@@ -230,7 +230,7 @@ class BlockStore:
         return []
 
     def _load(self, first: int, end: int | None) -> _Segment:
-        """Read a file up to the first height of the next one, or up to its first damaged record."""
+        """Read a segment file up to height `end` or its first damaged record."""
         path, segment, cache = _path(first), _Segment(first, []), self._loaded
         try:
             data = self._storage.read(path, 0, self._storage.size(path))

@@ -1,4 +1,4 @@
-"""Requests that a node answers when something has happened. Their time is limited, and so is their number."""
+"""Long-poll requests, which a node answers when something changes. Their number and duration are bounded."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -10,29 +10,29 @@ from bftkit.app.execution.requests import OVERLOADED, Reason
 from bftkit.client.admin_messages import AdminResponse
 
 WAIT_S = 30.0
-"""How long a request waits. A client that still wants the answer repeats it, so none has to be cancelled."""
+"""Long-poll timeout. A client that is still interested repeats its request, so no cancellation is needed."""
 MAX_WAITING = 8_192
-"""Most waiting requests of one kind in the name of one client; a long query counts once more for each KiB."""
+"""Maximum number of pending requests of one kind per client. Each KiB of a query counts as an extra request."""
 
 NOTHING_NEW = Reason.unavailable("nothing has changed")
 
 
 class Waiter(msgspec.Struct, eq=False):
-    """One request."""
+    """A pending long-poll request."""
 
     number: int
     reply: Callable[[AdminResponse], None]
     client: bytes
-    """The name in its certificate; empty for the node's own program."""
+    """The name in the client's certificate; empty for the embedding program."""
     weight: int = 1
     deadline: float = 0.0
 
 
 class Waiting:
-    """The waiting requests of one kind, the oldest first."""
+    """The pending long-poll requests of one kind, oldest first."""
 
     def __init__(self, forget: Callable[[Waiter], None]) -> None:
-        """`forget` is called for each request that has ended."""
+        """Initialize the queue. `forget` is called whenever a pending request is answered or refused."""
         self._forget = forget
         self._waiters: dict[Waiter, None] = {}
         self._weights = Counter[bytes]()
@@ -42,7 +42,7 @@ class Waiting:
         return len(self._waiters)
 
     def add(self, waiter: Waiter) -> bool:
-        """Let a request wait; refuse it and return False if its client has too many."""
+        """Add a pending request. If its client is over the limit, refuse the request and return False."""
         if self._weights[waiter.client] + waiter.weight > MAX_WAITING:
             waiter.reply(AdminResponse(waiter.number, refusal=OVERLOADED))
             return False
@@ -52,7 +52,7 @@ class Waiting:
         return True
 
     def answer(self, waiter: Waiter, body: bytes = b"", refusal: Reason | None = None) -> None:
-        """Respond to a request, unless it has ended."""
+        """Respond to a request if it is still pending."""
         if waiter in self._waiters:
             del self._waiters[waiter]
             self._weights[waiter.client] -= waiter.weight
@@ -62,12 +62,12 @@ class Waiting:
             waiter.reply(AdminResponse(waiter.number, body, refusal=refusal))
 
     def refuse_all(self, reason: Reason) -> None:
-        """End all requests."""
+        """Refuse all pending requests."""
         for waiter in list(self._waiters):
             self.answer(waiter, refusal=reason)
 
     async def run(self) -> None:
-        """End the requests whose time is over, until cancelled."""
+        """Expire requests that reach their deadline, until cancelled."""
         while True:
             if not self._waiters:
                 self._wake = anyio.Event()

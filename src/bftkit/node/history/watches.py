@@ -1,6 +1,7 @@
-"""Tell clients when the answer to a query has changed. They then read it as usual, so nothing here needs trust.
+"""Notify clients when a query's result changes.
 
-A query runs again only after something that it has read has changed: a row, the set of keys, or the block.
+Clients then fetch the result with a normal read, so they need not trust the notification. A query is rerun only when
+one of its dependencies changes: a row, the set of keys, or the current block.
 """
 
 from collections import deque
@@ -17,21 +18,21 @@ from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.history.waiting import Waiter, Waiting
 
 MAX_ROWS = 64
-"""A query that reads more rows runs again after every block."""
+"""Maximum number of rows tracked per query. A query that reads more is rerun after every block."""
 ROUND_S = 0.005
-"""Shortest pause between two rounds, and the time after which a round begins no further query."""
+"""The time budget for one round of queries, and also the minimum delay between rounds."""
 PAUSE_FACTOR = 9
-"""Pause after a round, in multiples of its duration: watches take a tenth of the application's thread at most."""
+"""Delay after a round, as a multiple of its duration. Limits watches to a tenth of the application thread's time."""
 AT_ONCE = 256
-"""Most queries in one round."""
+"""Maximum number of queries per round."""
 
 Source = bytes | str
-"""What an answer depends on: the key of a row, or one of the following."""
+"""A dependency of a query result: a row key, `_BLOCK`, `_KEYS` or `_STATE`."""
 _BLOCK, _KEYS, _STATE = "the block", "the set of keys", "the state as a whole"
 
 
 class _RowsRead(set[bytes | None]):
-    """The keys that a query has read, as far as they matter: it may read more of them than fit into the memory."""
+    """The keys that a query has read. To bound memory use, the set stops growing once it exceeds `MAX_ROWS`."""
 
     def add(self, key: bytes | None, /) -> None:
         if len(self) <= MAX_ROWS:
@@ -52,10 +53,10 @@ class Watches:
         self._versions: dict[Source, int] = {}
         self._wake = anyio.Event()
         self.queries: int = 0
-        """Queries that have run since the start."""
+        """Number of watch queries run since startup."""
 
     def add(self, request: AwaitChange, waiter: Waiter) -> None:
-        """Respond to a request once its query has another answer."""
+        """Register a watch, to be answered when its query result changes."""
         if self.waiting.add(waiter):
             self._requests[waiter], self._due[waiter] = request, None
             self._wake.set()
@@ -72,7 +73,7 @@ class Watches:
                 del self._readers[source]
 
     def on_applied(self) -> None:
-        """Handle that the state may have changed."""
+        """Schedule the watches affected by newly executed batches."""
         rows = self._executor.rows
         # While queries are due, one may be running whose sources are not known yet. `run` looks again after it.
         if not self._due and (self._requests or (rows is not None and rows.written is not None)):
@@ -81,7 +82,7 @@ class Watches:
                 self._wake.set()
 
     async def run(self) -> None:
-        """Run the queries whose sources have changed, until cancelled."""
+        """Rerun the queries whose dependencies have changed, until cancelled."""
         while True:
             self._find_due()
             if not self._due:
@@ -127,7 +128,7 @@ class Watches:
 
 
 def _run_queries(executor: Executor, requests: list[AwaitChange]) -> tuple[list[list[Source] | None], float]:
-    """Return the outcomes of the first requests as `_sources_of` does, and the seconds that this has taken."""
+    """Run queries for about `ROUND_S` at most. Return their `_sources_of` results and the elapsed seconds."""
     began, outcomes = perf_counter(), []
     for request in requests:
         outcomes.append(_sources_of(executor, request))
@@ -137,7 +138,7 @@ def _run_queries(executor: Executor, requests: list[AwaitChange]) -> tuple[list[
 
 
 def _sources_of(executor: Executor, request: AwaitChange) -> list[Source] | None:
-    """Run a query; return what it has read, or None if it has another answer than the client."""
+    """Run a query and return its dependencies, or None if the result differs from the one the client has."""
     rows, use, read = executor.rows, BlockUse(), _RowsRead()
     if rows is not None:
         rows.read = read

@@ -1,1 +1,4 @@
-"""An observer as a running node: the sockets, files and clients around `bftkit.replication.observer`."""
+"""The observer runtime, which connects `bftkit.replication.observer` to sockets, files and clients.
+
+Start with `node.py`, the public API, then `runtime.py`.
+"""

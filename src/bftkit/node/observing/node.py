@@ -1,4 +1,4 @@
-"""An observer inside a program: ``async with ObserverNode.open("net/o1", Counter()) as observer`` runs it."""
+"""Embed an observer in a program: ``async with ObserverNode.open("net/o1", Counter()) as observer``."""
 
 from pathlib import Path
 from typing import Self
@@ -23,28 +23,49 @@ from bftkit.node.observing.status import ObserverStatus
 from bftkit.node.runtime import NodeTasks
 
 POLL_S = 0.02
-"""Pause between two looks at an observer that is not ready."""
+"""Polling interval while waiting for an observer to become ready."""
 
 
 class ObserverNode(EmbeddedNode):
-    """A node that follows a group, verifies and executes its blocks, and never votes; enter its context to run it.
+    """A non-voting node that follows a group and verifies and executes its blocks. Run it with ``async with``.
 
-    Queries, watches and proofs show its own state. That covers the commands that were submitted through it, but
-    perhaps not the newest ones of others. All calls belong into the event loop that has entered it.
+    Queries, watches and proofs use the observer's local state. That state reflects the commands submitted through this
+    observer, but may lack recent commands from other clients. All calls must be made on the event loop that started the
+    observer.
     """
 
     def __init__(self, path: str | Path, machine: Application, *, may_block: bool = False) -> None:
-        """Prepare as `open` does; `may_block` is that of `NodeComponents`."""
+        """Load the observer's configuration.
+
+        Args:
+            path: The directory created by `bftkit observer new`.
+            machine: The application instance.
+            may_block: Whether short writes and commands may block the event loop.
+
+        Raises:
+            ConfigurationError: The observer's files or the application are invalid.
+        """
         self._runtime = ObserverRuntime(self._adopt(machine), ObserverParts(Path(path)), may_block=may_block)
         super().__init__(self._runtime.name, self._runtime.run)
         self.address: str = self._runtime.parts.file.observer.address
-        """Where clients and other observers reach it, "host:port"."""
+        """The "host:port" address at which clients and other observers reach this observer."""
         if (first := self._runtime.parts.first).groups:
             self._number, self._count = first.config.group, len(first.groups)
 
     @classmethod
     def open(cls, path: str | Path, machine: Application) -> Self:
-        """Return the observer whose folder `bftkit observer new` has written; raises ConfigurationError."""
+        """Create an observer from its configuration files.
+
+        Args:
+            path: The directory created by `bftkit observer new`.
+            machine: The application instance.
+
+        Returns:
+            The observer, not yet running. Start it with ``async with``.
+
+        Raises:
+            ConfigurationError: The observer's files or the application are invalid.
+        """
         return cls(path, machine)
 
     async def _wind_down(self, task: BackgroundTask, *, is_orderly: bool) -> None:
@@ -77,9 +98,19 @@ class ObserverNode(EmbeddedNode):
         return self._runtime
 
     async def read(self, request: bytes, *, timeout: float = 5.0) -> QueryResult:
-        """Query the observer's state, and return the answer with its height.
+        """Query the observer's local state.
 
-        Raises Rejected or CommandFailed if the query raises, and NotReady without a state after `timeout` seconds.
+        Args:
+            request: The encoded query.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The answer and the height at which it was read.
+
+        Raises:
+            Rejected: The query was refused, or it or its answer is too large.
+            CommandFailed: The query raised an exception.
+            NotReady: The observer had no readable state within the timeout.
         """
         loop = (await self._readable(timeout)).apply_loop
         check_query(request, loop.executor.limits)
@@ -89,11 +120,30 @@ class ObserverNode(EmbeddedNode):
         return QueryResult(answer_in(outcome.body), outcome.height)
 
     async def query(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> bytes:
-        """Return the answer of `read`; `stale_ok` makes no difference here."""
+        """Query the observer's local state. Raises the same errors as `read`.
+
+        Args:
+            request: The encoded query.
+            timeout: Maximum time to wait, in seconds.
+            stale_ok: Ignored, because an observer's state may always be stale.
+
+        Returns:
+            The state machine's answer.
+        """
         return (await self.read(request, timeout=timeout)).answer
 
     async def newest_height(self, *, timeout: float = 5.0) -> int:
-        """Return the height of the observer's state; raises as `read`."""
+        """Get the height of the observer's local state.
+
+        Args:
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The height of the last executed block.
+
+        Raises:
+            NotReady: The observer had no readable state within the timeout.
+        """
         return (await self._readable(timeout)).apply_loop.executor.height
 
     def _feed(self) -> Feed:
@@ -105,11 +155,22 @@ class ObserverNode(EmbeddedNode):
         return await runtime.service.prover.own_proof(runtime.parts.first, row, height, deadline)
 
     async def status(self) -> ObserverStatus:
-        """Return how far the observer is, and its neighbours."""
+        """Get the status of this observer.
+
+        Returns:
+            The observer's progress and connections.
+
+        Raises:
+            NotReady: The observer is not running.
+        """
         return self._running().status()
 
     async def ready(self) -> None:
-        """Wait until the observer has a source, and is in step with it; raises NotReady if it stops."""
+        """Wait until the observer has connected to a source and caught up with it.
+
+        Raises:
+            NotReady: The observer is not running.
+        """
         while True:
             if not self._running().why_not_ready():
                 return

@@ -1,4 +1,4 @@
-"""What an observer is assembled from, as its folder describes it."""
+"""Build an observer's components from its configuration directory."""
 
 from pathlib import Path
 
@@ -28,7 +28,7 @@ class ObserverParts:
     """The settings, identity, disk and ports of one observer."""
 
     def __init__(self, path: Path) -> None:
-        """Read a folder, or its `observer.toml`; raises ConfigurationError with the problems of its files."""
+        """Load an observer's directory or `observer.toml`. Raises ConfigurationError if its files are invalid."""
         self.file: ObserverFile = load_observer_file(path)
         self.clock: Clock = SystemClock()
         own, engines = self.file.observer, load_engines()
@@ -78,6 +78,6 @@ class ObserverParts:
         return files
 
     def enter(self, config: EpochConfig) -> None:
-        """Refuse the certificates that an epoch has revoked, and close the connections that came with them."""
+        """Enter an epoch: refuse its revoked certificates and close the connections that use them."""
         self.identity = msgspec.structs.replace(self.identity, epoch=config.epoch, revoked=config.revoked)
         self.port.close_revoked()

@@ -1,7 +1,7 @@
-"""The parts of one running observer, their start and their end.
+"""Assemble, start and stop an observer.
 
-An observer stops if its disk fails, its state machine raises, or its state differs from a certified one. It has signed
-nothing, so its data folder may always be deleted.
+An observer stops if its disk fails, its state machine raises an exception, or its state differs from a certified state.
+It never votes, so its data directory is always safe to delete.
 """
 
 import logging
@@ -52,9 +52,9 @@ from bftkit.replication.replica import reports
 from bftkit.replication.replica.settings import ReplicaTuning
 
 LOOK_S = 0.5
-"""Pause between two looks at the sources and the readiness, for the log and for clients."""
+"""Interval between checks for source and readiness changes to log and announce to clients."""
 DIVERGED_FILE = "diverged"
-"""In the data folder of an observer whose state has differed from a certified one. No run starts from that folder."""
+"""Marker file written when an observer's state diverges. The observer refuses to start while it exists."""
 
 _LOGGER = logging.getLogger("bftkit.node")
 
@@ -63,7 +63,7 @@ class ObserverRuntime(NodeTasks):
     """Assembles and runs one observer. Programs use `bftkit.ObserverNode`."""
 
     def __init__(self, application: StateMachine, parts: ObserverParts, *, may_block: bool = False) -> None:
-        """`may_block` is that of `NodeComponents`."""
+        """Initialize the runtime. For `may_block`, see `NodeComponents.may_block`."""
         super().__init__(parts.identity.name, parts.clock)
         self.parts = parts
         self._application, self._may_block = application, may_block
@@ -128,7 +128,7 @@ class ObserverRuntime(NodeTasks):
             self._events.publish(DiskDamaged(damage))
 
     async def _start(self, tasks: TaskGroup) -> None:
-        """Execute the log again, and then open the port: no client or observer sees a state from before the stop."""
+        """Replay the log before opening the port, so that no client or observer sees the state go backwards."""
         parts, loop, service, served = self.parts, self.apply_loop, self.service, self.machine.observers
         for part in (self.driver, self.local, service.prover, service.reads, service.blocks, service.watches):
             self._start_task(part.run)
@@ -160,7 +160,7 @@ class ObserverRuntime(NodeTasks):
         return MonitoringServer(self.parts.file.metrics.address, page, lambda: "", self.why_not_ready, self.name)
 
     def stop(self) -> None:
-        """Let `run` end the observer."""
+        """Begin a graceful shutdown."""
         self._stopped.set()
 
     def _refuse_work(self, reason: str) -> None:
@@ -168,13 +168,13 @@ class ObserverRuntime(NodeTasks):
         self.local.end()
 
     def why_not_ready(self) -> str:
-        """Return why the observer does not answer, or may be far behind; empty if neither."""
+        """Return why the observer cannot answer or may be lagging; empty if it is ready."""
         if self.is_running and not self.parts.port.is_open:
             return f"it waits for its address, {self.parts.port.address}"
         return (self.service.why_no_reads() or self.machine.problem) if self.is_running else "it is starting"
 
     def status(self) -> ObserverStatus:
-        """Return how far the observer is, and its neighbours."""
+        """Return the observer's progress and connections."""
         machine, executor = self.machine, self.apply_loop.executor
         return ObserverStatus(
             name=self.name,
@@ -208,7 +208,7 @@ class ObserverRuntime(NodeTasks):
             await anyio.sleep(LOOK_S)
 
     async def take_admin(self, ask: AdminRequest, reply: Reply) -> None:
-        """Handle a request of the observer's own program."""
+        """Handle an admin request from the embedding program."""
         await self.service.take_admin(ask, reply)
 
     def _on_applied(self, result: ApplyResult) -> None:

@@ -1,4 +1,4 @@
-"""What an observer answers from its own state: queries, blocks, watches, proofs and epochs."""
+"""Serve queries, blocks, watches, proofs and epochs from an observer's local state."""
 
 import secrets
 from collections import Counter
@@ -30,11 +30,11 @@ from bftkit.replication.member.reads import Read
 from bftkit.replication.observer.machine import ObserverMachine
 
 FIRST_BARRIER_PAUSE_S = 0.005
-"""Pause between two barriers; it doubles while no position arrives."""
+"""Initial delay between barrier requests. It doubles until a new position arrives."""
 
 
 class _Barriers:
-    """Moves the group's log on, towards the checkpoint that a proof waits for; a `Connection` of the machine."""
+    """An internal client `Connection` that advances the group's log to the checkpoint that a proof needs."""
 
     holder = OBSERVERS_HOLDER
 
@@ -44,15 +44,15 @@ class _Barriers:
         machine.requests.connect(self)
 
     def send(self, buffers: Sequence[bytes | memoryview]) -> None:
-        """Drop replies: only the position counts."""
+        """Discard replies, because only the log position matters."""
 
     def pause_reading(self) -> None:
-        """Do nothing: it sends one request at a time."""
+        """Do nothing, because barriers are sent one at a time."""
 
     resume_reading = pause_reading
 
     async def barrier(self, timeout: float) -> None:
-        """Pass on reads without a query until a further position has arrived; NotReady after `timeout` seconds."""
+        """Send empty reads until the log advances. Raises NotReady after `timeout` seconds."""
         chain, requests, pause_s = self._machine.chain, self._machine.requests, FIRST_BARRIER_PAUSE_S
         position = chain.commits.position
         with anyio.move_on_after(timeout):
@@ -68,7 +68,7 @@ class _Barriers:
 
 
 class ObserverService:
-    """The `Administration` of one observer. An `asker` is None for the program that it runs in."""
+    """Implements `Administration` for an observer. `asker` is None for requests from the embedding program."""
 
     def __init__(
         self,
@@ -85,12 +85,12 @@ class ObserverService:
         fields = () if (typed := typed_machine_in(loop.executor.application)) is None else typed.interface.fields
         self.prover: Prover = Prover(machine.chain, bodies, loop, _Barriers(machine, wake).barrier, fields)
         self._reading = Counter[bytes]()
-        """The weight of the waiting reads, by the name of their client."""
+        """The total weight of pending reads, by client name."""
         self._is_new = not machine.chain.commits.position
-        """Whether it has begun with an empty disk, and has not reached its sources yet."""
+        """Whether the observer started with an empty disk and has not yet caught up with its sources."""
 
     def why_no_reads(self) -> str:
-        """Return why the state must not be shown now; empty if it may, although it may be old."""
+        """Return why reads must be refused; empty if the state is readable, even if stale."""
         machine = self._machine
         self._is_new = self._is_new and bool(machine.problem)
         if machine.requests.closed or self._loop.is_replaying:
@@ -98,7 +98,7 @@ class ObserverService:
         return machine.problem if self._is_new else machine.why_unavailable()
 
     def close(self, reason: str) -> None:
-        """Refuse all waiting and all later requests."""
+        """Refuse all pending and future requests."""
         self._machine.requests.closed = reason
         self.reads.close(reason)
         self.blocks.waiting.refuse_all(Reason.unavailable(reason))
@@ -108,7 +108,7 @@ class ObserverService:
         self.reads.on_due(RunQueries([read.reader]))
 
     def read(self, number: int, query: admin_messages.AnyQuery, reply: Reply, asker: ClientConnection | None) -> None:
-        """Answer a query from the present state, with its height."""
+        """Answer a query from the current state, and include the state's height."""
         client, weight = b"" if asker is None else asker.holder, 1 + len(query.query) // 1024
         problem = OVERLOADED if self._reading[client] + weight > MAX_WAITING else self._problem_of(query)
         if problem is not None:
@@ -139,7 +139,7 @@ class ObserverService:
         return admin_messages.EPOCH_HISTORIES.encode(history)
 
     async def take_admin(self, ask: AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
-        """Handle a request; the reply to a read or a subscription may come after this has returned."""
+        """Handle an admin request. The reply to a subscription may be sent after this method returns."""
         waiter = Waiter(ask.id, reply, asker.holder if asker else b"")
         await respond(ask.id, reply, self._perform(ask.operation, waiter), lambda: self._executor.height)
 

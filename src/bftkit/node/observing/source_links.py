@@ -1,4 +1,4 @@
-"""Dial the sources that an observer's machine asks for, and keep their addresses for the next start."""
+"""Connect an observer to its sources, and save their addresses for the next start."""
 
 import logging
 import random
@@ -28,18 +28,18 @@ from bftkit.replication.member.gossip.effects import DialSource
 from bftkit.replication.observer.sources import ObserverEnvironment, Sources
 
 SOURCES_FILE = "sources.json"
-"""In the data folder: the addresses that a restarted observer tries beside its seeds."""
+"""File in the data directory with the addresses that a restarted observer tries in addition to its seeds."""
 SAVE_S = 2.0
-"""Least time between two writes of that file."""
+"""Minimum interval between writes of `SOURCES_FILE`."""
 DIAL_S = 10.0
-"""Longest time for one attempt to connect."""
+"""Timeout for one connection attempt."""
 
 _LOGGER = logging.getLogger("bftkit.node")
 _RECORD: Codec[AddressRecord] = Codec(AddressRecord)
 
 
 def environment_of(parts: ObserverParts, verifier: Verifier) -> ObserverEnvironment:
-    """Return what the machine needs to find its sources, and to be found."""
+    """Build the environment that an observer uses to discover sources and advertise its own address."""
     own, key, cluster = parts.file.observer, parts.identity.key, parts.identity.genesis
 
     def open_record(data: bytes) -> AddressRecord | None:
@@ -78,16 +78,16 @@ def _saved_addresses(parts: ObserverParts) -> tuple[str, ...]:
 
 
 class SourceLinks:
-    """The connections that one observer has dialled."""
+    """An observer's outgoing connections to its sources."""
 
     def __init__(
         self, parts: ObserverParts, sources: Sources, wake: Callable[[], None], on_refused: Callable[[str, str], None]
     ) -> None:
-        """`on_refused` gets address and reason if a handshake is refused, or a seed is unreachable."""
+        """Initialize the links. `on_refused(address, reason)` reports refused handshakes and unreachable seeds."""
         self._parts, self._sources, self._on_refused = parts, sources, on_refused
         self._dialling: set[str] = set()
         self._open: dict[ClientConnection, str] = {}
-        """Each connection with the address that the machine has named."""
+        """The dialled address of each open connection."""
         self._frames = GossipFrames(sources, lambda link: sources.connect(link, self._open[link]), wake)
 
     async def dial(self, effect: DialSource) -> None:
@@ -117,7 +117,7 @@ class SourceLinks:
             self._frames.disconnect(link)
 
     def close_revoked(self) -> None:
-        """Leave the observers whose certificates are revoked: they must get no further command of a client."""
+        """Disconnect from observers with revoked certificates, which must not receive any more client commands."""
         for link in self._open:
             problem = revocation_problem(self._parts.identity, link.name, link.certificate_digest)
             if problem is not None and link.role == "observer":

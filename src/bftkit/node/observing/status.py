@@ -1,36 +1,39 @@
-"""What an observer reports about itself, to its program and to Prometheus."""
+"""The status and Prometheus metrics of an observer."""
 
 import msgspec
 
 
 class ObserverStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """How far an observer is, and its neighbours."""
+    """An observer's progress and connections."""
 
     name: str
     problem: str | None
-    """Why it is not ready; None if it has a source, and is in step with it."""
+    """Why the observer is not ready; None if it has caught up with a source."""
     epoch: int
-    """The newest epoch that it has verified."""
+    """The latest epoch that the observer has verified."""
     height: int
     """Height of the last executed block."""
     certified_height: int
-    """Height of its newest certified checkpoint."""
+    """Height of the latest certified checkpoint."""
     time_ms: int
     """Agreed time of the last executed block, in milliseconds since 1970."""
     sources: tuple[str, ...]
-    """The members and observers that serve it."""
+    """Names of the members and observers that this observer follows."""
     served: tuple[str, ...]
-    """The observers that it serves."""
+    """Names of the observers that follow this observer."""
     clients: int
-    """Connections of clients."""
+    """Number of client connections."""
     commands: int
-    """Commands executed since the start."""
+    """Number of commands executed since startup."""
     reads: int
-    """Queries answered since the start."""
+    """Number of queries answered since startup."""
 
 
 def metrics_of(status: ObserverStatus) -> list[tuple[str, str, float]]:
-    """Return name, meaning and value of each metric. No name is a member's, so alerts count no observer as a voter."""
+    """Return the name, help text and value of each metric.
+
+    The names differ from those of member metrics, so that alerts never count an observer as a voter.
+    """
     return [
         ("bftkit_observer_ready", "1 if it has a source, and is in step with it.", status.problem is None),
         ("bftkit_observer_epoch", "The newest verified epoch.", status.epoch),
