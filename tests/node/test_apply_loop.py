@@ -111,7 +111,7 @@ def test_a_forged_batch_is_reported_unless_members_trust_each_other(trusts_membe
 
 def test_the_first_replies_do_not_wait_for_the_last_commands():
     rig = Rig()
-    rig.stage.answered_at_once = 2
+    rig.stage.reply_threshold = 2
     requests = [open_session(), *(envelope((1, 0), number, [b"%d" % number, b"x"]) for number in (2, 4, 6))]
     jobs = [rig.job(1, refs=rig.hold(*map(batch_of, requests)), roots=True)]
     jobs.append(rig.job(5, refs=rig.hold(batch_of(envelope((1, 0), 8, [b"8"])))))

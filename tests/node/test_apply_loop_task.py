@@ -84,7 +84,7 @@ async def start_with_16_jobs(rig: Rig, tasks: anyio.abc.TaskGroup) -> None:
 async def test_other_tasks_have_their_turn_between_the_pieces_of_a_long_job_in_place():
     rig, heights = Rig(), set()
     rig.stage._worker = BlockingWorker(may_block=True, timer=lambda: 0.0)
-    rig.stage.answered_at_once = 2
+    rig.stage.reply_threshold = 2
     async with anyio.create_task_group() as tasks:
         await start_with_16_jobs(rig, tasks)
         while rig.executor.height < 17:
@@ -98,7 +98,7 @@ async def test_other_tasks_have_their_turn_between_the_pieces_of_a_long_job_in_p
 @pytest.mark.parametrize(("command_s", "pieces"), [(0, 1), (application.BATCH_S, 8)], ids=["quick", "suddenly slow"])
 async def test_commands_that_were_quick_are_answered_together_while_they_stay_so(monkeypatch, command_s, pieces):
     rig = Rig()
-    executor, rig.stage.answered_at_once = rig.executor, 2
+    executor, rig.stage.reply_threshold = rig.executor, 2
     monkeypatch.setattr(application, "perf_counter", lambda: executor.height * command_s)
     rig.stage._worker = BlockingWorker(progress=lambda: executor.height, timer=lambda: executor.height * 1e-6)
     async with anyio.create_task_group() as tasks:

@@ -39,7 +39,7 @@ async def test_short_work_is_done_in_place_once_it_is_known_to_be_short():
     timed = Timed()
     assert not await timed.is_in_place()
     assert await timed.is_in_place()
-    assert not await timed.is_in_place(is_little=False)
+    assert not await timed.is_in_place(may_inline=False)
 
 
 async def test_an_embedded_node_does_all_work_in_a_thread():
@@ -98,7 +98,7 @@ async def test_pieces_are_done_one_at_a_time():
         tasks.start_soon(timed.place.do_in_thread, long)
         while not begun.is_set():
             await anyio.sleep(0.001)
-        tasks.start_soon(lambda: timed.place.do(order.append, "short", is_little=True))
+        tasks.start_soon(lambda: timed.place.do(order.append, "short", may_inline=True))
         await anyio.wait_all_tasks_blocked()
         assert not order
         go_on.set()
@@ -109,7 +109,7 @@ async def test_errors_are_raised_to_the_caller():
     timed = Timed()
     for _ in range(2):
         with pytest.raises(ZeroDivisionError):
-            await timed.place.do(lambda: 1 / 0, is_little=True)
+            await timed.place.do(lambda: 1 / 0, may_inline=True)
         timed.now_s += 1
     assert await timed.is_in_place()
 

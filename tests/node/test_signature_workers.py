@@ -136,7 +136,7 @@ async def test_workers_are_not_restarted_if_none_has_ever_started(monkeypatch):
     await rig.misses_for(*rig.votes())
     await rig.workers.run()
     await rig.misses_for(*rig.votes())
-    assert (rig.workers.ready, rig.workers.endings, rig.heard(Prepare)) == (set(), 0, rig.sent)
+    assert (rig.workers.ready, rig.workers.exits, rig.heard(Prepare)) == (set(), 0, rig.sent)
 
 
 async def test_a_worker_that_dies_loses_no_message_and_is_replaced_also_after_a_failed_attempt(monkeypatch, tmp_path):
@@ -150,7 +150,7 @@ async def test_a_worker_that_dies_loses_no_message_and_is_replaced_also_after_a_
             await until(tried.exists)
         await until(lambda: rig.workers.ready)
         assert await rig.misses_for(*rig.votes()) == 0
-        assert (rig.heard(Prepare), rig.workers.endings > 1) == (rig.sent, True)
+        assert (rig.heard(Prepare), rig.workers.exits > 1) == (rig.sent, True)
 
 
 async def test_a_stuck_worker_loses_no_message_and_does_not_delay_the_end():

@@ -36,7 +36,7 @@ from bftkit.host.storage.snapshots.file import CHUNK_BYTES, read_snapshot
 from bftkit.host.storage.snapshots.store import SUFFIX
 from bftkit.host.storage.wal.log import LOCK_NAME
 from bftkit.node.from_files import is_placed, links_until_joined, own_chain
-from bftkit.node.groups.arrival import GroupPlace
+from bftkit.node.groups.arrival import GroupPlacement
 from bftkit.node.reconfig.rotated_keys import rotated_key_files
 from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.first_start import FirstStart, identity_of, open_log
@@ -120,7 +120,7 @@ def write_certificates(folder: Path, out: Path) -> None:
 
 def _votes_so_far(config: NodeConfig, scratch: Path, locks: ExitStack) -> SignerRecord:
     """Return the guard of a node in its newest epoch, and keep the node from starting while `locks` is open."""
-    data, chain = Path(config.node.data), GroupPlace(config).chain
+    data, chain = Path(config.node.data), GroupPlacement(config).chain
     links = list(chain.links)
     if config.node.chain and is_placed(config):
         chain = own_chain(config)

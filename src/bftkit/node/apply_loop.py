@@ -34,10 +34,10 @@ from bftkit.replication.member.effects import BatchAnswers
 from bftkit.replication.replica.inputs import ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
 from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
 
-MAX_TAKEN = 64
+MAX_JOBS_PER_CALL = 64
 """Maximum number of jobs per call into the worker thread."""
 
-ANSWERED_AT_ONCE = 256
+REPLY_THRESHOLD = 256
 """Number of commands after which the worker thread returns its replies, even in the middle of a position.
 
 When there is a backlog, the first clients should not have to wait for all of it. Fast commands may exceed this number
@@ -53,10 +53,10 @@ UPKEEP_S = 0.25
 FULL_DISK_RETRY_S = 0.5
 """Minimum delay before retrying a snapshot write on a full disk."""
 
-LONGEST_FULL_DISK_PAUSE_S = 60.0
+MAX_FULL_DISK_RETRY_S = 60.0
 """Maximum delay before retrying a snapshot write on a full disk."""
 
-FULL_DISK_PAUSE = 10
+FULL_DISK_RETRY_FACTOR = 10
 """Retry delay on a full disk, as a multiple of the failed attempt's duration. An installation rereads the snapshot."""
 
 _logger = logging.getLogger("bftkit.node")
@@ -117,9 +117,9 @@ class ApplyLoop:
         """Number of commands executed since startup, excluding replayed commands."""
         self.snapshot_at_ms: int | None = None
         """Monotonic time at which a snapshot was last written or installed; None if not since startup."""
-        self.answered_at_once = ANSWERED_AT_ONCE
+        self.reply_threshold = REPLY_THRESHOLD
         self._quick_commands, self._quick_until = 0, 0.0
-        """The command count and deadline up to which the current `work` call may exceed `answered_at_once`."""
+        """The command count and deadline up to which the current `work` call may exceed `reply_threshold`."""
         self.times: StageTimes = StageTimes()
         """Queueing time and processing time of jobs."""
         self._roots: tuple[int, bytes, bytes] | None = None
@@ -157,7 +157,7 @@ class ApplyLoop:
         """Run jobs until stopped. Raises ApplicationError or StorageError, either of which stops the node."""
         while not self._stopped:
             if self._jobs or self._written:
-                await self._do_next(MAX_TAKEN)
+                await self._do_next(MAX_JOBS_PER_CALL)
             else:
                 self._wake, self._is_waiting = anyio.Event(), True
                 try:
@@ -172,12 +172,12 @@ class ApplyLoop:
             return
         commands = self._next_commands(jobs) if self._is_waiting and not self._stopped else 0
         # More commands take several calls, and `run` lets other tasks have their turn between them.
-        if 0 < commands < self.answered_at_once and self._worker.runs_inline(commands) and has_stack_room():
+        if 0 < commands < self.reply_threshold and self._worker.runs_inline(commands) and has_stack_room():
             taken = list(jobs)
             jobs.clear()
             self.times.take(len(taken))
             try:
-                result = self._worker.do_in_place(self.work, taken)
+                result = self._worker.do_inline(self.work, taken)
             finally:
                 self.times.done()
             jobs.extend(result.undone)
@@ -189,13 +189,13 @@ class ApplyLoop:
         """Execute the batches found in the log at startup. Call this before `run`; it raises the same errors."""
         waiting, self.is_replaying = len(self._jobs), True
         while waiting and not self._stopped:
-            waiting -= await self._do_next(min(waiting, MAX_TAKEN))
+            waiting -= await self._do_next(min(waiting, MAX_JOBS_PER_CALL))
         self.is_replaying = self.held_to > 0
         self.times.first()  # the jobs that have come meanwhile wait from now on
 
-    async def _do_next(self, most: int) -> int:
+    async def _do_next(self, limit: int) -> int:
         """Run up to `limit` queued jobs and return how many were dequeued."""
-        taken = [self._jobs.popleft() for _ in range(min(len(self._jobs), most))]
+        taken = [self._jobs.popleft() for _ in range(min(len(self._jobs), limit))]
         count, times = len(taken), StageTimes() if self.is_replaying else self.times  # a replay counts nothing
         times.take(count)
         while (taken or self._written) and not self._stopped:
@@ -203,7 +203,7 @@ class ApplyLoop:
             began = perf_counter()
             self._quick_commands, self._quick_until = self._worker.size_within(BATCH_S) or 0, began + BATCH_S
             if commands := self._next_commands(taken):
-                result = await self._worker.do(self.work, taken, size=commands, is_little=has_stack_room())
+                result = await self._worker.do(self.work, taken, size=commands, may_inline=has_stack_room())
             else:
                 result = await self._worker.do_in_thread(self.work, taken)
             taken = result.undone
@@ -211,7 +211,7 @@ class ApplyLoop:
             self._done(result)
             if result.is_full:
                 # Nothing is lost. Try again until there is space, but spend little time on the attempts.
-                await anyio.sleep(max(FULL_DISK_RETRY_S, FULL_DISK_PAUSE * (perf_counter() - began)))
+                await anyio.sleep(max(FULL_DISK_RETRY_S, FULL_DISK_RETRY_FACTOR * (perf_counter() - began)))
             if taken:
                 times.resume()
         times.done()
@@ -230,7 +230,7 @@ class ApplyLoop:
             if type(job) is not Execute:
                 return 0
             for ref in job.refs[max(0, executed + 1 - job.first_height) :]:
-                if commands >= max(self.answered_at_once, self._quick_commands):
+                if commands >= max(self.reply_threshold, self._quick_commands):
                     return commands
                 commands += max_commands(ref)
             # Queries run in the thread: the time of commands says nothing about theirs.
@@ -254,7 +254,7 @@ class ApplyLoop:
                 # Back off: each attempt temporarily takes space that the log needs.
                 self._saves.appendleft(job)
                 await anyio.sleep(pause_s)
-                pause_s = min(2 * pause_s, LONGEST_FULL_DISK_PAUSE_S)
+                pause_s = min(2 * pause_s, MAX_FULL_DISK_RETRY_S)
                 continue
             pause_s = FULL_DISK_RETRY_S
             if written is not None:
@@ -263,7 +263,7 @@ class ApplyLoop:
                 self._written.append(written)
                 self._wake.set()
 
-    async def keep_up(self) -> None:
+    async def schedule_upkeep(self) -> None:
         """Queue a maintenance job whenever the typed state needs one, until stopped."""
         while self.executor.rows is not None and not self._stopped:
             await anyio.sleep(to_next_tick_s(UPKEEP_S))
@@ -334,7 +334,7 @@ class ApplyLoop:
     def _must_answer(self, commands: int) -> bool:
         """Return whether `work` must return its replies after executing this many commands."""
         is_quick = commands < self._quick_commands and perf_counter() < self._quick_until
-        return commands >= self.answered_at_once and not is_quick
+        return commands >= self.reply_threshold and not is_quick
 
     def _execute(self, job: Execute, result: ApplyResult) -> bool:
         """Execute the batches of one position; return False if some are left."""

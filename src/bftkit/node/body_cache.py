@@ -22,18 +22,18 @@ class BodyCache:
         self._log = log
         self._budget = memory_bytes
         self._index: dict[bytes, int] = {}
-        self._young: OrderedDict[bytes, tuple[bytes, bytes | memoryview]] = OrderedDict()
-        self._young_bytes = 0
+        self._cache: OrderedDict[bytes, tuple[bytes, bytes | memoryview]] = OrderedDict()
+        self._cached_bytes = 0
 
     def add(self, ref: BatchRef, index: int, header: bytes, blob: bytes | memoryview) -> None:
         """Add a body that was appended to the log at `index`."""
         self._index[ref.digest] = index
-        if ref.digest not in self._young:
-            self._young[ref.digest] = (header, blob)
-            self._young_bytes += len(blob)
-        while self._young_bytes > self._budget and len(self._young) > 1:
-            _, (_, oldest) = self._young.popitem(last=False)
-            self._young_bytes -= len(oldest)
+        if ref.digest not in self._cache:
+            self._cache[ref.digest] = (header, blob)
+            self._cached_bytes += len(blob)
+        while self._cached_bytes > self._budget and len(self._cache) > 1:
+            _, (_, oldest) = self._cache.popitem(last=False)
+            self._cached_bytes -= len(oldest)
 
     def recovered(self, digest: bytes, index: int) -> None:
         """Add a body that was found in the log during recovery."""
@@ -41,9 +41,9 @@ class BodyCache:
 
     def get(self, digest: bytes) -> tuple[bytes, bytes | memoryview] | None:
         """Return the header and blob of a body, or None if the body is unknown or was deleted."""
-        young = self._young.get(digest)
-        if young is not None:
-            return young
+        cached = self._cache.get(digest)
+        if cached is not None:
+            return cached
         index = self._index.get(digest)
         return None if index is None else split_body(self._log.read(index))
 
@@ -62,14 +62,14 @@ class BodyCache:
         """Delete bodies from the index and the cache."""
         for digest in digests:
             self._index.pop(digest, None)
-            young = self._young.pop(digest, None)
-            if young is not None:
-                self._young_bytes -= len(young[1])
+            cached = self._cache.pop(digest, None)
+            if cached is not None:
+                self._cached_bytes -= len(cached[1])
 
     @property
     def memory_bytes(self) -> int:
         """Return the size of the cache."""
-        return self._young_bytes
+        return self._cached_bytes
 
     def __len__(self) -> int:
         return len(self._index)

@@ -36,7 +36,7 @@ from bftkit.replication.replica.replica import Replica
 
 M = TypeVar("M", bound=MemberMachine | ObserverMachine)
 
-LITTLE_BYTES = 32 * 1024
+MAX_INLINE_BYTES = 32 * 1024
 """Maximum number of bytes to write and sync inline on the event loop."""
 
 OWN_BATCHES_TIMED = 256
@@ -45,7 +45,7 @@ OWN_BATCHES_TIMED = 256
 FINALITY_BUCKETS_MS = (1, 2, 3, 5, 7, 10, 15, 20, 30, 50, 70, 100, 200, 500, 1000, 2000, 5000, 10_000, 30_000)
 SYNC_BUCKETS_US = (100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000, 5_000_000)
 
-LONGEST_SLEEP_MS = 500
+MAX_SLEEP_MS = 500
 """Maximum sleep before rechecking a deadline. A custom clock may run at a different rate than the event loop's."""
 
 
@@ -168,7 +168,7 @@ class MachineDriver(Generic[M]):
             self._next_turn.schedule()
         elif not (self._next_turn.is_delayed and now < self._wakes_at <= deadline):
             # Else the planned turn finds this deadline. By the member's clock that turn may have come too early.
-            self._wakes_at = min(deadline, now + LONGEST_SLEEP_MS)
+            self._wakes_at = min(deadline, now + MAX_SLEEP_MS)
             self._next_turn.schedule_after((self._wakes_at - now) / 1_000)
 
     # -- the log ----------------------------------------------------------------------------------
@@ -176,9 +176,9 @@ class MachineDriver(Generic[M]):
     def _begin_sync(self, job: effects.Sync) -> None:
         """Start a sync. Small writes to a fast disk run inline, because a thread would cost more."""
         self._wanted_sync, disk = None, self.member.disk
-        is_little = not job.trim_below and disk.unsynced_bytes <= LITTLE_BYTES and not disk.is_full
-        if is_little and self._syncer.runs_inline():
-            self.done(self._syncer.do_in_place(self._sync, job))
+        may_inline = not job.trim_below and disk.unsynced_bytes <= MAX_INLINE_BYTES and not disk.is_full
+        if may_inline and self._syncer.runs_inline():
+            self.done(self._syncer.do_inline(self._sync, job))
         else:
             self._syncs.put(partial(self._sync, job), self.done)
 

@@ -73,7 +73,7 @@ FIRST_GENESIS_FILE = "first-genesis.toml"
 ABSENT_FILE = "absent.json"
 """File in a group's data directory that holds an epoch chain whose last epoch excludes this machine."""
 _APPLICATION_NAME, _MIN_FAULTS = "cluster.application_name", "cluster.min_faults"
-_LASTING = (_APPLICATION_NAME, _MIN_FAULTS)
+_IMMUTABLE_SETTINGS = (_APPLICATION_NAME, _MIN_FAULTS)
 """Genesis settings that a reconfiguration cannot change."""
 
 _LaterKeys = Callable[[], Sequence[PrivateKey]]
@@ -82,7 +82,7 @@ _LaterKeys = Callable[[], Sequence[PrivateKey]]
 class EditedGenesis(ConfigurationError):
     """A shared setting was changed after the node's first start."""
 
-    WAY_OUT = f"If the other members have the earlier value, undo the edit. {KEPT_SETTINGS}"
+    REMEDY = f"If the other members have the earlier value, undo the edit. {KEPT_SETTINGS}"
 
 
 def node_parts(path: str | Path, clock: Clock | None = None, group: int | None = None) -> NodeComponents:
@@ -350,12 +350,12 @@ def _genesis_in_force(config: NodeConfig) -> GenesisConfig:
     before, now = dict(consensus_settings(first)), dict(consensus_settings(genesis))
     changed = [key for key in differing_keys(before, now) if key != _MIN_FAULTS]
     if changed:
-        key, way_out = changed[0], EditedGenesis.WAY_OUT
+        key, remedy = changed[0], EditedGenesis.REMEDY
         if key == _APPLICATION_NAME and (name := first.cluster.required_application()):
-            way_out = f"Write application_name = {before[key]} in [cluster]. {declare_name(name)}."
+            remedy = f"Write application_name = {before[key]} in [cluster]. {declare_name(name)}."
         raise EditedGenesis(
             f"{key} is {now.get(key, 'missing')} in {config.node.genesis}, and was {before.get(key, 'missing')} when "
-            f"{config.node.name} first started. {way_out}"
+            f"{config.node.name} first started. {remedy}"
         )
     return genesis
 
@@ -417,4 +417,4 @@ def hello_of(
         config=shown_settings({**_by_key(settings, config.genesis), **skip}),
     )
     later_keys = later_keys or partial(read_rotated_keys, Path(config.keys.consensus).parent)
-    return HelloFactory(first, {**{name: settings[name] for name in _LASTING}, **skip}, later_keys)
+    return HelloFactory(first, {**{name: settings[name] for name in _IMMUTABLE_SETTINGS}, **skip}, later_keys)

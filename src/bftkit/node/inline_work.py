@@ -21,7 +21,7 @@ T = TypeVar("T")
 SHORT_S = 0.01
 """Maximum expected duration of an inline job. Heartbeat intervals and timeouts are far longer."""
 
-FORGET = 0.95
+DECAY = 0.95
 """Decay factor of the average job duration. After a one-second stall, inlining resumes after about 30 short jobs."""
 
 
@@ -59,17 +59,17 @@ class BlockingWorker:
         """Exponentially decayed sums of the durations and sizes of recent jobs."""
         self._ended_s = 0.0
 
-    async def do(self, function: Callable[..., T], *arguments: Any, size: int = 1, is_little: bool = True) -> T:
+    async def do(self, function: Callable[..., T], *arguments: Any, size: int = 1, may_inline: bool = True) -> T:
         """Call a blocking function once earlier jobs have finished, and return its result.
 
         `size` is an upper bound on the job's size. If `may_inline` is false, the job always runs in a thread.
         """
-        if is_little and self.runs_inline(size):
+        if may_inline and self.runs_inline(size):
             await anyio.lowlevel.checkpoint()
             # Another task may have started a piece in a thread during the checkpoint, and pieces must not overlap.
             if not self._limiter.borrowed_tokens:
-                return self.do_in_place(function, *arguments)
-        return await self.do_in_thread(self.do_in_place, function, *arguments)
+                return self.do_inline(function, *arguments)
+        return await self.do_in_thread(self.do_inline, function, *arguments)
 
     async def do_in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in a thread once earlier jobs have finished. Use this for work of unknown duration."""
@@ -89,15 +89,15 @@ class BlockingWorker:
         expected_s = size * self._recent_s / self._recent_size
         return expected_s < SHORT_S and (not self._pauses or self._timer() - self._ended_s > expected_s)
 
-    def do_in_place(self, function: Callable[..., T], *arguments: Any) -> T:
+    def do_inline(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in the current thread and record its duration."""
         began_s, before = self._timer(), self._progress()
         try:
             return function(*arguments)
         finally:
             self._ended_s = self._timer()
-            self._recent_s = self._recent_s * FORGET + self._ended_s - began_s
-            self._recent_size = self._recent_size * FORGET + max(1, self._progress() - before)
+            self._recent_s = self._recent_s * DECAY + self._ended_s - began_s
+            self._recent_size = self._recent_size * DECAY + max(1, self._progress() - before)
 
 
 class JobQueue:
@@ -118,6 +118,6 @@ class JobQueue:
         while True:
             while self._jobs:
                 work, then = self._jobs.popleft()
-                then(await self._worker.do_in_thread(self._worker.do_in_place, work))
+                then(await self._worker.do_in_thread(self._worker.do_inline, work))
             self._wake = anyio.Event()
             await self._wake.wait()

@@ -434,7 +434,7 @@ class NodeRuntime(NodeTasks):
         for run in (
             self.audit.run,
             loop.save_states,
-            loop.keep_up,
+            loop.schedule_upkeep,
             self.prover.run,
             self.reads.run,
             blocks.run,

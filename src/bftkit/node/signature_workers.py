@@ -23,7 +23,7 @@ COMMAND: Final = (sys.executable, "-m", "bftkit.node.signature_process")
 RESTART_S: Final = 1.0
 """Delay before restarting a worker that has exited."""
 
-MOST: Final = 4
+MAX_WORKERS: Final = 4
 """Maximum number of workers that one event loop can keep busy."""
 
 _decode_answer = msgspec.msgpack.Decoder(list[SignedBytes]).decode
@@ -31,7 +31,7 @@ _decode_answer = msgspec.msgpack.Decoder(list[SignedBytes]).decode
 
 def workers_for(cores: int) -> int:
     """Return the number of workers for this many cores: two are for the node, half of the rest stay free."""
-    return min(MOST, max(0, cores - 2) // 2)
+    return min(MAX_WORKERS, max(0, cores - 2) // 2)
 
 
 class SignatureWorkers:
@@ -43,7 +43,7 @@ class SignatureWorkers:
         """The replica's settings in the current epoch."""
         self.ready: set[int] = set()
         """The shards whose worker is ready for jobs."""
-        self.endings: int = 0
+        self.exits: int = 0
         """Number of unexpected worker exits."""
         self.verified: int = 0
         """Number of signatures that the workers found valid."""
@@ -54,7 +54,7 @@ class SignatureWorkers:
         self._done = done
         self._wanted = [anyio.Event() for _ in range(count)]
         self._jobs: dict[int, tuple[Verify, ReplicaSettings]] = {}
-        self._has_come_up = False
+        self._has_started = False
 
     def verify(self, job: Verify) -> None:
         """Dispatch a job to the worker for its shard."""
@@ -68,9 +68,9 @@ class SignatureWorkers:
         """Keep the workers alive until cancelled."""
         async with anyio.create_task_group() as tasks:
             for shard in range(self.count):
-                tasks.start_soon(self._keep_one, shard)
+                tasks.start_soon(self._supervise, shard)
 
-    async def _keep_one(self, shard: int) -> None:
+    async def _supervise(self, shard: int) -> None:
         """Restart a worker whenever it exits. Give up if no worker has ever started successfully."""
         await self._wanted[shard].wait()
         while True:
@@ -81,14 +81,14 @@ class SignatureWorkers:
                 ) as process:
                     if process.stdin is not None and process.stdout is not None:
                         await self._use(shard, process.stdin, BufferedByteReceiveStream(process.stdout))
-            if not self._has_come_up:
+            if not self._has_started:
                 return
-            self.endings += 1
+            self.exits += 1
             await anyio.sleep(RESTART_S)
 
     async def _use(self, shard: int, requests: ByteSendStream, answers: BufferedByteReceiveStream) -> None:
         await _answer(answers)
-        self._has_come_up, known = True, None
+        self._has_started, known = True, None
         self.ready.add(shard)
         try:
             while True:

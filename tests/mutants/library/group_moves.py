@@ -3,7 +3,7 @@
 from tests.mutants.runner import Mutant, fails, rewriting
 from tests.node.groups import test_arrival as arrival
 
-_PLACE = "bftkit.node.groups.arrival:GroupPlace."
+_PLACE = "bftkit.node.groups.arrival:GroupPlacement."
 
 MUTANTS = (
     Mutant(

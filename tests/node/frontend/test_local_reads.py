@@ -29,7 +29,7 @@ from bftkit.core.epoch import Limits
 from bftkit.errors import NotReady, Rejected
 from bftkit.node.cluster import Cluster
 from bftkit.node.frontend import local_reads, local_reads as reads
-from bftkit.node.frontend.local_reads import AT_ONCE, LocalReads, ReadOutcome, RemoteReader
+from bftkit.node.frontend.local_reads import MAX_READS_PER_CALL, LocalReads, ReadOutcome, RemoteReader
 from bftkit.protocol.wire.codec import Codec
 from bftkit.protocol.wire.framing import HEADER_BYTES, Frame, FrameType
 from bftkit.replication.member.effects import RefuseRead, RunQueries, StillReading
@@ -126,7 +126,7 @@ async def test_a_query_does_not_begin_after_its_caller_has_left():
 
 
 async def test_reads_of_an_executed_position_are_answered_together(monkeypatch):
-    monkeypatch.setattr(reads, "AT_ONCE", 8)
+    monkeypatch.setattr(reads, "MAX_READS_PER_CALL", 8)
     async with Running() as rig:
         for _ in range(21):
             rig.read()
@@ -181,7 +181,7 @@ async def test_a_read_in_progress_gets_one_outcome_when_the_node_stops():
 async def test_a_client_that_does_not_read_gets_no_further_answers(monkeypatch):
     monkeypatch.setattr(local_reads, "MAX_ANSWERS_BYTES", 500)
     rig = Rig()
-    for _ in range(AT_ONCE):
+    for _ in range(MAX_READS_PER_CALL):
         remote = RemoteReader(lambda: None, lambda: bool(rig.outcomes))
         rig.stage.read(b"500", rig.outcomes.append, remote=remote)
     rig.read(b"1")
@@ -190,7 +190,7 @@ async def test_a_client_that_does_not_read_gets_no_further_answers(monkeypatch):
         rig.release()
         await anyio.wait_all_tasks_blocked()
         tasks.cancel_scope.cancel()
-    assert [outcome.refusal for outcome in rig.outcomes] == [None, *[OVERLOADED] * (AT_ONCE - 1), None]
+    assert [outcome.refusal for outcome in rig.outcomes] == [None, *[OVERLOADED] * (MAX_READS_PER_CALL - 1), None]
 
 
 async def test_readers_behind_a_slow_query_are_sent_elsewhere_and_do_not_run():

@@ -22,7 +22,7 @@ from bftkit.host.config.loader import NodeConfig, group_config, load_node_config
 from bftkit.host.network.authenticator import Authenticator
 from bftkit.host.network.credentials import write_signing_key
 from bftkit.node.from_files import is_placed, node_parts
-from bftkit.node.groups.arrival import GroupPlace
+from bftkit.node.groups.arrival import GroupPlacement
 from bftkit.plugins import load_engines
 from bftkit.protocol.reconfig.epoch_chain import MAX_LINKS, EpochTransition
 from tests.replication.replica.epochs.changes import OPERATOR, change_of, link_from
@@ -59,9 +59,9 @@ class Story:
     def config(self, group: int = 0) -> NodeConfig:
         return group_config(load_node_config(self.folder, load_engines()), group)
 
-    def place(self, group: int = 0) -> GroupPlace:
+    def place(self, group: int = 0) -> GroupPlacement:
         """Return what the machine knows after a restart."""
-        return GroupPlace(self.config(group))
+        return GroupPlacement(self.config(group))
 
     def offer(self, epoch: int) -> OfferEpochs:
         return OfferEpochs(self.first, self.links[:epoch], is_last=True, addresses={}, records=())

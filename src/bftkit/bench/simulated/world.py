@@ -17,7 +17,7 @@ from bftkit.core.batch import CommittedBatch
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import ReplicaIndex, canonical
-from bftkit.node.apply_loop import ANSWERED_AT_ONCE
+from bftkit.node.apply_loop import REPLY_THRESHOLD
 from bftkit.node.body_cache import MEMORY_BYTES
 from bftkit.replication.member import effects
 from bftkit.replication.replica.settings import ReplicaTuning
@@ -39,7 +39,7 @@ class PricedNode(SimulatedNode):
     """A member with a single CPU. Events that arrive while it is busy are handled together in its next pass."""
 
     memory_bytes = MEMORY_BYTES
-    answered_at_once = ANSWERED_AT_ONCE
+    reply_threshold = REPLY_THRESHOLD
     prices: Prices
 
     def __init__(self, *parts: Any) -> None:

@@ -167,17 +167,17 @@ class MemberClient(LocalClient):
         self._activity = activity
         self._replica = replica
         self._reads = reads
-        self._further: dict[bytes, MemberClient] = {}
+        self._clients_by_key: dict[bytes, MemberClient] = {}
 
     def signed_by(self, key: SigningKey, start: Callable[[Callable[[], Awaitable[None]]], None]) -> "MemberClient":
         """Return the client that signs with `key`, creating it if needed. `start` spawns a new client's task."""
         self._require_work()
-        if key.public_key not in self._further:
+        if key.public_key not in self._clients_by_key:
             client = MemberClient(self._replica, self._edge, self._reads, self._activity, self.spans, self._group)
             client._key, client._proofs = key, self._proofs
-            self._further[key.public_key] = client
+            self._clients_by_key[key.public_key] = client
             start(client.run)
-        return self._further[key.public_key]
+        return self._clients_by_key[key.public_key]
 
     async def query(self, request: bytes, timeout: float, *, stale_ok: bool) -> bytes:
         """Query the state machine; see `Node.query`."""
@@ -256,7 +256,7 @@ class MemberClient(LocalClient):
     def end(self) -> None:
         """Cancel all local clients and their pending calls, because the node will send no more replies."""
         super().end()
-        for client in self._further.values():
+        for client in self._clients_by_key.values():
             client.end()
 
     def _require_writable(self) -> None:

@@ -18,7 +18,7 @@ from bftkit.replication.member.reads import NO_READ_INDEX, Read
 REPLAYING = "the node executes its log again after a restart: try again later"
 """The refusal for reads during log replay, when the state is older than it was before the restart."""
 
-AT_ONCE = 64
+MAX_READS_PER_CALL = 64
 """Maximum number of reads per call into the application's thread."""
 
 _OWN = Read(None)
@@ -179,7 +179,7 @@ class LocalReads:
             await self._wake.wait()
             self._wake = anyio.Event()
             while self._due and self._closed is None:
-                readers = self._due[:AT_ONCE]
+                readers = self._due[:MAX_READS_PER_CALL]
                 # A client that is refused before its query has run loses nothing: it asks again.
                 for reader in readers:
                     if reader.remote is not None and reader.remote.is_backlogged():

@@ -62,13 +62,13 @@ from bftkit.replication.replica.replica import Replica
 LEFT_FOLDER = "left"
 """Subdirectory that holds the data of groups that have moved to other machines. Operators may delete it."""
 ABSENT = "the group is not on this machine"
-MOST_CLIENTS = 64
+MAX_STANDBY_CLIENTS = 64
 """Maximum number of client connections on standby. Clients disconnect once they have the epoch chain."""
 
 _LOGGER = logging.getLogger("bftkit.node")
 
 
-class GroupPlace:
+class GroupPlacement:
     """One period of a machine's membership in a group.
 
     Call `wait_until_placed`, run a node that passes offers to `dismisses`, and finally call `on_stopped`.
@@ -89,7 +89,7 @@ class GroupPlace:
     async def wait_until_placed(self, on_standby: Callable[[], object] = lambda: None) -> None:
         """Stand by until this machine can start a node in the group; call `on_standby` if it has to wait."""
         if not is_placed(self._config):
-            self._put_away()
+            self._archive_old_data()
             await self._stand_by(on_standby, has_failed=False)
 
     async def wait_until_dismissed(self) -> None:
@@ -160,7 +160,7 @@ class GroupPlace:
             raise Rejected(str(broken)) from broken
         self.chain = ChainFile(chain.genesis, chain.links + links, addresses=offer.addresses)
 
-    def _put_away(self) -> None:
+    def _archive_old_data(self) -> None:
         """Move the previous node's data out of the group's directory. Safe to repeat after a crash."""
         old = [path for path in self._data.glob("*") if path.name not in (ABSENT_FILE, ADDRESSES_FILE)]
         if not (self._data / ABSENT_FILE).is_file():
@@ -185,19 +185,24 @@ def _newest(chain: ChainFile) -> Genesis:
 class _Standby:
     """The `ClientHandler` for a group that runs on other machines or whose local node has failed."""
 
-    def __init__(self, config: NodeConfig, place: GroupPlace, *, has_failed: bool) -> None:
-        self._name, self._place, self._has_failed = config.node.name, place, has_failed
+    def __init__(self, config: NodeConfig, placement: GroupPlacement, *, has_failed: bool) -> None:
+        self._name, self._placement, self._has_failed = config.node.name, placement, has_failed
         self._refusal = "its node has failed, and its log says why" if has_failed else ABSENT
-        first, own, clock = place.chain.genesis, own_addresses(config.node, config.genesis), SystemClock()
+        first, own, clock = placement.chain.genesis, own_addresses(config.node, config.genesis), SystemClock()
         # Clients with old files expect the key that this machine had last.
-        listed = (key_listed_in(link.config, self._name, place.keys) for link in reversed(place.chain.links))
-        self._key = next(filter(None, listed), place.keys.first)
-        self._hello = hello_of(config, first, self._key, place.keys.later)
+        listed = (key_listed_in(link.config, self._name, placement.keys) for link in reversed(placement.chain.links))
+        self._key = next(filter(None, listed), placement.keys.first)
+        self._hello = hello_of(config, first, self._key, placement.keys.later)
         book, storage = AddressBook(first.cluster_digest()), open_data_folder(Path(config.node.data))
         self._addresses = AddressExchange(book, self._name, self._key, (own.address, own.client_address), storage)
         tls = None if config.runtime.insecure else checked_credentials(config, clock.wall_time())
         self._port = ClientListener(
-            self._hello, own.client_listen, {}, credentials=tls, addresses=self._addresses, max_connections=MOST_CLIENTS
+            self._hello,
+            own.client_listen,
+            {},
+            credentials=tls,
+            addresses=self._addresses,
+            max_connections=MAX_STANDBY_CLIENTS,
         )
         self._certificate = None if tls is None else CertificateWatch(tls, (self._port.use_credentials,), clock)
         self._domain = config.node.failure_domain
@@ -217,7 +222,7 @@ class _Standby:
             tasks.cancel_scope.cancel()
 
     def _follow(self) -> None:
-        config = _newest(self._place.chain).config
+        config = _newest(self._placement.chain).config
         self._hello.enter(config, self._key)
         self._addresses.change_members(keys_of(config.members + config.learners))
         self._port.close_revoked()
@@ -244,7 +249,7 @@ class _Standby:
                 connection.send([reply_frame(FrameType.ADMIN_REPLY, answer)])
 
     def _perform(self, operation: AdminOperation) -> bytes:
-        links = self._place.chain.links
+        links = self._placement.chain.links
         # Only with news: a client would count any other answer as that of a member in its epoch.
         if isinstance(operation, GetEpochs) and operation.after < len(links):
             return EPOCH_HISTORIES.encode(
@@ -253,12 +258,12 @@ class _Standby:
         if not isinstance(operation, OfferEpochs) or self._is_over.is_set():
             raise NotReady(self._refusal)
         if self._has_failed:
-            if self._place.dismisses_failed(operation):
+            if self._placement.dismisses_failed(operation):
                 self._is_over.set()
             if operation.is_last:
                 raise NotReady(self._refusal)  # the operator repeats the offer, to a machine that may stand by then
             return b""
-        if self._place.admits(operation):
+        if self._placement.admits(operation):
             self._is_over.set()
             raise NotReady("its node is starting")
         self._follow()

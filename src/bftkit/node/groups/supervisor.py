@@ -35,13 +35,13 @@ POLL_S = 0.1
 """Polling interval while waiting for groups to start or become ready."""
 STOP_S = 20.0
 """Grace period for a worker to stop before it is killed."""
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.25, 16.0
+MIN_BACKOFF_S, MAX_BACKOFF_S = 0.25, 16.0
 
 _LOGGER = logging.getLogger("bftkit.process")
 _decode = msgspec.msgpack.Decoder(WorkerReport | WorkerLog).decode
 
 
-class RestartPause:
+class RestartBackoff:
     """Exponential backoff between restarts. The delay resets after a long run."""
 
     def __init__(self) -> None:
@@ -49,8 +49,8 @@ class RestartPause:
 
     def next_s(self) -> float:
         """Return the seconds until the next start."""
-        has_lasted = anyio.current_time() > self._started_s + LONGEST_PAUSE_S or not self._pause_s
-        self._pause_s = FIRST_PAUSE_S if has_lasted else min(2 * self._pause_s, LONGEST_PAUSE_S)
+        has_lasted = anyio.current_time() > self._started_s + MAX_BACKOFF_S or not self._pause_s
+        self._pause_s = MIN_BACKOFF_S if has_lasted else min(2 * self._pause_s, MAX_BACKOFF_S)
         self._started_s = anyio.current_time() + self._pause_s
         return self._pause_s
 
@@ -73,7 +73,7 @@ class _WorkerProcess:
 
     async def run(self) -> None:
         """Keep the process alive until cancelled; then stop it."""
-        pause = RestartPause()
+        pause = RestartBackoff()
         while True:
             try:
                 code = await self._run_once()

@@ -25,9 +25,9 @@ from bftkit.host.config.loader import NodeConfig, group_config, load_node_config
 from bftkit.host.log_lines import defect_in, log_event
 from bftkit.host.platform import die_with_parent
 from bftkit.node.from_files import is_placed, parts_of
-from bftkit.node.groups.arrival import GroupPlace
+from bftkit.node.groups.arrival import GroupPlacement
 from bftkit.node.groups.messages import GroupState, WorkerLog, WorkerReport, WorkerRequest
-from bftkit.node.groups.supervisor import RestartPause
+from bftkit.node.groups.supervisor import RestartBackoff
 from bftkit.node.health.exit_codes import INVALID_FILES, exit_code, start_error
 from bftkit.node.load_application import load_application
 from bftkit.node.node import Node
@@ -44,7 +44,7 @@ from bftkit.node.safety.data_folder import room_for_clients
 from bftkit.node.signature_process import with_length
 from bftkit.plugins import load_engines
 
-MOST_RECORDS = 10_000
+MAX_QUEUED_RECORDS = 10_000
 """Maximum number of log records queued for the supervisor. Additional records are dropped."""
 
 _LOGGER = logging.getLogger("bftkit.process")
@@ -66,7 +66,7 @@ class _Supervisor(logging.Handler):
         self._waiting.put(with_length(message))
 
     def emit(self, record: logging.LogRecord) -> None:
-        if self._waiting.qsize() >= MOST_RECORDS:
+        if self._waiting.qsize() >= MAX_QUEUED_RECORDS:
             return
         try:
             self.format(record)  # sets `message` and `exc_text`
@@ -113,14 +113,14 @@ class _Worker:
     async def _keep_group(self, group: int) -> None:
         """Run a node whenever this machine is in the group, and start it again when it fails."""
         _group.set(group)
-        pause = RestartPause()
+        pause = RestartBackoff()
         while True:
             try:
-                place = GroupPlace(group_config(self._machine, group))
-                await place.wait_until_placed(lambda: self._failures.pop(group, None))
+                placement = GroupPlacement(group_config(self._machine, group))
+                await placement.wait_until_placed(lambda: self._failures.pop(group, None))
                 await anyio.lowlevel.checkpoint_if_cancelled()
                 with anyio.CancelScope(shield=True):  # `run` stops the node, which then hands over its leadership
-                    await self._run_node(group, place)
+                    await self._run_node(group, placement)
                 await anyio.lowlevel.checkpoint()
             except Exception as error:
                 while isinstance(error, ExceptionGroup):
@@ -138,15 +138,15 @@ class _Worker:
         """Wait until a failed group moves to other machines, so that this machine can become ready again."""
         try:
             if is_placed(config := group_config(self._machine, group)):
-                await GroupPlace(config).wait_until_dismissed()
+                await GroupPlacement(config).wait_until_dismissed()
                 return
         except Exception as error:  # mostly what has stopped the node, such as a port that is in use
             _LOGGER.debug("cannot listen for operators: %r", error)
         await anyio.sleep_forever()
 
-    async def _run_node(self, group: int, place: GroupPlace) -> None:
+    async def _run_node(self, group: int, placement: GroupPlacement) -> None:
         def on_offer(offer: OfferEpochs) -> None:
-            if place.dismisses(offer, node.runtime.settings.epoch):
+            if placement.dismisses(offer, node.runtime.settings.epoch):
                 node.stop()
                 raise NotReady("its node is stopping")
 
@@ -172,7 +172,7 @@ class _Worker:
         finally:
             del self._nodes[group]
             if has_run:
-                place.on_stopped(parts.first_genesis, node.runtime.replica)
+                placement.on_stopped(parts.first_genesis, node.runtime.replica)
 
     async def _report(self) -> None:
         with suppress(ConnectionError):

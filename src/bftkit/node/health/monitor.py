@@ -13,7 +13,7 @@ from bftkit.node.components import NodeComponents
 from bftkit.node.driver import MemberDriver
 from bftkit.node.events import AgreedTimeAhead, Stalled, StallEnded
 from bftkit.node.health.stalls import StallSampler
-from bftkit.node.health.stand_in import StandIn
+from bftkit.node.health.watchdog import Watchdog
 from bftkit.node.monitoring.event_stream import NodeEvents
 from bftkit.node.monitoring.histograms import Histogram
 from bftkit.replication.member.effects import Sampled
@@ -43,11 +43,11 @@ class HealthMonitor:
     async def run(self) -> None:
         """Sample until cancelled."""
         port = self._parts.port
-        stand_in = StandIn(self.stalls, None if port is None else port.listener, self._log_stall)
+        watchdog = Watchdog(self.stalls, None if port is None else port.listener, self._log_stall)
         # An embedded node does no blocking work on the event loop, which belongs to its program.
-        with stand_in.watching() if self._parts.may_block else nullcontext():
+        with watchdog.watching() if self._parts.may_block else nullcontext():
             while True:
-                stand_in.beats += 1
+                watchdog.beats += 1
                 stall = self.stalls.sample(time.monotonic_ns() // 1_000_000)
                 if bool(stall) != self._is_reported:
                     self._is_reported = bool(stall)

@@ -49,9 +49,9 @@ class _Segment(NamedTuple):
     first: int
     blocks: list[StoredBlock]
 
-    def starting_at(self, height: int, most: int) -> list[StoredBlock]:
+    def starting_at(self, height: int, limit: int) -> list[StoredBlock]:
         """Return up to `limit` blocks starting at `height`; empty if this segment does not contain that height."""
-        return self.blocks[height - self.first : height - self.first + most] if height >= self.first else []
+        return self.blocks[height - self.first : height - self.first + limit] if height >= self.first else []
 
 
 class BlockStore:
@@ -206,18 +206,18 @@ class BlockStore:
             except StorageError as error:
                 _log.error("the history may not survive a loss of power: %s", error)
 
-    def in_memory(self, height: int, most: int) -> list[StoredBlock]:
+    def in_memory(self, height: int, limit: int) -> list[StoredBlock]:
         """Return up to `limit` consecutive blocks starting at `height`; empty if they are not in memory."""
         with self._lock:
             segments = [*self._newest, *self._loaded]
-        return next(filter(None, (segment.starting_at(height, most) for segment in segments)), [])
+        return next(filter(None, (segment.starting_at(height, limit) for segment in segments)), [])
 
-    def read(self, height: int, most: int) -> list[StoredBlock]:
+    def read(self, height: int, limit: int) -> list[StoredBlock]:
         """Return up to `limit` consecutive blocks, starting at the first stored height at or above `height`.
 
         An unreadable file is treated as a gap.
         """
-        if blocks := self.in_memory(height, most):
+        if blocks := self.in_memory(height, limit):
             return blocks
         with self._lock:
             newest = {segment.first: segment for segment in self._newest}
@@ -225,7 +225,7 @@ class BlockStore:
         for place in range(max(0, bisect_right(firsts, height) - 1), len(firsts)):
             first, end = firsts[place], firsts[place + 1] if place + 1 < len(firsts) else None
             segment = newest[first] if first in newest else self._load(first, end)
-            if blocks := segment.starting_at(max(height, first), most):
+            if blocks := segment.starting_at(max(height, first), limit):
                 return blocks
         return []
 

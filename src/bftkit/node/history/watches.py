@@ -23,7 +23,7 @@ ROUND_S = 0.005
 """The time budget for one round of queries, and also the minimum delay between rounds."""
 PAUSE_FACTOR = 9
 """Delay after a round, as a multiple of its duration. Limits watches to a tenth of the application thread's time."""
-AT_ONCE = 256
+MAX_QUERIES_PER_ROUND = 256
 """Maximum number of queries per round."""
 
 Source = bytes | str
@@ -89,7 +89,7 @@ class Watches:
                 self._wake = anyio.Event()
                 await self._wake.wait()
                 continue
-            waiters = list(islice(self._due, AT_ONCE))
+            waiters = list(islice(self._due, MAX_QUERIES_PER_ROUND))
             requests = [self._requests[waiter] for waiter in waiters]
             outcomes, took_s = await self._application.call(_run_queries, self._executor, requests)
             self.queries += len(outcomes)

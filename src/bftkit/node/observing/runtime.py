@@ -51,7 +51,7 @@ from bftkit.replication.observer.machine import ObserverMachine
 from bftkit.replication.replica import reports
 from bftkit.replication.replica.settings import ReplicaTuning
 
-LOOK_S = 0.5
+POLL_S = 0.5
 """Interval between checks for source and readiness changes to log and announce to clients."""
 DIVERGED_FILE = "diverged"
 """Marker file written when an observer's state diverges. The observer refuses to start while it exists."""
@@ -132,7 +132,7 @@ class ObserverRuntime(NodeTasks):
         parts, loop, service, served = self.parts, self.apply_loop, self.service, self.machine.observers
         for part in (self.driver, self.local, service.prover, service.reads, service.blocks, service.watches):
             self._start_task(part.run)
-        for run in (loop.save_states, loop.keep_up, service.blocks.waiting.run, service.watches.waiting.run):
+        for run in (loop.save_states, loop.schedule_upkeep, service.blocks.waiting.run, service.watches.waiting.run):
             self._start_task(run)
         self._start_task(watch_certificate, parts.certificate, self._events.publish)
         if parts.file.metrics.address:
@@ -205,7 +205,7 @@ class ObserverRuntime(NodeTasks):
                 self.parts.port.announce(
                     AdminResponse(AVAILABILITY, refusal=Reason.unavailable(problem) if problem else None)
                 )
-            await anyio.sleep(LOOK_S)
+            await anyio.sleep(POLL_S)
 
     async def take_admin(self, ask: AdminRequest, reply: Reply) -> None:
         """Handle an admin request from the embedding program."""

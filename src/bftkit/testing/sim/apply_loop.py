@@ -16,7 +16,7 @@ from bftkit.testing.sim.network import RESOLUTION
 from bftkit.testing.sim.processor import TURN_US
 from bftkit.testing.sim.run_context import RunContext
 
-ANSWERED_AT_ONCE = 4
+REPLY_THRESHOLD = 4
 """Number of commands executed before their replies are sent.
 
 The value is small, so that runs also execute a position in several parts.

@@ -62,7 +62,7 @@ from bftkit.testing.checks.tagged_machine import TaggedMachine
 from bftkit.testing.engine_specs import FindEngine
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
 from bftkit.testing.faults.signer import SimulatedSigner
-from bftkit.testing.sim.apply_loop import ANSWERED_AT_ONCE, MemberObserver, SimulatedApplyLoop
+from bftkit.testing.sim.apply_loop import REPLY_THRESHOLD, MemberObserver, SimulatedApplyLoop
 from bftkit.testing.sim.client_links import ClientLinks, Line
 from bftkit.testing.sim.clock import TRUE_RATE, VirtualClock
 from bftkit.testing.sim.codec import Packed, SimulatedCodec
@@ -140,7 +140,7 @@ class SimulatedNode(SimulatedMemberContext):
     replica: Replica
     executor: Executor
     memory_bytes: int = MEMORY_BYTES
-    answered_at_once: int = ANSWERED_AT_ONCE
+    reply_threshold: int = REPLY_THRESHOLD
 
     def __init__(
         self,
@@ -216,7 +216,7 @@ class SimulatedNode(SimulatedMemberContext):
         self.member = MemberMachine(*parts, workers=workers, pipeline_min_items=1, observer=self._audit)
         disk, hit = self._disk, self.crash_plan.reached
         stage = ApplyLoop(self.executor, disk.bodies, disk.state, self.clock, lambda outcome: None, hit)
-        stage.answered_at_once = self.answered_at_once
+        stage.reply_threshold = self.reply_threshold
         self.frontend: SimulatedFrontend = SimulatedFrontend(self, self.links, self.member, self.executor)
         self.application: SimulatedApplyLoop = SimulatedApplyLoop(self, stage)
         self._performers = self._effect_handlers()

@@ -30,13 +30,13 @@ from bftkit.replication.member.requests import CLOSED_RETRY_MS, request_id
 CHECK_S = 0.25
 """Interval between checks that the event loop is making progress."""
 
-MOST_CONNECTIONS = 128
+MAX_CONNECTIONS = 128
 """Maximum number of concurrent watchdog connections, so that the node does not run out of file descriptors."""
 
 _decode_question = msgspec.msgpack.Decoder(AdminRequest).decode
 
 
-class StandIn:
+class Watchdog:
     """Watches the event loop of the thread that creates it."""
 
     def __init__(self, stalls: StallSampler, listener: Listener | None, log: Callable[[str], None]) -> None:
@@ -53,7 +53,7 @@ class StandIn:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Run the watchdog thread for the duration of the context."""
-        threading.Thread(target=self._watch, name="bftkit stand-in", daemon=True).start()
+        threading.Thread(target=self._watch, name="bftkit watchdog", daemon=True).start()
         try:
             yield
         finally:
@@ -63,7 +63,7 @@ class StandIn:
         beats = self.beats
         while not self._ended.wait(CHECK_S):
             if beats == self.beats and self._sample():
-                anyio.run(self._stand_in, beats)
+                anyio.run(self._serve_during_stall, beats)
             beats = self.beats
 
     def _sample(self) -> str:
@@ -71,7 +71,7 @@ class StandIn:
         place = None if frame is None else f"{frame.f_code.co_name} ({Path(frame.f_code.co_filename).name})"
         return self._stalls.sample(time.monotonic_ns() // 1_000_000, place)
 
-    async def _stand_in(self, beats: int) -> None:
+    async def _serve_during_stall(self, beats: int) -> None:
         async with anyio.create_task_group() as tasks:
             # In a further thread, because the log lines may go to the disk that hangs.
             tasks.start_soon(anyio.to_thread.run_sync, self._log, self._stalls.reason)
@@ -84,7 +84,7 @@ class StandIn:
             tasks.cancel_scope.cancel()
 
     async def _serve(self, connection: FramedConnection) -> None:
-        if self._connections >= MOST_CONNECTIONS:
+        if self._connections >= MAX_CONNECTIONS:
             connection.close(self._stalls.reason, tell=True)
         self._connections += 1
         try:
