@@ -94,7 +94,7 @@ def keys(node: LocalNode) -> Iterator[Observation]:
             read_signing_key(path)
         checked_machine(settings)
     except EditedGenesis as error:
-        yield Observation("FAIL", str(error).removesuffix(f" {error.WAY_OUT}"), error.WAY_OUT)
+        yield Observation("FAIL", str(error).removesuffix(f" {error.REMEDY}"), error.REMEDY)
     except ConfigurationError as error:
         yield _failure(error, "Restore the member's own keys and genesis file.")
     else:

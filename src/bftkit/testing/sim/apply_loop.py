@@ -6,7 +6,7 @@ from typing import Any
 from bftkit.app.execution.requests import Refusal, Result
 from bftkit.core.batch import CommittedBatch, cost_us, max_commands
 from bftkit.core.ids import ReplicaIndex
-from bftkit.node.apply_loop import FULL_DISK_RETRY_S, MAX_TAKEN, ApplyLoop
+from bftkit.node.apply_loop import FULL_DISK_RETRY_S, MAX_JOBS_PER_CALL, ApplyLoop
 from bftkit.node.apply_result import ApplyResult
 from bftkit.replication.member.effects import Applied
 from bftkit.replication.replica.inputs import Executed, SnapshotInstalled, SnapshotSaved
@@ -64,7 +64,7 @@ class SimulatedApplyLoop:
         if self._working or not self._jobs:
             return
         self._working = True
-        taken = [self._jobs.popleft() for _ in range(min(len(self._jobs), MAX_TAKEN))]
+        taken = [self._jobs.popleft() for _ in range(min(len(self._jobs), MAX_JOBS_PER_CALL))]
         member = self._member
         least, spread = member.context.profile.apply_us
         delay_us = (
