@@ -65,7 +65,7 @@ def test_a_folder_without_permissions_is_an_error(tmp_path):
     # Root may write everywhere; another user may not even see a folder below one of root's.
     os.seteuid(OTHER_USER)
     try:
-        with pytest.raises(ConfigurationError, match=r"data cannot be (used|made): "):
+        with pytest.raises(ConfigurationError, match=r"data cannot be (used|created): "):
             open_data_folder(folder)
     finally:
         os.seteuid(0)
@@ -118,7 +118,7 @@ async def test_a_damaged_body_is_reported_and_fetched():
         (path,) = [path for path in disk.paths if path.endswith(".log")]
         disk.flip_bit(path, disk.contents()[path].index(COMMAND))
         node = await cluster.start("n3")
-        assert "of the batches in the log, 1 cannot be read" in node.runtime.damage
+        assert "1 of the batches in the log cannot be read" in node.runtime.damage
         assert (await node.status()).damage == node.runtime.damage
         with anyio.fail_after(60):
             while (await node.status()).applied < receipt.height:

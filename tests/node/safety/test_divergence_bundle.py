@@ -67,7 +67,7 @@ def test_an_incomplete_bundle_is_overwritten():
     storage = MemoryStorage()
     with pytest.raises(StorageError, match="broken"):
         keep_bundle(storage, report(), {"genesis": [b"g"], "batches": content()})
-    with pytest.raises(ConfigurationError, match="incomplete"):
+    with pytest.raises(ConfigurationError, match="not a complete"):
         Bundle(storage, "divergence/8")
     assert keep_bundle(storage, report(), {"batches": [b"whole"]}) == "divergence/8"
 
