@@ -7,7 +7,7 @@ import pytest
 from bftkit.client.status.causes import FINDERS, Survey, diagnose
 from bftkit.client.status.node_status import Freeze, Silence, SilentNode
 from bftkit.errors import Activity, ActivityCode
-from bftkit.node.monitoring.stall_reasons import command_stall, disk_stall, loop_stall
+from bftkit.node.health.stalls import command_stall, disk_stall, loop_stall
 from tests.cli.node_statuses import replica, silent
 from tests.client.status.test_causes import FROZEN, NAMES, four, linked, n3_is_refused, with_states
 from tests.docs.pages import text_of

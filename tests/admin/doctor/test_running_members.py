@@ -8,7 +8,7 @@ from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.client.status.machine_report import DiskUse, MachineReport
 from bftkit.client.status.node_status import Freeze, MissingLink, Silence, SilentNode
 from bftkit.host.config.comparison import KEPT_SETTINGS
-from bftkit.node.monitoring.stall_reasons import disk_stall
+from bftkit.node.health.stalls import disk_stall
 from bftkit.node.monitoring.versions import own_versions
 from tests.admin.doctor.patients import edit, expect, outcome
 from tests.cli.node_statuses import replica, silent

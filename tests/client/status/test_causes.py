@@ -6,7 +6,7 @@ from bftkit.client.status.causes import diagnose, not_joined, refused_connection
 from bftkit.client.status.node_status import Freeze, MissingLink, Silence, SilentNode
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import Activity, ActivityCode
-from bftkit.node.monitoring.stall_reasons import command_stall, disk_stall
+from bftkit.node.health.stalls import command_stall, disk_stall
 from bftkit.plugins import load_engine
 from bftkit.protocol.reconfig.tolerance import Tolerance
 from bftkit.testing.engines.group import EngineGroup

@@ -3,7 +3,6 @@
 import threading
 from collections.abc import Callable
 
-from bftkit.node.monitoring.stall_reasons import command_stall, disk_stall, loop_stall
 from bftkit.replication.member.health import STALL_MS, Duration
 
 
@@ -43,3 +42,18 @@ class StallSampler:
             else:
                 self.reason = loop_stall(blocked_in, loop_ms / 1_000) if blocked_in and loop_ms >= STALL_MS else ""
             return self.reason
+
+
+def disk_stall(seconds: float) -> str:
+    """Describe a log sync that has not returned."""
+    return f"its disk hangs: a sync of the log has not returned for {seconds:.0f} s"
+
+
+def command_stall(height: int, index: int, seconds: float) -> str:
+    """Describe a command that has not returned."""
+    return f"command {height}/{index} has not returned for {seconds:.0f} s"
+
+
+def loop_stall(function: str, seconds: float) -> str:
+    """Describe an event loop that is blocked in `function`."""
+    return f"its event loop is blocked: no progress for {seconds:.0f} s, now in {function}"
