@@ -9,7 +9,7 @@ import msgspec
 from bftkit import Client, Replicated
 from bftkit.admin.testnet import NewCluster
 from bftkit.host.config.loader import LimitsSection
-from bftkit.node.backup.file import SHORTEST_CHUNK_BYTES
+from bftkit.node.backup.file import MIN_CHUNK_BYTES
 from bftkit.node.components import NodeComponents
 from bftkit.node.process import run_node
 from tests.host.network.loopback_net import LoopbackNet
@@ -21,9 +21,7 @@ ACCOUNTS = 100
 
 def tuned(parts: NodeComponents) -> NodeComponents:
     """Take snapshots often, and keep the log in short segments."""
-    parts.settings.tuning = msgspec.structs.replace(
-        TUNING, max_log_bytes=1 << 20, snapshot_chunk_bytes=SHORTEST_CHUNK_BYTES
-    )
+    parts.settings.tuning = msgspec.structs.replace(TUNING, max_log_bytes=1 << 20, snapshot_chunk_bytes=MIN_CHUNK_BYTES)
     return parts
 
 

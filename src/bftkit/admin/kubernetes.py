@@ -127,7 +127,7 @@ async def record_running(directory: Path, timeout: float) -> None:
         folder.update(operator)
     for node in filter(None, map(folder.node_folder, answers)):
         prepare_data_folder(data_folder(node))
-        FirstStart(data_folder(node)).use_up()
+        FirstStart(data_folder(node)).mark_started()
 
 
 def _place_of(directory: Path) -> _Place:

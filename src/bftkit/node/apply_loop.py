@@ -25,7 +25,7 @@ from bftkit.host.clock import Clock
 from bftkit.host.embedding.ticks import to_next_tick_s
 from bftkit.node.apply_result import ApplyResult
 from bftkit.node.body_cache import BodyCache
-from bftkit.node.failpoints.failpoints import Hit, pass_by
+from bftkit.node.failpoints.failpoints import Hit, ignore_hit
 from bftkit.node.inline_work import BlockingWorker
 from bftkit.node.monitoring.stage_times import StageTimes
 from bftkit.node.state.keeper import ChunksDamaged, Roots, StateKeeper
@@ -83,7 +83,7 @@ class ApplyLoop:
         state: StateKeeper,
         clock: Clock,
         done: Callable[[ApplyResult], None],
-        hit: Hit = pass_by,
+        hit: Hit = ignore_hit,
         *,
         may_block: bool = False,
     ) -> None:

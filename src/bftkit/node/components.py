@@ -18,7 +18,7 @@ from bftkit.host.network.tcp import TcpTransport
 from bftkit.host.network.transport import Transport
 from bftkit.host.storage.interface import Storage
 from bftkit.host.storage.memory import MemoryStorage
-from bftkit.node.failpoints.failpoints import Hit, pass_by
+from bftkit.node.failpoints.failpoints import Hit, ignore_hit
 from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.node.signing.link import SignerLink
@@ -107,7 +107,7 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     present_program: Callable[[str, bytes], None] = lambda name, first_schema: None
     """Called once, before any connection is made, with the application's name and initial schema."""
     audit: AuditParts = msgspec.field(default_factory=AuditParts)
-    hit: Hit = pass_by
+    hit: Hit = ignore_hit
     """Called at each failpoint. Storage failpoints are separate; see `FailpointStorage`."""
 
     @property

@@ -20,7 +20,7 @@ from bftkit.host.embedding.scheduled_call import ScheduledCall
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.components import NodeComponents
 from bftkit.node.disk import ReplicaDisk
-from bftkit.node.failpoints.failpoints import Hit, pass_by
+from bftkit.node.failpoints.failpoints import Hit, ignore_hit
 from bftkit.node.inline_work import BlockingWorker, JobQueue
 from bftkit.node.monitoring.histograms import Histogram
 from bftkit.node.snapshot_io import keep_chunk, served_chunk
@@ -82,7 +82,7 @@ class MachineDriver(Generic[M]):
         self.running_sync: int | None = None
         """An ID for the sync in progress, or None. Safe to read from any thread."""
         self._clock = clock
-        self._hit: Hit = pass_by
+        self._hit: Hit = ignore_hit
         self._flush: Callable[[], None] = lambda: None
         """Sends the messages that a turn has queued for peers."""
         self._disk, self._application = disk, application

@@ -19,7 +19,7 @@ from bftkit.host.storage.snapshots.file import CHUNK_BYTES
 from bftkit.host.storage.snapshots.store import SnapshotStore
 from bftkit.node.backup.start_state import install_start
 from bftkit.node.disk import ReplicaDisk
-from bftkit.node.failpoints.failpoints import Hit, pass_by
+from bftkit.node.failpoints.failpoints import Hit, ignore_hit
 from bftkit.node.state.in_database import StateInDatabase
 from bftkit.node.state.in_files import StateInFiles
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, Restored, StateKeeper
@@ -39,7 +39,7 @@ def open_state(
     storage: Storage,
     clock: Clock,
     chunk_bytes: int = CHUNK_BYTES,
-    hit: Hit = pass_by,
+    hit: Hit = ignore_hit,
     *,
     accepts_other_results: bool = False,
 ) -> StateKeeper:

@@ -214,7 +214,7 @@ def test_log(node):
     with Log.open(FileStorage(node / "data"), "log", bytes(32)) as log:
         log.append(RecordKind.BODY, 0, b"the body")
         log.append(RecordKind.STEP, 0, b"the step")
-    FirstStart(node / "data").use_up()
+    FirstStart(node / "data").mark_started()
     expect("log", node, "PASS")
     (segment,) = (node / "data/log").glob("*.log")
     spoil(segment, b"the body")
@@ -286,7 +286,7 @@ def test_application(node, tmp_path, monkeypatch):
 
 def test_a_genesis_edited_after_the_first_start_gets_the_advice_of_the_node(node):
     shutil.copy(node / "genesis.toml", node / "data" / FIRST_GENESIS_FILE)
-    FirstStart(node / "data").use_up()
+    FirstStart(node / "data").mark_started()
     edit(node / "genesis.toml", "checkpoint_interval = 128", "checkpoint_interval = 64")
     found = outcome("keys", node)
     with pytest.raises(ConfigurationError) as refusal:

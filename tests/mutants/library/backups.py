@@ -8,7 +8,7 @@ from bftkit.app.execution.requests import client_domain
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.merkle import MerkleRoot
-from bftkit.node.backup.file import SHORTEST_CHUNK_BYTES, BackupManifest
+from bftkit.node.backup.file import MIN_CHUNK_BYTES, BackupManifest
 from tests.admin.backup.group_sets import look_at_a_foreign_file, look_at_an_older_file
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing, rewriting
 from tests.replication.replica.parts import genesis_of
@@ -23,7 +23,7 @@ def _look_at_a_request_of_the_origin() -> str | None:
 
 
 def _look_at_an_unsigned_checkpoint() -> str | None:
-    head, now = MerkleRoot(SHORTEST_CHUNK_BYTES, SHORTEST_CHUNK_BYTES, bytes(32)), datetime(2030, 1, 1, tzinfo=UTC)
+    head, now = MerkleRoot(MIN_CHUNK_BYTES, MIN_CHUNK_BYTES, bytes(32)), datetime(2030, 1, 1, tzinfo=UTC)
     manifest = BackupManifest(genesis_of(), (), CheckpointCertificate(_STATE, None), head, now)
     return "a state without signatures counts as certified" if manifest.snapshot_problem() is None else None
 

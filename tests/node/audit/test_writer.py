@@ -13,7 +13,7 @@ from bftkit.node.audit import writer as audit_writer
 from bftkit.node.audit.entry import AuditAction, about_log
 from bftkit.node.audit.file import AuditFile
 from bftkit.node.audit.throttle import KINDS, PERIOD_MS, Throttle
-from bftkit.node.audit.writer import MOST_WAITING, AuditWriter
+from bftkit.node.audit.writer import MAX_QUEUED, AuditWriter
 from bftkit.testing.faults.disk import SimulatedDisk
 from tests.node.audit.audit_logs import entry
 from tests.node.audit.test_file import numbers, told, verdict_on
@@ -57,16 +57,16 @@ async def test_the_writer_waits_for_a_full_disk_and_counts_dropped_entries(monke
     disk.fill(then=refused.set)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(writer.run)
-        for number in range(1, MOST_WAITING + 6):
+        for number in range(1, MAX_QUEUED + 6):
             writer.put(entry(number))
-        assert (writer.depth, writer.missed) == (MOST_WAITING, 5)
+        assert (writer.depth, writer.missed) == (MAX_QUEUED, 5)
         await until(refused.is_set)
         disk.make_room()
         await until(lambda: not writer.depth)
         writer.put(entry(2_000))
         await until(lambda: not writer.depth)
         tasks.cancel_scope.cancel()
-    assert numbers(disk) == [*range(1, MOST_WAITING + 1), 2_000]
+    assert numbers(disk) == [*range(1, MAX_QUEUED + 1), 2_000]
     assert (told(disk)[-2]["action"], told(disk)[-2]["details"]) == ("audit.missed", {"count": 5})
 
 

@@ -58,7 +58,7 @@ async def test_the_epoch_history_continues_from_any_epoch():
 
 
 async def test_a_long_epoch_chain_is_sent_in_pieces(monkeypatch):
-    monkeypatch.setattr(epoch_history, "MOST_BYTES", 1)
+    monkeypatch.setattr(epoch_history, "MAX_RESPONSE_BYTES", 1)
     async with Cluster.in_memory(4, Sum) as cluster:
         node = cluster.nodes[0]
         await swap_engine(node, "hotstuff")

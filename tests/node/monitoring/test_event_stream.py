@@ -22,7 +22,7 @@ from bftkit.node.events import (
     Started,
     Stopped,
 )
-from bftkit.node.monitoring.event_stream import MOST_WAITING, NodeEvents
+from bftkit.node.monitoring.event_stream import MAX_QUEUED, NodeEvents
 
 pytestmark = pytest.mark.anyio
 
@@ -62,26 +62,26 @@ async def test_a_waiting_listener_wakes_up():
 async def test_a_slow_listener_learns_how_many_events_it_has_missed():
     events = NodeEvents("n0")
     slow = events.listen()
-    for number in range(MOST_WAITING + 5):
+    for number in range(MAX_QUEUED + 5):
         events.publish(EngineChanged(number, "solo", 1))
     events.stopped("in order")
     got = [event async for event in slow]
     assert got[0] == Missed(6)
     assert got[1] == EngineChanged(6, "solo", 1)
     assert got[-1] == Stopped("in order")
-    assert len(got) == MOST_WAITING + 1
+    assert len(got) == MAX_QUEUED + 1
 
 
 async def test_commits_take_no_room_while_no_listener_takes_them():
     events = NodeEvents("n0")
     stream = events.listen()
-    for height in range(1, 2 * MOST_WAITING):
+    for height in range(1, 2 * MAX_QUEUED):
         events.committed(height, 10)
     events.publish(PeerUp("n1"))
     events.committed(5_000, 1)
     events.stopped("in order")
     heights = [(event.height, event.commands) async for event in stream if isinstance(event, Committed)]
-    assert heights == [(2 * MOST_WAITING - 1, 10 * (2 * MOST_WAITING - 1)), (5_000, 1)]
+    assert heights == [(2 * MAX_QUEUED - 1, 10 * (2 * MAX_QUEUED - 1)), (5_000, 1)]
 
 
 async def test_a_dropped_stream_costs_nothing_more():

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from bftkit.errors import ConfigurationError
-from bftkit.node.monitoring.histograms import GREATEST_VALUE, Histogram, LogLinearHistogram
+from bftkit.node.monitoring.histograms import MAX_VALUE, Histogram, LogLinearHistogram
 
 VALUES = st.lists(st.integers(0, 1 << 40), min_size=1, max_size=200)
 
@@ -38,7 +38,7 @@ def test_an_empty_histogram_has_quantile_zero():
 
 def test_values_out_of_range_count_at_the_ends():
     histogram = recorded([-3, 1 << 80])
-    assert (histogram.quantile(0), histogram.greatest) == (0, GREATEST_VALUE)
+    assert (histogram.quantile(0), histogram.greatest) == (0, MAX_VALUE)
 
 
 def test_a_value_may_count_many_times():

@@ -145,7 +145,7 @@ async def test_nodes_share_a_registry_while_they_run_and_any_thread_collects():
 @pytest.mark.anyio
 @ONE_LOOP
 async def test_a_node_whose_event_loop_is_blocked_shows_only_that_it_is_not_live(monkeypatch):
-    monkeypatch.setattr(collector, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(collector, "SCRAPE_TIMEOUT_S", 0.01)
     registry = CollectorRegistry()
     async with Cluster.in_memory(1, Counter, engine="raft") as cluster:
         cluster.nodes[0].export_metrics(registry)

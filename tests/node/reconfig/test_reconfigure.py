@@ -313,12 +313,12 @@ async def test_a_change_that_waits_for_a_member_can_be_taken_back():
 
 
 async def test_a_change_that_a_member_is_not_ready_for_is_taken_back_in_time(monkeypatch):
-    take_back = changes.Changes._take_back
+    take_back = changes.Changes._cancel_pending
 
     def take_back_once_n3_alone_is_missing(own: changes.Changes, phase: str, keys: Sequence[SigningKey]) -> str:
         return take_back(own, phase, keys) if own.replica.next_epoch.pending_step()[1] == (3,) else ""
 
-    monkeypatch.setattr(changes.Changes, "_take_back", take_back_once_n3_alone_is_missing)
+    monkeypatch.setattr(changes.Changes, "_cancel_pending", take_back_once_n3_alone_is_missing)
     async with group_of() as cluster:
         await cluster.stop("n3")
         node = cluster.nodes[0]

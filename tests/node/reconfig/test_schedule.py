@@ -30,7 +30,7 @@ FIRST, SECOND = (EpochSection(from_height=height, engine="hotstuff") for height 
 
 
 @pytest.mark.parametrize(
-    ("height", "began_behind", "entry"),
+    ("height", "epoch_start", "entry"),
     [
         (0, 0, None),
         (5_000 - AHEAD - 1, 0, None),
@@ -45,8 +45,8 @@ FIRST, SECOND = (EpochSection(from_height=height, engine="hotstuff") for height 
         (99_000, 8_999, None),
     ],
 )
-def test_an_entry_is_due_until_an_epoch_has_begun_at_its_height_or_later(height, began_behind, entry):
-    assert due((FIRST, SECOND), height, began_behind) == entry
+def test_an_entry_is_due_until_an_epoch_has_begun_at_its_height_or_later(height, epoch_start, entry):
+    assert due((FIRST, SECOND), height, epoch_start) == entry
 
 
 def test_a_node_without_a_key_sees_only_missed_entries():

@@ -20,7 +20,7 @@ from bftkit.errors import ConfigurationError
 from bftkit.node.cluster import Cluster
 from bftkit.node.components import NodeComponents
 from bftkit.node.process import main
-from bftkit.node.safety.data_folder import open_data_folder, raise_open_files, room_for_clients
+from bftkit.node.safety.data_folder import client_limit, open_data_folder, raise_open_files
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.sim.workload import Sum
 
@@ -157,4 +157,4 @@ def test_the_limit_of_open_files_is_raised_and_never_lowered(limits, before, aft
 @pytest.mark.parametrize(("soft", "room"), [(256, 64), (1024, 256), (4096, 1024), (ENDLESS, 1024)])
 def test_clients_get_half_of_the_file_descriptors(limits, soft, room):
     limits[0] = soft
-    assert room_for_clients(1024) == room
+    assert client_limit(1024) == room

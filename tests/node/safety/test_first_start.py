@@ -65,7 +65,7 @@ async def test_a_crash_before_the_first_start_is_recorded_is_harmless(folder, mo
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(FirstStart, "use_up", crash)
+        patch.setattr(FirstStart, "mark_started", crash)
         with pytest.raises(KeyboardInterrupt):
             await node_of(folder).__aenter__()
     assert not marker_of(folder).exists()

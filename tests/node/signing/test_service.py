@@ -25,7 +25,7 @@ from bftkit.node.failpoints.storage import FailpointStorage
 from bftkit.node.reconfig.rotated_keys import write_rotated_key
 from bftkit.node.signing import guard_log, service
 from bftkit.node.signing.channel import ChannelLost, SignerHello, dial_signer
-from bftkit.node.signing.service import MOST_CONNECTIONS, SignerService, run_signer
+from bftkit.node.signing.service import MAX_CONNECTIONS, SignerService, run_signer
 from bftkit.protocol.wire.auth import SigningKey
 from tests.admin.doctor.patients import expect
 from tests.node.signing.parts import KEYS, PATIENCE_S, HostileNode, running, short_folder, until, votes
@@ -113,7 +113,7 @@ async def test_bad_input_and_many_connections_end_only_connections(node):
         for hello in (SignerHello("n1", 0), SignerHello("n0", 1)):
             with pytest.raises(ChannelLost, match="serves member n0"):
                 await opened.enter_async_context(dial_signer(node.config.signer, hello))
-        oldest, *others = [await opened.enter_async_context(node.connection()) for _ in range(MOST_CONNECTIONS + 1)]
+        oldest, *others = [await opened.enter_async_context(node.connection()) for _ in range(MAX_CONNECTIONS + 1)]
         with pytest.raises((anyio.IncompleteRead, anyio.BrokenResourceError)):
             await node.ask(oldest, ())
         assert all([await node.ask(channel, votes([1], b"a")) for channel in others])

@@ -13,7 +13,7 @@ from bftkit.host.config.hosts import address_key, is_loopback
 from bftkit.host.config.loader import split_address
 from bftkit.host.platform import clock_state, open_file_limits, try_lock
 from bftkit.node.from_files import own_chain
-from bftkit.node.safety.data_folder import WANTED
+from bftkit.node.safety.data_folder import TARGET_OPEN_FILES
 
 LEAST_OPEN_FILES = 256
 CONNECT_S = 3.0
@@ -36,11 +36,11 @@ def clock_sync(site: Site) -> Iterator[Observation]:
 def open_files(site: Site) -> Iterator[Observation]:
     """A node that is started from here can raise its limit of open files far enough."""
     hard = open_file_limits()[1]
-    if hard >= WANTED:
-        yield Observation("PASS", f"a node gets the {WANTED:,} that it wants")
+    if hard >= TARGET_OPEN_FILES:
+        yield Observation("PASS", f"a node gets the {TARGET_OPEN_FILES:,} that it wants")
     else:
         evidence = f"the hard limit is {hard:,}, which leaves room for {hard // 4:,} clients"
-        way_out = f"Raise it to {WANTED}: `ulimit -Hn`, or LimitNOFILE in the systemd unit."
+        way_out = f"Raise it to {TARGET_OPEN_FILES}: `ulimit -Hn`, or LimitNOFILE in the systemd unit."
         yield Observation("FAIL" if hard < LEAST_OPEN_FILES else "WARN", evidence, way_out)
 
 

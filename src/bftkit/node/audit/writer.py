@@ -9,7 +9,7 @@ from bftkit.errors import StorageError, StorageFull
 from bftkit.node.audit.entry import AuditAction, AuditEntry, about_log
 from bftkit.node.audit.file import AuditFile
 
-MOST_WAITING = 1024
+MAX_QUEUED = 1024
 """Maximum number of queued entries. Additional entries are dropped, and their count is recorded."""
 FULL_DISK_RETRY_S = 0.5
 """Pause before the next attempt to write to a full disk."""
@@ -34,7 +34,7 @@ class AuditWriter:
 
     def put(self, entry: AuditEntry) -> None:
         """Queue an entry, or drop and count it if the queue is full."""
-        if len(self._waiting) >= MOST_WAITING:
+        if len(self._waiting) >= MAX_QUEUED:
             self.missed += 1
             return
         if self.missed:

@@ -39,12 +39,12 @@ from bftkit.protocol.wire.auth import verify
 
 MAGIC = b"bftback\0"
 VERSION = 3
-LONGEST_CHUNK_BYTES = 512 * 1024
+MAX_CHUNK_BYTES = 512 * 1024
 """Maximum chunk size. A chunk and its Merkle path must fit into one frame."""
-SHORTEST_CHUNK_BYTES = 64 * 1024
+MIN_CHUNK_BYTES = 64 * 1024
 """Minimum chunk size. Readers keep a digest per chunk, so tiny chunks could use more memory than the state itself."""
 _LENGTH_BYTES = 8
-_LONGEST_MANIFEST_BYTES = 1 << 28
+_MAX_MANIFEST_BYTES = 1 << 28
 
 
 class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -87,7 +87,7 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def snapshot_problem(self) -> str | None:
         """Return why the snapshot's size or checkpoint certificate is invalid, or None."""
-        if self.head.size < 1 or not SHORTEST_CHUNK_BYTES <= self.head.chunk_bytes <= LONGEST_CHUNK_BYTES:
+        if self.head.size < 1 or not MIN_CHUNK_BYTES <= self.head.chunk_bytes <= MAX_CHUNK_BYTES:
             return "its size is invalid"
         return certification_problem(self.genesis, self.certificate, verify) if self.is_certified else None
 
@@ -176,7 +176,7 @@ class BackupFile:
                 raise self._unusable("it was not written by `bftkit snapshot save`, or its header is damaged")
             length = int.from_bytes(file.read(_LENGTH_BYTES), "big")
             state_at = PREAMBLE_BYTES + _LENGTH_BYTES + length + DIGEST_BYTES
-            if state_at > size or length > _LONGEST_MANIFEST_BYTES:
+            if state_at > size or length > _MAX_MANIFEST_BYTES:
                 raise self._unusable("it is truncated, or its header is damaged")
             data = file.read(length)
             if sha256(data).digest() != file.read(DIGEST_BYTES):
@@ -186,7 +186,7 @@ class BackupFile:
         except DECODE_ERRORS as error:
             raise self._unusable(f"its manifest is damaged: {error}") from error
         expected = state_at + manifest.head.size
-        if size != expected or manifest.head.chunk_bytes < SHORTEST_CHUNK_BYTES:
+        if size != expected or manifest.head.chunk_bytes < MIN_CHUNK_BYTES:
             fault = "truncated" if size < expected else "damaged"
             raise self._unusable(f"it is {fault}: found {size:,} bytes, expected {expected:,}")
         return manifest, state_at
@@ -199,7 +199,7 @@ class BackupFile:
         head, digests = self.manifest.head, list[bytes]()
         with self.path.open("rb") as file:
             file.seek(self._state_at)
-            while chunk := file.read(min(head.chunk_bytes, LONGEST_CHUNK_BYTES)):
+            while chunk := file.read(min(head.chunk_bytes, MAX_CHUNK_BYTES)):
                 digests.append(sha256(chunk).digest())
                 yield chunk
         if not self.manifest.is_typed and MerkleTree(head.size, head.chunk_bytes, digests).head != head:

@@ -7,7 +7,7 @@ A process is configured by an environment variable::
 Each entry has a name, an action, and optionally a condition: `@3` triggers on the third hit only,
 `@3+` on the third and all later hits, and `%0.1` with probability 0.1, using the seed (0 by default).
 
-The code at a failpoint calls a `Hit` with its name. If no failpoint is armed, the `Hit` is `pass_by`, a no-op.
+The code at a failpoint calls a `Hit` with its name. If no failpoint is armed, the `Hit` is `ignore_hit`, a no-op.
 The simulator passes a function of its own.
 """
 
@@ -28,13 +28,13 @@ from bftkit.node.failpoints.registry import failpoint
 VARIABLE = "BFTKIT_FAILPOINT"
 """The environment variable that `bftkit.node.process` reads."""
 
-LONGEST_SLEEP_MS = 600_000
+MAX_SLEEP_MS = 600_000
 
 Hit = Callable[[str], None]
 """Called with the name of a failpoint when the node reaches it. It may raise, or never return."""
 
 
-def pass_by(name: str) -> None:
+def ignore_hit(name: str) -> None:
     """Do nothing: no failpoint is armed."""
 
 
@@ -58,7 +58,7 @@ class Action(Enum):
     """Stop the process until it receives SIGCONT."""
 
 
-_NUMBERS = {Action.EXIT: ("a code", 255), Action.SLEEP: ("milliseconds", LONGEST_SLEEP_MS)}
+_NUMBERS = {Action.EXIT: ("a code", 255), Action.SLEEP: ("milliseconds", MAX_SLEEP_MS)}
 """Description and maximum value of the argument, for actions that take one."""
 
 
@@ -160,7 +160,7 @@ def parse_failpoints(text: str, *, act: Act = act_on_process) -> Failpoints:
     for entry in filter(None, map(str.strip, text.split(";"))):
         key, _, value = entry.partition("=")
         if key.strip() == "seed":
-            seed = _whole(entry, "a seed", value, 0, 2**64)
+            seed = _parse_int(entry, "a seed", value, 0, 2**64)
         else:
             armed.append(_parse(entry))
     return Failpoints(armed, seed=seed, act=act)
@@ -169,32 +169,32 @@ def parse_failpoints(text: str, *, act: Act = act_on_process) -> Failpoints:
 def _parse(entry: str) -> Armed:
     match = _ENTRY.fullmatch(entry)
     if match is None:
-        raise _wrong(entry, "expected name=action, optionally followed by @HIT, @HIT+ or %PROBABILITY")
+        raise _invalid_entry(entry, "expected name=action, optionally followed by @HIT, @HIT+ or %PROBABILITY")
     known = failpoint(match["name"].strip())
     word = match["action"].strip()
     if word not in [action.value for action in Action]:
-        raise _wrong(entry, f"the action {word!r} is not one of {', '.join(action.value for action in Action)}")
+        raise _invalid_entry(entry, f"the action {word!r} is not one of {', '.join(action.value for action in Action)}")
     action, number = Action(word), 0
     if action in _NUMBERS:
         what, most = _NUMBERS[action]
-        number = _whole(entry, f"{word}={what}", match["number"] or "", 0, most)
+        number = _parse_int(entry, f"{word}={what}", match["number"] or "", 0, most)
     elif match["number"] is not None:
-        raise _wrong(entry, f"{word} takes no number")
+        raise _invalid_entry(entry, f"{word} takes no number")
     hit = match["hit"].strip() if match["hit"] is not None else "1+"
     return Armed(
         known.name,
         action,
         number,
-        first=_whole(entry, "@HIT", hit.removesuffix("+"), 1, 2**64),
+        first=_parse_int(entry, "@HIT", hit.removesuffix("+"), 1, 2**64),
         again=hit.endswith("+"),
         chance=_probability(entry, match["chance"]),
     )
 
 
-def _whole(entry: str, what: str, text: str, least: int, most: int) -> int:
+def _parse_int(entry: str, what: str, text: str, least: int, most: int) -> int:
     text = text.strip()
     if not (text.isascii() and text.isdecimal()) or not least <= int(text) <= most:
-        raise _wrong(entry, f"{what} must be an integer from {least} to {most}, not {text!r}")
+        raise _invalid_entry(entry, f"{what} must be an integer from {least} to {most}, not {text!r}")
     return int(text)
 
 
@@ -202,9 +202,9 @@ def _probability(entry: str, text: str | None) -> float:
     if text is None:
         return 1.0
     if not re.fullmatch(r"\s*(0?\.\d+|1(\.0*)?)\s*", text) or not float(text):
-        raise _wrong(entry, f"%PROBABILITY must be above 0 and at most 1, like %0.25, not {text!r}")
+        raise _invalid_entry(entry, f"%PROBABILITY must be above 0 and at most 1, like %0.25, not {text!r}")
     return float(text)
 
 
-def _wrong(entry: str, problem: str) -> ConfigurationError:
+def _invalid_entry(entry: str, problem: str) -> ConfigurationError:
     return ConfigurationError(f"cannot arm the failpoint {entry!r}: {problem}")

@@ -50,7 +50,7 @@ def failpoint(name: str) -> Failpoint:
     return _registry[name]
 
 
-_OF_THE_RUNTIME = {
+_RUNTIME_FAILPOINTS = {
     "node.before_first_start": "A new node's log is durable; the first start is not yet recorded.",
     "node.after_first_start": "The first start is recorded in the data directory; nothing has been signed.",
     "node.after_recovery": "The replica has read its state from the disk; it has not started.",
@@ -74,7 +74,7 @@ _OF_THE_RUNTIME = {
     "signer.before_answer": "A signer has signed; its node does not have the signatures.",
 }
 
-_OF_THE_DISK = {
+_DISK_FAILPOINTS = {
     "wal.before_write": "Records are buffered in memory; none has been written to the newest log segment.",
     "wal.after_write": "Records are in the newest segment of the log, in the page cache only.",
     "wal.before_fsync": "Records are about to be made durable.",
@@ -127,8 +127,8 @@ _OF_THE_DISK = {
     "audit.after_fsync": "An entry of the audit log is durable.",
 }
 
-for _name, _sentence in _OF_THE_RUNTIME.items():
+for _name, _sentence in _RUNTIME_FAILPOINTS.items():
     register(_name, _sentence)
-for _name, _sentence in _OF_THE_DISK.items():
+for _name, _sentence in _DISK_FAILPOINTS.items():
     # Of all disk operations, only these two need space.
     register(_name, _sentence, may_be_full=_name.endswith((".before_write", ".before_make")))

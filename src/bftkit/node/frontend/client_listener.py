@@ -18,7 +18,7 @@ from bftkit.host.network.authenticator import Authenticator, HelloFactory
 from bftkit.host.network.connection import FramedConnection, NetworkTuning
 from bftkit.host.network.credentials import CredentialFiles
 from bftkit.host.network.listener import Listener, OnRefused, Refusals, host_and_port
-from bftkit.node.safety.data_folder import room_for_clients
+from bftkit.node.safety.data_folder import client_limit
 from bftkit.protocol.wire.framing import Frame, FrameType, message_header
 from bftkit.protocol.wire.handshake import REVOKED, revocation_problem
 from bftkit.protocol.wire.permissions import ALLOWED, SenderRole, denial
@@ -188,7 +188,7 @@ class ClientListener:
         )
         self._listener = Listener(listen_address, self._endpoint, self.refusals, reads_claims=True)
         self._addresses = addresses
-        self._max_connections = room_for_clients(max_connections)
+        self._max_connections = client_limit(max_connections)
         self._limit = "runtime.max_clients" if self._max_connections == max_connections else "the limit of open files"
         self._by_name: dict[str, dict[str, list[ClientConnection]]] = {role: {} for role in sorted(CLIENT_ROLES)}
         """The connections that count towards the limits, by role and name, oldest first."""

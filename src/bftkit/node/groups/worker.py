@@ -40,7 +40,7 @@ from bftkit.node.process import (
     run_loop,
     tune_process,
 )
-from bftkit.node.safety.data_folder import room_for_clients
+from bftkit.node.safety.data_folder import client_limit
 from bftkit.node.signature_process import with_length
 from bftkit.plugins import load_engines
 
@@ -152,7 +152,7 @@ class _Worker:
 
         config, sharing = group_config(self._machine, group), len(self._groups)
         # The clients of one group must not use up the file descriptors of the others.
-        clients = max(1, room_for_clients(sharing * config.runtime.max_clients) // sharing)
+        clients = max(1, client_limit(sharing * config.runtime.max_clients) // sharing)
         config = msgspec.structs.replace(config, runtime=msgspec.structs.replace(config.runtime, max_clients=clients))
         # Groups that share the event loop run their commands and syncs in threads: one that hangs stops no other.
         parts = msgspec.structs.replace(parts_of(config, SystemClock()), may_block=sharing == 1, on_offer=on_offer)

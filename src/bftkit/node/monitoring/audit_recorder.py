@@ -164,7 +164,7 @@ class AuditRecorder:
         actors = (Actor("operator", key=operator.hex()), by)
         self._record(Event(AuditAction.SNAPSHOT_READ, self._name, actors, "accepted", details={"height": height}))
 
-    def wished(self, wish: EngineProposal, *, is_proposed: bool) -> None:
+    def engine_requested(self, wish: EngineProposal, *, is_proposed: bool) -> None:
         """Record that the engine in the genesis file was edited."""
         event = Event(AuditAction.ENGINE_REQUESTED, f"engine {wish.engine}", self._owner(GENESIS_FILE), "accepted")
         if not is_proposed:

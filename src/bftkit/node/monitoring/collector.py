@@ -14,7 +14,7 @@ from bftkit.errors import ConfigurationError
 from bftkit.node.monitoring.metrics import LIVE, METRICS, NODE_LABELS, Distribution, NodeMetric
 from bftkit.node.monitoring.metrics_source import MetricsSource, MetricValues
 
-PATIENCE_S = 2.0
+SCRAPE_TIMEOUT_S = 2.0
 """How long a scrape waits for the nodes' event loops. A node that times out reports only `bftkit_live 0`."""
 
 _Labels = tuple[str, str, str]
@@ -51,7 +51,7 @@ class NodeCollector(Collector):
             self._drop_ended()
             sources = list(self._sources.values())
         futures = {source.labels: source.request() for source in sources}
-        wait(futures.values(), PATIENCE_S)
+        wait(futures.values(), SCRAPE_TIMEOUT_S)
         late: MetricValues = {LIVE.name: {(): 0}}
         nodes = {labels: late if future.cancel() else future.result() for labels, future in futures.items()}
         return (family for metric in METRICS if (family := _family(metric, nodes)).samples)

@@ -11,7 +11,7 @@ import msgspec
 from bftkit.host.log_lines import defect_in, log_event
 from bftkit.node.events import Committed, Missed, NodeEvent, Started, Stopped
 
-MOST_WAITING = 1024
+MAX_QUEUED = 1024
 """Maximum number of events queued per listener. When the queue is full, the oldest event is dropped."""
 
 _LOGGER = logging.getLogger("bftkit.node")
@@ -52,7 +52,7 @@ class EventStream:
         if isinstance(event, Committed) and isinstance(last, Committed):
             self._waiting[-1] = Committed(event.height, last.commands + event.commands)
             return
-        if len(self._waiting) == MOST_WAITING:
+        if len(self._waiting) == MAX_QUEUED:
             self._waiting.popleft()
             self._missed += 1
         self._waiting.append(event)

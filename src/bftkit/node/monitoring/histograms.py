@@ -6,7 +6,7 @@ from itertools import pairwise
 
 from bftkit.errors import ConfigurationError
 
-GREATEST_VALUE = (1 << 63) - 1
+MAX_VALUE = (1 << 63) - 1
 """Maximum value in a log-linear histogram. Larger values are clamped."""
 
 
@@ -65,7 +65,7 @@ class LogLinearHistogram:
 
     def record(self, value: int, times: int = 1) -> None:
         """Count a value `times` times."""
-        value = min(max(value, 0), GREATEST_VALUE)
+        value = min(max(value, 0), MAX_VALUE)
         # Keep the `precision_bits` + 1 highest bits of the value. The first of them is always 1 for a shifted value, so
         # each shift has 2 ** `precision_bits` buckets.
         shift = max(0, value.bit_length() - self.precision_bits - 1)

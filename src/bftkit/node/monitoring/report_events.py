@@ -16,7 +16,7 @@ QUIET_MS = 60_000
 REASONS_PER_ADDRESS = 8
 """Maximum number of distinct refusal reasons reported per address within `QUIET_MS`."""
 
-MOST_SUBJECTS = 1_000
+MAX_SUBJECTS = 1_000
 """Maximum number of members and addresses tracked for duplicate suppression."""
 
 
@@ -87,7 +87,7 @@ class ReportEvents:
         now, last = self._clock.now_ms(), self._reported_ms.get(subject)
         if last is not None and now < last + QUIET_MS:
             return False
-        if len(self._reported_ms) >= MOST_SUBJECTS:
+        if len(self._reported_ms) >= MAX_SUBJECTS:
             self._reported_ms.clear()
         self._reported_ms[subject] = now
         return True

@@ -11,7 +11,7 @@ from bftkit.errors import Activity, NotReady
 from bftkit.host.log_lines import log_event
 from bftkit.host.systemd import notify
 
-LOOK_S = 1.0
+POLL_S = 1.0
 """Polling interval while a node is not ready. No progress is logged if startup takes less time."""
 
 PROGRESS_S = 10.0
@@ -41,21 +41,21 @@ async def report_readiness(
         with suppress(NotReady):  # it has stopped or is frozen, and logs why
             await ready()
             while await why_not():  # in-process reads succeed before the port is open
-                await anyio.sleep(LOOK_S / 10)
+                await anyio.sleep(POLL_S / 10)
                 await ready()
             log_event(_LOGGER, logging.INFO, name, "ready", "is ready: it answers reads", pid=os.getpid())
             states["READY"] = 1
         tasks.cancel_scope.cancel()
     # READY is repeated, because a full socket drops a message, and systemd would wait for ever.
     while True:
-        if not notify(name, **states, STATUS=(await _look(why_not))[0] or "serving"):
+        if not notify(name, **states, STATUS=(await _current_activity(why_not))[0] or "serving"):
             return
         if not states:
             await give_up()
         await anyio.sleep(PROGRESS_S)
 
 
-async def _look(why_not: WhyNotReady) -> tuple[str, dict[str, str | int | None]]:
+async def _current_activity(why_not: WhyNotReady) -> tuple[str, dict[str, str | int | None]]:
     """Return the node's current activity as a message and as structured log fields."""
     try:
         found = await why_not()
@@ -69,8 +69,8 @@ async def _look(why_not: WhyNotReady) -> tuple[str, dict[str, str | int | None]]
 async def _report_activities(name: str, why_not: WhyNotReady) -> None:
     logged, code, due_s = "", None, 0.0
     while True:
-        await anyio.sleep(LOOK_S)
-        text, fields = await _look(why_not)
+        await anyio.sleep(POLL_S)
+        text, fields = await _current_activity(why_not)
         if text not in ("", logged) and (fields.get("code") != code or anyio.current_time() >= due_s):
             logged, code, due_s = text, fields.get("code"), anyio.current_time() + PROGRESS_S
             log_event(_LOGGER, logging.INFO, name, "not_ready", f"is not ready: {text}", None, **fields)

@@ -11,7 +11,7 @@ from bftkit.core.ids import canonical
 from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.protocol.reconfig.epoch_chain import MAX_LINKS, EpochTransition
 
-MOST_BYTES = 768 * 1024
+MAX_RESPONSE_BYTES = 768 * 1024
 """Maximum total size of the transitions in a response. A transition that exceeds the limit is sent alone."""
 
 
@@ -40,7 +40,7 @@ def _fitting(links: Sequence[EpochTransition]) -> Iterator[EpochTransition]:
     size = 0
     for link in links:
         size += len(canonical(link))
-        if size > MOST_BYTES and link is not links[0]:
+        if size > MAX_RESPONSE_BYTES and link is not links[0]:
             return
         yield link
 

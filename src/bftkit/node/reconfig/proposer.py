@@ -78,7 +78,7 @@ class Proposer:
         # The caller repeats a request until it is settled, but the audit log needs it only once.
         if requested is not self._recorded:
             self._recorded = requested
-            self._audit.wished(requested, is_proposed=self.has_key)
+            self._audit.engine_requested(requested, is_proposed=self.has_key)
             if phase:
                 detail = f"{requested.why}: another change is in progress ({phase.text})"
                 self._log("cluster_change", requested.engine, detail)

@@ -247,7 +247,7 @@ class Changes:
             if phase is not None and phase.step not in (ChangeStep.PREPARING, ChangeStep.NOT_READY):
                 unready_since = now_ms()
             elif timeout is not None and not taken_back and now_ms() - unready_since > 1_000 * timeout:
-                taken_back = self._take_back(phase, keys)
+                taken_back = self._cancel_pending(phase, keys)
         if replica.transitions[epoch - 1].config != change.config:
             raise Rejected("another change came first")
         with anyio.move_on_after(PAUSE_KNOWN_S):
@@ -255,7 +255,7 @@ class Changes:
                 await anyio.sleep(PAUSE_POLL_S)
         return self.history()[epoch]
 
-    def _take_back(self, phase: ChangePhase | None, keys: Sequence[PrivateKey]) -> str:
+    def _cancel_pending(self, phase: ChangePhase | None, keys: Sequence[PrivateKey]) -> str:
         """Cancel the pending change and return the reason. Raises ChangePending if our change has not begun."""
         replica = self.replica
         pending = replica.changes.open

@@ -51,14 +51,14 @@ def _with_time(entry: EpochSection, slots: SlotsSection) -> EpochSection:
     return msgspec.structs.replace(entry, from_time=slots.start_of(entry.from_slot))
 
 
-def due(schedule: Sequence[EpochSection], height: int, began_behind: int, ahead_by: int = AHEAD) -> EpochSection | None:
-    """Return the entry to propose at a height, or None; `began_behind` is the height before the current epoch.
+def due(schedule: Sequence[EpochSection], height: int, epoch_start: int, ahead_by: int = AHEAD) -> EpochSection | None:
+    """Return the entry to propose at a height, or None; `epoch_start` is the height before the current epoch.
 
     An epoch that began at the height of an entry or later replaces that entry, even with another engine: it is the
     operators' newer decision. Of several missed entries only the last one counts.
     """
     heights = [(entry.from_height, entry) for entry in schedule if entry.from_height is not None]
-    return _next_of([pair for pair in heights if pair[0] > began_behind + 1], height + 1, ahead_by - 1)
+    return _next_of([pair for pair in heights if pair[0] > epoch_start + 1], height + 1, ahead_by - 1)
 
 
 def due_by_time(

@@ -73,16 +73,16 @@ def damage_found(log: Log, state: StateKeeper) -> str:
     return "; ".join(damages)
 
 
-WANTED: Final = 4096
+TARGET_OPEN_FILES: Final = 4096
 """Open file limit sufficient for 1,024 clients plus peers and storage. The usual system default is 1,024."""
 
 
 def raise_open_files(clients: int = 0) -> None:
-    """Raise the open file limit to `WANTED`, or higher if `clients` requires it, up to the system's hard limit."""
-    raise_open_file_limit(max(WANTED, 4 * clients))
+    """Raise the open file limit to `TARGET_OPEN_FILES`, or higher if `clients` requires it, up to the hard limit."""
+    raise_open_file_limit(max(TARGET_OPEN_FILES, 4 * clients))
 
 
-def room_for_clients(most: int) -> int:
+def client_limit(most: int) -> int:
     """Return the client limit: `most`, capped so that clients use at most half of the file descriptors.
 
     Each client uses two descriptors. The other half is reserved for the log, snapshots, peers and unauthenticated

@@ -35,7 +35,7 @@ FORMAT = 1
 """Version of the layout, written into the report."""
 BUNDLES_KEPT = 4
 """Maximum number of bundles per node. The earliest are the most useful, so later bundles are not written."""
-LARGEST_BUNDLE_BYTES = 8 * 1024**3
+MAX_BUNDLE_BYTES = 8 * 1024**3
 """Maximum bundle size. Files that exceed it or do not fit on the disk are omitted and listed in the report."""
 _LENGTH_BYTES = 4
 
@@ -98,7 +98,7 @@ def keep_bundle(
     report: DivergenceReport,
     contents: Mapping[str, Iterable[bytes]],
     *,
-    largest_bytes: int = LARGEST_BUNDLE_BYTES,
+    largest_bytes: int = MAX_BUNDLE_BYTES,
 ) -> str:
     """Write a bundle durably, and return its path in the storage.
 
@@ -106,7 +106,7 @@ def keep_bundle(
     `BUNDLES_KEPT` bundles already, or if the disk fails.
     """
     make_durable_directory(storage, DIRECTORY)
-    directory = _free_place(storage, report.certified.height)
+    directory = _unused_directory(storage, report.certified.height)
     make_durable_directory(storage, directory)
     remove_leftovers(storage, directory)
     files: dict[str, str] = {}
@@ -132,7 +132,7 @@ def keep_bundle(
     return directory
 
 
-def _free_place(storage: Storage, height: int) -> str:
+def _unused_directory(storage: Storage, height: int) -> str:
     """Return a directory name that no complete bundle uses."""
     finished = {name for name in storage.list(DIRECTORY) if storage.exists(join(join(DIRECTORY, name), REPORT))}
     if len(finished) >= BUNDLES_KEPT:

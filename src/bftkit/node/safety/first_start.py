@@ -16,7 +16,7 @@ from bftkit.host.storage.interface import Storage
 from bftkit.host.storage.plain_file import replace_file
 from bftkit.host.storage.wal.log import SEGMENT_BYTES, Log
 from bftkit.host.storage.wal.segment import list_segments
-from bftkit.node.failpoints.failpoints import Hit, pass_by
+from bftkit.node.failpoints.failpoints import Hit, ignore_hit
 from bftkit.replication.replica.records import RecordKind
 
 STARTED_FILE = "started"
@@ -50,7 +50,7 @@ class FirstStart:
             "If you have deleted the data of the whole cluster, create a new one: `bftkit testnet new`."
         )
 
-    def use_up(self) -> None:
+    def mark_started(self) -> None:
         """Durably record the first start. The log must already be durable.
 
         Raises:
@@ -68,7 +68,7 @@ def open_log(
     directory: str,
     identity: bytes,
     first: FirstStart | None,
-    hit: Hit = pass_by,
+    hit: Hit = ignore_hit,
     *,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> Log:
@@ -96,7 +96,7 @@ def open_log(
     if first is not None and may_create:
         try:
             hit("node.before_first_start")
-            first.use_up()
+            first.mark_started()
             hit("node.after_first_start")
         except BaseException:
             log.close()

@@ -34,7 +34,7 @@ from bftkit.replication.replica.rollback.incarnation import ProgressMark
 
 PAIRS_IN_BLOCK = 1024
 """Number of key-digest pairs per block in a bundle."""
-WAY_OUT = (
+ROLLBACK_ADVICE = (
     "A replica whose log lacks votes that it has cast could break the cluster's safety, so it is frozen. If its "
     "latest data directory still exists, put it back; otherwise replace this member, using a new identity: "
     "`bftkit cluster replace`."
@@ -46,7 +46,7 @@ def refuse_rolled_back(replica: Replica) -> None:
     """Raise DiskRolledBack if an earlier run of this replica has found that its disk was rolled back."""
     if replica.incarnations.lost_mark is not None:
         found = "an earlier run found that this data directory was emptied or restored from a backup"
-        raise DiskRolledBack(f"{found}. {WAY_OUT}")
+        raise DiskRolledBack(f"{found}. {ROLLBACK_ADVICE}")
 
 
 class Freezer:
@@ -99,7 +99,7 @@ class Freezer:
     def explain(self) -> list[str]:
         """Return messages about the evidence or the recovery steps; empty if the node is not frozen."""
         if self.forgot is not None:
-            return [WAY_OUT]
+            return [ROLLBACK_ADVICE]
         if self.states is None:
             return []
         if self.problem:
@@ -116,7 +116,7 @@ class Freezer:
         """Freeze the node because of a report, and return the error for its callers. The replica has halted itself."""
         failure: BftkitError
         if isinstance(report, RollbackReport):
-            self.forgot, failure = report.mark, DiskRolledBack(f"{report.detail}. {WAY_OUT}")
+            self.forgot, failure = report.mark, DiskRolledBack(f"{report.detail}. {ROLLBACK_ADVICE}")
         else:
             self.states, failure = report.states, StateDiverged(report.detail)
         self._apply_loop.stop()

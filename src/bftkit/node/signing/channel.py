@@ -29,7 +29,7 @@ from bftkit.protocol.wire.run_key import RunCertificate
 from bftkit.protocol.wire.sanitize import printable
 
 MESSAGE_BYTES = 4 * 1024 * 1024
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 """Timeout for a handshake or a response. The node then reconnects, because the signer's host may have restarted."""
 
 
@@ -81,13 +81,13 @@ async def channel_on(stream: ByteStream, tls: ssl.SSLContext | None) -> AsyncIte
     try:
         if tls is not None:
             is_server = tls.protocol == ssl.PROTOCOL_TLS_SERVER
-            with anyio.fail_after(PATIENCE_S):
+            with anyio.fail_after(TIMEOUT_S):
                 stream = await TLSStream.wrap(stream, server_side=is_server, ssl_context=tls, standard_compatible=False)
         yield SignerChannel(stream)
     except ssl.SSLError as error:
         raise ChannelLost(tls_refusal(error).reason) from error
     except TimeoutError as error:
-        raise ChannelLost(f"no answer within {PATIENCE_S:g} s") from error
+        raise ChannelLost(f"no answer within {TIMEOUT_S:g} s") from error
     except (OSError, anyio.IncompleteRead, anyio.EndOfStream, anyio.BrokenResourceError) as error:
         raise ChannelLost("the other side has closed the connection") from error
     finally:
@@ -107,13 +107,13 @@ async def dial_signer(signer: SignerSection, hello: SignerHello) -> AsyncIterato
     """
     tls = signer_tls(signer)
     try:
-        with anyio.fail_after(PATIENCE_S):
+        with anyio.fail_after(TIMEOUT_S):
             path = signer.address.removeprefix(UNIX)
             stream = await (anyio.connect_tcp(*host_and_port(signer.address)) if tls else _connect_unix(path))
     except (OSError, UnicodeError, HandshakeRefused) as error:
         raise ChannelLost(f"cannot connect: {getattr(error, 'strerror', '') or str(error) or 'no answer'}") from error
     async with channel_on(stream, tls) as channel:
-        with anyio.fail_after(PATIENCE_S):
+        with anyio.fail_after(TIMEOUT_S):
             await channel.send(hello)
             greeting: SignerGreeting = await channel.receive(_GREETINGS)
         if greeting.problem:

@@ -11,7 +11,7 @@ from bftkit.errors import ConfigurationError, NotReady
 from bftkit.host.config.loader import NodeConfig
 from bftkit.host.log_lines import log_event
 from bftkit.node.signing.channel import (
-    PATIENCE_S,
+    TIMEOUT_S,
     ChannelLost,
     SignerChannel,
     SignerGreeting,
@@ -31,7 +31,7 @@ _ANSWERS = msgspec.msgpack.Decoder(SignAnswer | SignerGreeting)
 _LOGGER = logging.getLogger("bftkit.node")
 
 
-class _LaterCertified:
+class _PendingKey:
     """A placeholder for a member key during startup. It can sign once the signer has certified the run key."""
 
     def __init__(self, public_key: bytes, certified: dict[bytes, RunKey]) -> None:
@@ -58,7 +58,7 @@ class SignerLink:
         self._signer, self._run_key = config.signer, SigningKey.generate()
         self._hello = SignerHello(config.node.name, config.genesis.cluster.group, self._run_key.public_key)
         self._certified: dict[bytes, RunKey] = {}
-        self.first: PrivateKey = _LaterCertified(bytes.fromhex(config.signer.public_key), self._certified)
+        self.first: PrivateKey = _PendingKey(bytes.fromhex(config.signer.public_key), self._certified)
         """The run key, signing on behalf of the member's original key."""
         self._needed = self.first.public_key
         self._request: SignRequest | None = None
@@ -70,7 +70,7 @@ class SignerLink:
 
     def find(self, public_key: bytes) -> PrivateKey | None:
         """Return the run key acting for `public_key`, or None if the signer is known not to hold that key."""
-        return self._certified.get(public_key) if self._certified else _LaterCertified(public_key, self._certified)
+        return self._certified.get(public_key) if self._certified else _PendingKey(public_key, self._certified)
 
     async def certify(self, public_key: bytes) -> None:
         """Wait indefinitely until the signer certifies the run key with the given member key."""
@@ -111,7 +111,7 @@ class SignerLink:
         while (request := self._request) is None:
             self._has_request = anyio.Event()
             await self._has_request.wait()
-        with anyio.fail_after(PATIENCE_S):
+        with anyio.fail_after(TIMEOUT_S):
             await channel.send(request)
             answer: SignAnswer | SignerGreeting = await channel.receive(_ANSWERS)
             while isinstance(answer, SignerGreeting):

@@ -40,14 +40,14 @@ from bftkit.node.failpoints.storage import FailpointStorage
 from bftkit.node.health.exit_codes import is_temporary
 from bftkit.node.inline_work import BlockingWorker
 from bftkit.node.reconfig.rotated_keys import rotated_key_files
-from bftkit.node.signing.channel import PATIENCE_S, ChannelLost, SignerChannel, SignerGreeting, SignerHello, channel_on
+from bftkit.node.signing.channel import TIMEOUT_S, ChannelLost, SignerChannel, SignerGreeting, SignerHello, channel_on
 from bftkit.node.signing.guard_log import GuardLog, RunNumbers
 from bftkit.protocol.wire.auth import check_signature_rules
 from bftkit.protocol.wire.run_key import RunCertificate
 from bftkit.protocol.wire.sanitize import printable
 from bftkit.replication.signer.messages import MAX_STATEMENTS, SignAnswer, SignRequest
 
-MOST_CONNECTIONS = 4
+MAX_CONNECTIONS = 4
 """Maximum connections per group. An additional connection evicts the oldest, whose host may be down."""
 SOCKET_MODE = 0o660
 KEY_RETRY_S = 5.0
@@ -97,7 +97,7 @@ class SignerService:
         keys = map(read_private_key, self._seen if is_retired else (folder / FIRST_KEY_FILE, *self._seen))
         self._keys: dict[bytes, PrivateKey] = {key.public_key: key for key in keys}
         # A slow token may exceed the node's timeout. Cache signatures so that the retry is faster.
-        self._sign_once = {group: lru_cache(MOST_CONNECTIONS * MAX_STATEMENTS)(self._sign) for group in own.groups}
+        self._sign_once = {group: lru_cache(MAX_CONNECTIONS * MAX_STATEMENTS)(self._sign) for group in own.groups}
         self._guards: dict[int, GuardLog] = {}
         self._workers = {group: BlockingWorker(may_block=len(own.groups) == 1) for group in own.groups}
         self._connections = {group: deque[anyio.CancelScope]() for group in own.groups}
@@ -186,7 +186,7 @@ class SignerService:
             stream = await stream_of(accepted)
             with place.scope:
                 async with channel_on(stream, self._tls) as channel:
-                    with anyio.fail_after(PATIENCE_S):
+                    with anyio.fail_after(TIMEOUT_S):
                         hello = await channel.receive(_HELLOS)
                     self._entrance.release(place, is_authenticated=True)
                     self._known_host = place.host
@@ -206,13 +206,13 @@ class SignerService:
             return await channel.send(SignerGreeting(problem=problem))
         worker, connections = self._workers[hello.group], self._connections[hello.group]
         if not hello.run_key:
-            with anyio.fail_after(PATIENCE_S):  # or these connections would pile up behind a token that hangs
+            with anyio.fail_after(TIMEOUT_S):  # or these connections would pile up behind a token that hangs
                 trial = await worker.do_in_thread(self._certify, b"", 0)
             return await channel.send(SignerGreeting(problem=trial.problem))
         connections.append(scope)
         try:
-            if len(connections) > MOST_CONNECTIONS:
-                connections[-MOST_CONNECTIONS - 1].cancel()
+            if len(connections) > MAX_CONNECTIONS:
+                connections[-MAX_CONNECTIONS - 1].cancel()
             number = await worker.do_in_thread(self._runs.next)
             text = f"signer certified run {number} of group {hello.group} (run key {hello.run_key.hex()[:16]})"
             tried, certified, retry_at, answer = 0, 0, 0.0, None

@@ -22,7 +22,7 @@ from bftkit.host.storage.atomic_write import join, make_durable_directory, remov
 from bftkit.host.storage.interface import Storage
 from bftkit.host.storage.snapshots.incoming import IncomingSnapshot
 from bftkit.host.storage.snapshots.store import ServedChunk, SnapshotStore
-from bftkit.node.failpoints.failpoints import Hit, pass_by
+from bftkit.node.failpoints.failpoints import Hit, ignore_hit
 from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Roots, manifest_of
 from bftkit.node.state.program_file import ProgramCheck
 from bftkit.protocol.state import tree
@@ -76,7 +76,7 @@ class StateInDatabase:
         snapshots: SnapshotStore,
         clock: Clock,
         program: ProgramCheck,
-        hit: Hit = pass_by,
+        hit: Hit = ignore_hit,
     ) -> None:
         self._executor = executor
         self._rows = rows

@@ -14,7 +14,7 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError, StorageFull
 from bftkit.host.storage.snapshots.incoming import IncomingSnapshot
 from bftkit.host.storage.snapshots.store import ServedChunk, SnapshotStore
-from bftkit.node.failpoints.failpoints import Hit, pass_by
+from bftkit.node.failpoints.failpoints import Hit, ignore_hit
 from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Roots, manifest_of
 from bftkit.replication.replica.outputs import STATES_KEPT, Execute, InstallSnapshot, SaveSnapshot
 from bftkit.replication.replica.records import SnapshotManifest
@@ -27,7 +27,7 @@ class StateInFiles:
     damage = ""
     must_replay_first = is_commit_due = has_upkeep = False
 
-    def __init__(self, executor: Executor, snapshots: SnapshotStore, hit: Hit = pass_by) -> None:
+    def __init__(self, executor: Executor, snapshots: SnapshotStore, hit: Hit = ignore_hit) -> None:
         self._executor = executor
         self.snapshots = snapshots
         self._hit = hit
