@@ -1,6 +1,6 @@
-"""The public test kit: simulate whole clusters in virtual time, inject faults, and check engines and state machines.
+"""The public test kit: simulate clusters in virtual time, inject faults, and check engines and state machines.
 
-`__init__.pyi` lists the public names. Each name is imported on first use.
+Start with `simulation.py`. `__init__.pyi` lists the public names, each of which is imported on first use.
 """
 
 import lazy_loader

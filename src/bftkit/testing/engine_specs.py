@@ -1,4 +1,4 @@
-"""Engines of simulated groups, by name or as a specification, and their options."""
+"""Look up engines for simulated groups, and build their options."""
 
 from collections.abc import Callable
 from functools import lru_cache
@@ -13,22 +13,22 @@ from bftkit.plugins import installed_engines, load_engine
 from bftkit.replication.replica.settings import ReplicaSettings
 
 MOST_MEMBERS = 31
-"""Members of the largest group that can be simulated."""
+"""Maximum number of members in a simulated group."""
 
 SHORT_TIMEOUTS_MS = {"view_timeout_ms": 400, "election_timeout_ms": 200, "heartbeat_ms": 20}
-"""Default timeouts of simulated engines that have these options: short compared with the faults."""
+"""Default engine timeouts in simulations. They are short compared with the duration of injected faults."""
 
 FindEngine = Callable[[str], EngineSpec]
-"""Returns the engine of a name."""
+"""Looks up an engine specification by name."""
 
 Settings = tuple[tuple[str, str], ...]
-"""Engine options that differ from the defaults: names and values, as text."""
+"""Overrides for engine options, as pairs of strings: name and value."""
 
 LIBRARY_ENGINES = frozenset({"hotstuff", "pbft", "raft", "solo"})
 """Engines that come with the library."""
 
 _ROUND_ROBIN: Settings = (("leaders", "round_robin"),)
-"""Overrides engines that choose leaders by their performance."""
+"""Disables reputation-based leader selection in engines that support it."""
 
 
 def spec_of(engine: str | EngineSpec) -> EngineSpec:
@@ -37,7 +37,7 @@ def spec_of(engine: str | EngineSpec) -> EngineSpec:
 
 
 def engine_finder(engine: str | EngineSpec) -> FindEngine:
-    """Return a function that finds an engine by name: this one if its specification is given, or an installed one."""
+    """Return a lookup function that finds installed engines, and also `engine` if it is a specification."""
     own = engine if isinstance(engine, EngineSpec) else None
     return lambda name: own if own is not None and own.name == name else spec_of(name)
 
@@ -49,9 +49,9 @@ def named(engine: str | EngineSpec) -> tuple[str, EngineSpec | None]:
 
 @lru_cache
 def library_specs() -> tuple[EngineSpec, ...]:
-    """Return the engines that come with the library, ordered by name.
+    """Return the engines that come with the library, sorted by name.
 
-    Other installed engines are ignored: with them, a seed would mean another run on each machine.
+    Third-party engines are ignored, so that a seed produces the same run on every machine.
     """
     return tuple(_loaded(engine) for engine in installed_engines() if engine in LIBRARY_ENGINES)
 
@@ -76,30 +76,30 @@ def usual_options(spec: EngineSpec, settings: Settings = ()) -> Any:
 
 
 def short_timeouts(spec: EngineSpec) -> Settings:
-    """Return the short timeouts that this engine has options for."""
+    """Return the entries of `SHORT_TIMEOUTS_MS` that the engine supports."""
     fields = spec.options_type.__struct_fields__
     return tuple((name, str(ms)) for name, ms in SHORT_TIMEOUTS_MS.items() if name in fields)
 
 
 def scripted_options(spec: EngineSpec, settings: Settings = ()) -> Any:
-    """Return the options of an engine whose leaders a test lists: leaders rotate unless `settings` say otherwise."""
+    """Return engine options for a test that scripts the leaders: round robin, unless `settings` overrides it."""
     fields = spec.options_type.__struct_fields__
     return options_of(spec, (*(setting for setting in _ROUND_ROBIN if setting[0] in fields), *settings))
 
 
 def options_of(spec: EngineSpec, settings: Settings) -> Any:
-    """Return an engine's options with some of them set. Raises ConfigurationError for unknown ones."""
+    """Return the default options with `settings` applied. Raises ConfigurationError if a setting is invalid."""
     try:
         return msgspec.convert(dict(settings), spec.options_type, strict=False)
     except msgspec.ValidationError as error:
-        raise ConfigurationError(f"{spec.name} does not take these options: {error}") from error
+        raise ConfigurationError(f"invalid options for {spec.name}: {error}") from error
 
 
 def expect_possible(spec: EngineSpec, members: int, most: int = MOST_MEMBERS) -> None:
     """Raise ConfigurationError if a group of this size cannot be simulated, or is too small for the engine."""
     if not spec.min_members <= members <= most:
         raise ConfigurationError(
-            f"a simulated group of {spec.name} has {spec.min_members} to {most} replicas, not {members}"
+            f"a simulated group of {spec.name} must have {spec.min_members} to {most} replicas, not {members}"
         )
 
 

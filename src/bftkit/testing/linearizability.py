@@ -1,4 +1,4 @@
-"""Check whether a history of client operations is linearizable: whether a single copy could have returned the same.
+"""Check whether a history of client operations is linearizable.
 
 `check_history` searches for an order of the operations that a sequential object allows and real time does not forbid
 (Wing and Gong, JPDC 1993; Lowe, "Testing for linearizability", 2017). It searches for each key separately, as
@@ -16,30 +16,29 @@ from typing import Any
 import msgspec
 
 MOST_STATES = 2_000_000
-"""Configurations that one search visits for one key. Beyond that the verdict is open, which is no success.
-"""
+"""Maximum number of configurations to visit per key before the search gives up as inconclusive."""
 
 NEVER = 1 << 100
-"""Later than any time."""
+"""A timestamp that is later than every real timestamp."""
 
 MOST_UNKNOWN_SHARE = 0.2
-"""Share of operations with an unknown outcome above which a run proves nothing."""
+"""Maximum fraction of operations with an unknown outcome in a conclusive run."""
 
 
 class Operation(msgspec.Struct, frozen=True, gc=False):
-    """One call of one client. All times are from one clock, in any unit."""
+    """A client call and its outcome. All timestamps must come from the same clock, in any unit."""
 
     client: int
     called: int
     returned: int | None
-    """None if the outcome never became known."""
+    """When the call returned, or None if its outcome is unknown."""
     input: Any
     output: Any = None
     """The reply; None if the outcome is unknown."""
     key: Hashable = None
-    """The object that the operation is about."""
+    """The object that the operation accesses."""
     index: tuple[int, ...] | None = None
-    """Its position in the log, if the reply contains it: the height of its batch, for example."""
+    """The operation's position in the log, such as its block height, if the reply includes one."""
 
 
 def _no_reads(given: Any, output: Any) -> bool:
@@ -47,30 +46,30 @@ def _no_reads(given: Any, output: Any) -> bool:
 
 
 class Model(msgspec.Struct, frozen=True):
-    """A sequential object."""
+    """The sequential specification of an object: its initial state and transition function."""
 
     initial: Hashable
     step: Callable[[Any, Any], tuple[Any, Any]]
     """Takes a state and an input; returns the new state and the required output."""
     reads: Callable[[Any, Any], bool] = _no_reads
-    """Takes an input and output (None if unknown); returns whether such an operation never changes the state.
+    """Takes an input and an output (None if unknown); returns whether the operation is read-only.
 
-    It only affects speed: the search can place a matching read at once, without trying alternatives.
+    This is only an optimisation: the search orders a matching read immediately, without trying alternatives.
     """
 
 
 class HistoryVerdict(msgspec.Struct, frozen=True):
-    """The result of a check."""
+    """The result of a linearizability check."""
 
     linearizable: bool | None
-    """None if the search was abandoned. Do not treat that as success."""
+    """Whether the history is linearizable. None means that the search gave up, and must not count as success."""
     key: Hashable = None
     """The object whose history has no valid order."""
     reason: str = ""
     prefix: tuple[Operation, ...] = ()
-    """The longest valid order that was found for it."""
+    """The longest valid sequence of operations that the search found for `key`."""
     stuck: tuple[Operation, ...] = ()
-    """The operations of which none could come next."""
+    """The candidates to follow `prefix`, all of which failed."""
 
     @property
     def ok(self) -> bool:
@@ -82,7 +81,7 @@ GOOD = HistoryVerdict(True)
 
 
 def partition(operations: Iterable[Operation]) -> dict[Hashable, list[Operation]]:
-    """Return the operations of each object."""
+    """Group operations by key."""
     parts: dict[Hashable, list[Operation]] = {}
     for operation in operations:
         parts.setdefault(operation.key, []).append(operation)
@@ -90,9 +89,17 @@ def partition(operations: Iterable[Operation]) -> dict[Hashable, list[Operation]
 
 
 def check_history(operations: Iterable[Operation], model: Model, *, most_states: int = MOST_STATES) -> HistoryVerdict:
-    """Search for a valid order of each object's operations, and return the verdict on the first object without one.
+    """Check whether a history is linearizable, one key at a time.
 
-    An operation that returned before it was called makes the history invalid at once.
+    A history is invalid if an operation returned before it was called.
+
+    Args:
+        operations: The history, in any order.
+        model: The sequential specification that every object must follow.
+        most_states: Maximum number of configurations to visit per key.
+
+    Returns:
+        The verdict for the first key that fails or is inconclusive, or a passing verdict if there is no such key.
     """
     for key, part in partition(operations).items():
         verdict = _Search(key, part, model, most_states).run()
@@ -102,7 +109,7 @@ def check_history(operations: Iterable[Operation], model: Model, *, most_states:
 
 
 class _Place(msgspec.Struct, gc=False):
-    """A configuration, and how the search reached it."""
+    """A node in the search tree: the operations ordered so far and the resulting state."""
 
     done: int
     """The operations ordered so far, as a bit mask."""
@@ -111,7 +118,7 @@ class _Place(msgspec.Struct, gc=False):
     before: "_Place | None" = None
 
     def order(self) -> list[int]:
-        """Return the operations that led here, in order."""
+        """Return the indices of the operations that led to this configuration, in order."""
         found, place = [], self
         while place.before is not None:
             found.append(place.last)
@@ -128,10 +135,10 @@ class _Seen:
         self.count = 0
 
     def is_new(self, place: _Place) -> bool:
-        """Add a configuration; return False if a visited one makes it redundant.
+        """Record a configuration, or return False if a visited configuration subsumes it.
 
-        That is so if the other has the same state and completed operations, and used no further operation of unknown
-        outcome: everything that can follow this configuration can follow the other one too.
+        A subsumes B if both have the same state and completed operations, and A used only a subset of the operations
+        with unknown outcome that B used. Every continuation of B is then also a continuation of A.
         """
         spent = place.done & ~self._needed
         before = self._spent.setdefault((place.done & self._needed, place.state), [])
@@ -170,7 +177,7 @@ class _Search:
         self._stuck: list[int] = []
 
     def run(self) -> HistoryVerdict:
-        """Return the verdict on this object."""
+        """Run the search, and return the verdict for this key."""
         for one in self._operations:
             if one.returned is not None and one.returned < one.called:
                 return HistoryVerdict(False, self._key, "an operation returned before it was called", (), (one,))
@@ -194,14 +201,14 @@ class _Search:
                     self._remember(place)
                 if seen.count > self._most_states:
                     return HistoryVerdict(
-                        None, self._key, f"no order among the first {self._most_states} configurations"
+                        None, self._key, f"the search gave up after {self._most_states} configurations"
                     )
         order = tuple(self._operations[index] for index in self._best)
         stuck = tuple(self._operations[index] for index in self._stuck)
         return HistoryVerdict(False, self._key, "no order of the operations is possible", order, stuck)
 
     def _after(self, place: _Place) -> Iterator[_Place]:
-        """Yield the configurations one operation further, the most promising last."""
+        """Yield the successors of a configuration, the most promising last."""
         for index in self._candidates(place.done, place.state):
             operation = self._operations[index]
             state, output = self._model.step(place.state, operation.input)
@@ -209,7 +216,7 @@ class _Search:
                 yield _Place(place.done | 1 << index, state, index, place)
 
     def _find_twins(self) -> list[int]:
-        """Return for each operation of unknown outcome the previous one with the same input, as a bit mask."""
+        """Map each operation of unknown outcome to the previous such operation with the same input, as a bit mask."""
         unknown: list[int] = []
         twins = []
         for index, one in enumerate(self._operations):
@@ -222,19 +229,19 @@ class _Search:
         return twins
 
     def _candidates(self, done: int, state: Any) -> list[int]:
-        """Return the operations that may come next, the one to try first last."""
+        """Return the operations that may come next, the most promising last."""
         writes, reads = self._next(done)
         for index in reads:
             one = self._operations[index]
             if self._model.step(state, one.input)[1] == one.output:
-                return [index]  # it changes nothing, so all that can follow now can follow after it
+                return [index]  # a read changes nothing, so ordering it first rules out no continuation
         if len(writes) > 1:
             # Try the operation that returned first; those that never returned come last.
             writes.sort(key=self._returns.__getitem__, reverse=True)
         return writes
 
     def _next(self, done: int) -> tuple[list[int], list[int]]:
-        """Return the operations called before the first return of the remaining ones: writes, and reads."""
+        """Return the remaining writes and reads that were called before any remaining operation returned."""
         calls, returns, is_read = self._calls, self._returns, self._reads
         first_return = NEVER
         found: list[int] = []
@@ -268,7 +275,7 @@ def check_by_index(operations: Iterable[Operation], model: Model) -> HistoryVerd
     """Replay each object's operations in log order. Exact, and linear except for operations of the same batch.
 
     Operations with equal indices were executed together, in an unknown order. An operation without an index, usually
-    one of unknown outcome, may take any place among the others that real time allows.
+    one of unknown outcome, may take any position among the others that real time allows.
     """
     history = list(operations)
     known = [one for one in history if one.index is not None]
@@ -284,7 +291,7 @@ def check_by_index(operations: Iterable[Operation], model: Model) -> HistoryVerd
 
 
 class _Moments:
-    """Positions in the log as a time scale: an operation takes no time, and those of one batch coincide."""
+    """Maps log positions to logical time, in which operations are instantaneous and a batch is simultaneous."""
 
     def __init__(self, known: Sequence[Operation]) -> None:
         self._places = {index: 2 * place for place, index in enumerate(sorted({_index_of(one) for one in known}))}
@@ -299,7 +306,7 @@ class _Moments:
         return self._places[_index_of(one)]
 
     def timed(self, one: Operation) -> Operation:
-        """Return an operation with its times on that scale."""
+        """Return a copy of an operation with its timestamps converted to logical time."""
         if one.index is not None:
             moment = self._place(one)
             return msgspec.structs.replace(one, called=moment, returned=moment)
@@ -333,9 +340,9 @@ def _order_problem(operations: Sequence[Operation]) -> HistoryVerdict | None:
 
 
 def history_problem(operations: Sequence[Operation], *, seconds: float, least_per_second: float) -> str | None:
-    """Return why a run proves nothing even if its history is linearizable, or None.
+    """Return why a run is inconclusive even if its history is linearizable, or None.
 
-    That is so if it has too few operations, or too many with an unknown outcome.
+    A run is inconclusive if it has too few operations, or too many with an unknown outcome.
     """
     known = sum(one.returned is not None for one in operations)
     if known < least_per_second * seconds:
@@ -346,7 +353,7 @@ def history_problem(operations: Sequence[Operation], *, seconds: float, least_pe
     return None
 
 
-# --- Ready models ---------------------------------------------------------------------------------------------------
+# --- Built-in models ------------------------------------------------------------------------------------------------
 
 
 def _register(state: Any, command: tuple[Any, ...]) -> tuple[Any, Any]:
@@ -359,7 +366,7 @@ def _register(state: Any, command: tuple[Any, ...]) -> tuple[Any, Any]:
             return None, state is not None
         case ("cas", expected, value):
             return (value, True) if state == expected else (state, False)
-    raise ValueError(f"a register takes no {command!r}")
+    raise ValueError(f"unknown register command {command!r}: use get, put, delete or cas")
 
 
 def _reads(command: tuple[Any, ...], output: Any) -> bool:
@@ -367,8 +374,11 @@ def _reads(command: tuple[Any, ...], output: Any) -> bool:
 
 
 REGISTER = Model(None, _register, _reads)
-"""One value, nothing at first: ("get",) -> value, ("put", value) -> None, ("delete",) -> whether there was something,
-("cas", expected, value) -> whether it was set."""
+"""A compare-and-swap register that is initially empty.
+
+`("get",)` returns the value, `("put", value)` returns None, `("delete",)` returns whether a value existed, and `("cas",
+expected, value)` returns whether the swap succeeded.
+"""
 
 
 def _counter(state: Any, command: tuple[Any, ...]) -> tuple[Any, Any]:
@@ -377,8 +387,8 @@ def _counter(state: Any, command: tuple[Any, ...]) -> tuple[Any, Any]:
             return state, state
         case ("add", number):
             return state + number, state + number
-    raise ValueError(f"a counter takes no {command!r}")
+    raise ValueError(f"unknown counter command {command!r}: use get or add")
 
 
 COUNTER = Model(0, _counter, _reads)
-"""One number, 0 at first: ("get",) -> number, ("add", number) -> sum."""
+"""A counter that starts at 0. `("get",)` returns the value, and `("add", number)` returns the new value."""

@@ -1,6 +1,6 @@
 """A pytest plugin for golden scenarios and other generated files.
 
-Name it in the `conftest.py` at the root of your tests, `pytest_plugins = ["bftkit.testing.pytest_plugin"]`, or on the
+Enable it in the `conftest.py` at the root of your tests, `pytest_plugins = ["bftkit.testing.pytest_plugin"]`, or on the
 command line, `pytest -p bftkit.testing.pytest_plugin`. It does not load by itself, so that installing bftkit does not
 affect the tests of other projects.
 """
@@ -28,7 +28,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.fixture
 def golden(pytestconfig: pytest.Config) -> Callable[[Path, str], None]:
-    """Compare a file with its expected text; with the flag, write the text to the file."""
+    """Return a function that compares a golden file with a string, or updates the file under `--rewrite-scenarios`."""
 
     def compare(path: Path, expected: str) -> None:
         if pytestconfig.getoption(REWRITE):

@@ -30,11 +30,11 @@ R = TypeVar("R")
 
 START_TIME = datetime(2030, 1, 1, tzinfo=UTC)
 MAX_BLOCKS_AT_ONE_TIME = 1_000
-"""Blocks of timers at one time after which a sandbox assumes that they schedule each other forever."""
+"""Maximum number of timer blocks with the same timestamp before the sandbox assumes an infinite loop."""
 
 
 class Sandbox:
-    """Executes calls with the code of a node: the same encoding, transactions, limits, checks, hooks and timers.
+    """Executes calls as a node does, with the same encoding, transactions, limits, checks, hooks and timers.
 
     ::
 
@@ -56,25 +56,25 @@ class Sandbox:
         generation: int = 0,
         genesis_arguments: Mapping[str, Any] | None = None,
     ) -> None:
-        """Build the first state.
+        """Build the initial state.
 
         Args:
-            application: A new object of a typed class.
-            caller: The first value of the attribute `caller`.
-            time: What `now()` returns at first, rounded up to a millisecond. It needs a time zone.
-            version: What `application_version()` returns; by default the highest `since` of the class.
-            generation: What `generation()` returns in calls, as if the first state had been restored from a backup.
-            genesis_arguments: The arguments of the methods that `@genesis` marks.
+            application: A new instance of a `Replicated` subclass.
+            caller: Initial value of the `caller` attribute.
+            time: Initial value of `now()`, rounded up to a millisecond. It must have a time zone.
+            version: Value of `application_version()`. Defaults to the highest `since` in the class.
+            generation: Value of `generation()` in calls, as if the initial state had been restored from a backup.
+            genesis_arguments: Arguments for the `@genesis` methods.
 
         Raises:
-            ConfigurationError: The class cannot be replicated, or its genesis fails.
-            TypeError: `application` is no object of a typed class, or `time` has no time zone.
-            ValueError: No cluster can have this `generation`.
+            ConfigurationError: If the class cannot be replicated, or its genesis fails.
+            TypeError: If `application` is not a `Replicated` instance, or `time` has no time zone.
+            ValueError: If `generation` is out of range.
         """
         if Replicated not in type(application).__mro__:
-            raise TypeError(f"a Sandbox takes an object of a Replicated class, such as Bank(), not {application!r}")
+            raise TypeError(f"Sandbox needs an instance of a Replicated class, such as Bank(), not {application!r}")
         if not 0 <= generation <= LAST_GENERATION:
-            raise ValueError(f"a generation is between 0 and {LAST_GENERATION}, not {generation}")
+            raise ValueError(f"generation must be between 0 and {LAST_GENERATION}, not {generation}")
         self.caller: bytes = caller
         """What `caller()` returns in the next commands. Assign to it to act as another client."""
         self._machine = TypedMachine(application)
@@ -87,20 +87,25 @@ class Sandbox:
 
     @property
     def now(self) -> datetime:
-        """The agreed time, in UTC."""
+        """The current block time, in UTC."""
         return self._header.time
 
     def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call a command or a query. Timers that are due afterwards run too.
+        """Call a command or a query. After a command, any timers that are due run as well.
+
+        Args:
+            method: The unbound method, such as `Shop.order`.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
 
         Returns:
-            A copy of its result.
+            A copy of the method's result.
 
         Raises:
-            TypeError: The arguments do not fit the method.
-            Rejected: The method or one of its checks has refused the call.
-            CommandFailed: The method has raised another exception, or a hook or a timer has raised any, which a node
-                would only log. That exception is the `__cause__`.
+            TypeError: If the arguments do not match the method's signature.
+            Rejected: If the method or one of its checks rejects the call.
+            CommandFailed: If the method raises any other exception, or if a hook or timer raises, which a node would
+                only log. The original exception is the `__cause__`.
         """
         procedure = procedure_of(method)
         call = procedure.encode(args, kwargs)
@@ -116,20 +121,30 @@ class Sandbox:
         return cast(R, value_in(procedure, value_of(result)))
 
     def advance(self, duration: timedelta) -> None:
-        """Move the time forward. Each timer on the way runs at its own time, and the last block has the new time.
+        """Advance the clock, running each timer at its scheduled time.
+
+        Args:
+            duration: How far to advance. The last block carries the new time.
 
         Raises:
-            ValueError: `duration` is negative.
-            CommandFailed: A timer or a hook has raised; the time stops there.
+            ValueError: If `duration` is negative.
+            CommandFailed: If a timer or hook raises. The clock stops at the time of the failure.
         """
         if duration < timedelta():
-            raise ValueError(f"the agreed time never goes back, so the duration cannot be {duration}")
+            raise ValueError(f"duration must not be negative, got {duration}")
         self._run_timers(end_ms := milliseconds_of(self.now + duration))
         if self._header.time_ms < end_ms:
             self._run_block(end_ms, [])
 
     def emitted(self, kind: type[R]) -> list[R]:
-        """Return all events of a class, or `bytes`, in their order. Those of failed commands are undone."""
+        """List the events of one type that were emitted so far.
+
+        Args:
+            kind: An event class, or `bytes`.
+
+        Returns:
+            The events in emission order, excluding those of failed commands.
+        """
         return events_of(kind, self._events)
 
     def _check(self, call: bytes) -> bytes:

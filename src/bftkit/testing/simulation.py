@@ -1,4 +1,4 @@
-"""Run a simulated cluster from one seed, and check that it stays safe and recovers. Equal seeds give equal runs.
+"""Run a simulated cluster deterministically from a seed, and check that it stays safe and recovers.
 
 A run has three phases. First, faults strike while clients send requests. Then everything heals, and all members must
 execute a new request within a bound of virtual time that does not depend on how long the faults lasted. Finally the
@@ -31,37 +31,37 @@ WIDE_LIMITS = Limits(max_command_bytes=4_096, max_batch_bytes=32_768, max_sessio
 """Limits for state machines whose commands are longer than a counter's."""
 
 CALLS_OF_A_RUN = 32
-"""More calls than lie between the start of a run and a command: from that depth, commands need few further ones."""
+"""Upper bound on the stack frames between the start of a run and the execution of a command."""
 
 CHECK_EVERY = 8
-"""Events between two checks of whether a phase has ended."""
+"""Number of events between checks for the end of a phase."""
 
 HEALING_STEPS = 16
-"""Replica inputs that a healed group may handle before it executes a new request, for each pair of members and commit.
+"""Maximum number of replica inputs during recovery, per pair of members and per commit.
 
-Four times as many as any known run needs.
+This is four times what any known run needs.
 """
 
 HEALING_COMMITS = 20
-"""Commits' worth of inputs that it may use in addition, to synchronise."""
+"""Additional allowance for catching up during recovery, expressed as a number of commits."""
 
 VIEWS_FOR_EACH_FAULT = 2
-"""Views that a healed group may need because of one faulty member."""
+"""Number of views allowed during recovery for each faulty member."""
 
 VIEWS_FOR_EACH_COMMIT = 3
-"""Views that a group without faults may need for one commit."""
+"""Number of views allowed per commit in a fault-free group."""
 
 SPARE_VIEWS = 4
-"""Views that a healed group may need in addition."""
+"""Number of extra views allowed during recovery, as a safety margin."""
 
 SYNC_MS = 20_000
-"""How long healed members may take after that until they have executed the same log."""
+"""Time limit for all members to converge on the same log once the group makes progress again."""
 
 VIEW_CAP_MS = 8_000
 """Longest view timeout, for an engine whose options do not define one."""
 
 ELECTIONS_TO_HEAL = 10
-"""Longest election timeouts within which a healed group with elections must answer."""
+"""Time limit for an election-based engine to recover, as a multiple of its maximum election timeout."""
 
 QUIET_MS = 60_000
 """How long a group may keep sending messages after its work is done."""
@@ -70,19 +70,19 @@ IDLE_MS = 4_000
 """How long a crash-tolerant group may send more than heartbeats after its work is done."""
 
 TIMERS_MS = 1_500
-"""How far ahead the timers of the application lie that a healed group is seen to run."""
+"""After recovery, application timers that are due within this period must run."""
 
 HEARTBEATS_PER_S = 50
-"""Most messages between two members in an idle second, for protocols with heartbeats."""
+"""Maximum number of messages per second between two idle members, for protocols with heartbeats."""
 
 MOST_EVENTS = 2_000_000
-"""Events after which a run counts as endless."""
+"""Maximum number of events before a run is reported as non-terminating."""
 
 UNKNOWN_COMMANDS = (
     "no command has changed the state: the state machine does not take numbers. Pass `commands`, or give its class a "
     "static method `make_command(random)`"
 )
-"""The violation of a run without commands of the user."""
+"""The violation to report when the default numeric commands never change the state."""
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -93,33 +93,33 @@ class Outcome(msgspec.Struct, frozen=True):
     replicas: int
     profile: Profile
     violations: tuple[str, ...]
-    """Broken guarantees; empty for a good run."""
+    """Descriptions of the violated guarantees; empty if the run passed."""
     events: int
     steps: int
-    """Inputs that all replicas handled."""
+    """Total number of inputs that replicas handled."""
     commits: int
-    """Committed positions with batches."""
+    """Number of committed positions that contain batches."""
     commands: int
     acknowledged: int
-    """Commands whose execution was acknowledged to clients."""
+    """Number of commands that were acknowledged to clients."""
     raised: dict[str, int]
-    """How many commands the state machine has answered with an exception, by the name of its type."""
+    """Number of commands that raised an exception, by exception type name."""
     changed_state: bool
     """Whether any command has changed the state."""
     virtual_ms: int
     trace_hash: str
     counters: dict[str, int]
-    """Crashes, views, snapshots, ... by name."""
+    """Event counts by name, such as crashes, views and snapshots."""
     faults_hit: dict[str, int]
-    """How often each class of injected fault struck."""
+    """Number of injected faults, by fault class."""
     swaps: int = 0
-    """How often the group entered another epoch."""
+    """Number of epoch transitions."""
     heal_ms: int | None = None
     """Virtual time from the end of the faults until every correct member had executed a new request."""
     replay: str = ""
-    """A command or Python line that repeats the run; empty if it followed recorded decisions: write the `RecordedCase`.
+    """A shell command or Python call that reproduces the run, except for direct changes to the `World`.
 
-    It does not repeat what a program did to the `World` by itself.
+    Empty if the run followed recorded decisions; save the `RecordedCase` instead.
     """
 
     @property
@@ -131,10 +131,21 @@ class Outcome(msgspec.Struct, frozen=True):
 def run_schedule(
     seed: int, *, engine: str | EngineSpec = "pbft", replicas: int = 4, profile: str | Profile = "all", **extra: Any
 ) -> Outcome:
-    """Run one seed. Violations are returned in the outcome, never raised.
+    """Run the simulation for one seed.
 
-    `engine` is the name of an installed engine or a specification, `profile` a name that `draw_profile` knows or a
-    fixed one; `extra` is passed to `World`.
+    Args:
+        seed: Determines every random decision.
+        engine: Name of an installed engine, or an engine specification.
+        replicas: Number of members.
+        profile: A fixed `Profile`, or the name of a profile to draw from the seed.
+        **extra: Additional arguments for `World`.
+
+    Returns:
+        The outcome. Violations are reported in the outcome and never raised.
+
+    Raises:
+        ConfigurationError: If the arguments do not describe a valid simulation.
+        EngineError: If the engine is not installed.
     """
     world = seeded_world(seed, engine=engine, replicas=replicas, profile=profile, **extra)
     return finish(world)
@@ -143,12 +154,19 @@ def run_schedule(
 def seeded_world(
     seed: int, *, engine: str | EngineSpec = "pbft", replicas: int = 4, profile: str | Profile = "all", **extra: Any
 ) -> World:
-    """Return the world of one seed, to inspect it besides its outcome; arguments as for `run_schedule`."""
+    """Create the world that `run_schedule` would run, so that the caller can inspect or modify it."""
     return World(seed, profile, engine=engine, replicas=replicas, **extra)
 
 
 def finish(world: World) -> Outcome:
-    """Run a new world through its three phases, and return the outcome."""
+    """Run a world to completion: inject faults, heal the cluster, and compare the members.
+
+    Args:
+        world: A world that has not been started.
+
+    Returns:
+        The outcome, including any violation.
+    """
     violations: list[str] = []
     heal_ms = None
     try:
@@ -194,7 +212,7 @@ def _governing_counters(world: World) -> dict[str, int]:
     return {name: count for name, count in counts.items() if count}
 
 
-def simulate(  # noqa: PLR0913  # what to run and with what: all but the state machine has a default
+def simulate(  # noqa: PLR0913  # all but the first are optional keywords
     make_machine: Callable[[], Application],
     *,
     seed: int = 0,
@@ -208,20 +226,32 @@ def simulate(  # noqa: PLR0913  # what to run and with what: all but the state m
     application_governs: bool = False,
     **extra: Any,
 ) -> Outcome:
-    """Run your state machine through one simulated run. Check `ok` and `violations` of the outcome.
+    """Test a state machine in a simulated cluster with injected faults.
 
-    `make_machine` is called for each start of each member, and for the reference that members are compared with: it
-    must return a new machine each time. `commands` makes a command from a random source; by default, a
-    typed class gets random calls or those of its `@sample_command`, a state machine of bytes those of its static method
-    `make_command`, or else numbers. If these numbers never change the
-    state, the run counts as failed, because it proves nothing. `raised` of the outcome shows commands that failed.
+    As on a real node, the machine's `check` runs before commands are ordered.
 
-    `queries` makes queries likewise, for a machine with `query`; the profile's `reads` decides how often clients send
-    them. A machine's `check` is called before commands are ordered, as in a node. `faults` is the name of a profile, or
-    one of your own. `genesis_arguments` are those of the machine's `@genesis`; ConfigurationError if that fails.
-    `application_governs` allows `change_engine`, and `change_members` for the last member, which is then
-    the only one that may be Byzantine; a request about another one fails the run.
-    `extra` is passed to `World`.
+    Args:
+        make_machine: Returns a new state machine. It is called whenever a member starts, and for the reference machine
+            that members are compared with.
+        seed: Determines every random decision.
+        faults: A fixed `Profile`, or the name of a profile to draw from the seed.
+        engine: Name of an installed engine, or an engine specification.
+        replicas: Number of members.
+        commands: Generates a command from a random source. By default, a typed class receives random calls or calls
+            from its `@sample_command`. A bytes state machine receives commands from its static method `make_command`,
+            or else numbers; the run fails as inconclusive if the numbers never change the state.
+        queries: Generates a query from a random source. The profile's `reads` sets how often clients send queries.
+        limits: The cluster's limits.
+        genesis_arguments: Arguments for the machine's `@genesis` methods.
+        application_governs: Whether to allow `change_engine`, and `change_members` for the last member. Only that
+            member may then be Byzantine, and a request about any other member fails the run.
+        **extra: Additional arguments for `World`.
+
+    Returns:
+        The outcome. Check `ok` and `violations`; `raised` counts the commands that failed.
+
+    Raises:
+        ConfigurationError: If the arguments are invalid, or the genesis fails.
     """
     make_command = commands or command_maker_of(make_machine)
     outcome = run_schedule(
@@ -245,7 +275,7 @@ def make_world(seed: int, spec: EngineSpec, replicas: int, profile: Profile, **e
 
 
 def size_problem(engine: str | EngineSpec, size: int, settings: Settings = ()) -> str | None:
-    """Return why a group of an engine cannot have this size with these options, or None."""
+    """Return why the engine cannot be simulated with this group size and these options, or None."""
     try:
         World(0, CALM, engine=engine, replicas=size, settings=settings)
     except ConfigurationError as error:
@@ -268,11 +298,11 @@ def _check_reference_model(world: World) -> None:
     """Check the reconfigurations of this run against the reference model, if they were recorded."""
     problem = world.checkers.refusal() if isinstance(world.checkers, TracingCheckers) else None
     if problem is not None:
-        raise Violation(f"the reference model of the change refuses {problem}")
+        raise Violation(f"the reconfiguration reference model rejects {problem}")
 
 
 def settle(world: World) -> int:
-    """End the faults of a running world, check that it recovers, and compare its members.
+    """Stop injecting faults into a running world, check that it recovers, and compare its members.
 
     Returns how long healing took, in milliseconds. Raises Violation.
     """
@@ -291,7 +321,7 @@ def settle(world: World) -> int:
 
     alive = _advance(world, bound_ms, live)
     if not alive and (present_ms := liveness_bound_ms(world)) > bound_ms:
-        # A reconfiguration that was under way may have started an engine with longer timeouts.
+        # A reconfiguration that was in progress may have started an engine with longer timeouts.
         alive = _advance(world, present_ms, live)
     # After this much damage the group may stop, but members must still agree on what they have.
     if world.may_halt:
@@ -323,11 +353,11 @@ def settle(world: World) -> int:
 def _expect_survivors(world: World) -> None:
     """Raise Violation if more members are faulty than the engine tolerates."""
     if world.faulty > world.tolerated:
-        raise Violation("too many members have stopped for good: " + _describe(world))
+        raise Violation("too many members have stopped permanently: " + _describe(world))
 
 
 def _correct_members(world: World) -> list[SimulatedNode]:
-    """Return the members that must recover: correct ones in the current group whose disk has not stopped them."""
+    """Return the members that must recover: honest, in the current group, and not halted by a disk failure."""
     return [
         node
         for node in world.nodes
@@ -336,7 +366,7 @@ def _correct_members(world: World) -> list[SimulatedNode]:
 
 
 def _views(world: World) -> int:
-    """Return the highest view, without those that committed a position if the engine needs one for each."""
+    """Return the highest view. If the engine uses one view per position, subtract the views that committed."""
     replicas = [node.replica for node in _correct_members(world)]
     newest = max((replica.settings.epoch for replica in replicas), default=0)
     replicas = [replica for replica in replicas if replica.settings.epoch == newest]
@@ -353,10 +383,10 @@ def _position(world: World) -> int:
 
 
 def most_views(world: World, positions: int = 0) -> int:
-    """Return how many views a healed group may need.
+    """Return the maximum number of views that a healed group may need to make progress.
 
-    Each faulty member may lead one without progress, and the first view is cut short by healing. If leaders change with
-    each of `positions`, a faulty one leads repeatedly.
+    Each faulty member may lead a view without progress, and healing cuts the first view short. If the leader rotates
+    with every position, a faulty member leads repeatedly, so the bound grows with `positions`.
     """
     changing = any(node.replica.settings.spec.view_for_each_position for node in _correct_members(world) if node.alive)
     again = (VIEWS_FOR_EACH_COMMIT - 1) * positions if changing else 0
@@ -379,12 +409,12 @@ def liveness_bound_ms(world: World) -> int:
 
 
 def _advance(world: World, duration_ms: int, stop: Any = None) -> bool:
-    """Run events for a duration, or until `stop` returns true. Raises Violation if they do not end."""
+    """Process events for `duration_ms`, or until `stop` returns True. Raises Violation at the event limit."""
     end = world.events.now_us + duration_ms * 1_000
 
     def enough() -> bool:
         if world.events.taken > MOST_EVENTS:
-            raise Violation(f"{MOST_EVENTS} events did not end the schedule: " + _describe(world))
+            raise Violation(f"the schedule did not end within {MOST_EVENTS} events: " + _describe(world))
         return stop is not None and bool(stop())
 
     return enough() or world.events.run(end, enough, CHECK_EVERY) or (stop is not None and bool(stop()))
@@ -397,7 +427,7 @@ def _have_converged(world: World) -> bool:
 
 
 def _has_come_to_rest(world: World) -> bool:
-    """Return whether all correct members have converged, and no reconfiguration is under way."""
+    """Return whether all correct members have converged and no reconfiguration is in progress."""
     return _have_converged(world) and not any(node.replica.changes.open for node in _correct_members(world))
 
 
@@ -406,7 +436,7 @@ def _read_back(world: World) -> None:
     checkers = world.checkers
     for node in _correct_members(world):
         height = node.executor.height
-        if node.replica.commits.height == height:  # else, where members may halt, the root is that of a later one
+        if node.replica.commits.height == height:  # otherwise the root belongs to a later height
             checkers.log_root(node.index, height, node.replica.commits.log_root)
         checkers.roots(node.index, height, node.executor.roots())
         if not world.may_halt and height < max(client.height for client in world.clients):
@@ -414,17 +444,17 @@ def _read_back(world: World) -> None:
 
 
 def _expect_requests_to_end(world: World) -> None:
-    """Check that a healed group without clients carries out what its application has requested."""
+    """Check that a healed, idle group completes the reconfigurations that its application requested."""
 
     def is_stuck(node: SimulatedNode) -> bool:
-        """Return whether the open change waits for what the faults' end does not bring."""
+        """Return whether the pending reconfiguration is blocked by something that healing cannot fix."""
         change, config = node.replica.changes.open, node.replica.settings.genesis.config
         if change is None:
             return False
         is_requested = change.request.authority.statement.kind == REQUEST_KIND
         needs_all = not is_requested or bool(promoted_learners(config, change.change.config))
         lacks_member = needs_all and len(_correct_members(world)) < len(world.instances)
-        # A change for a later height waits for commands, and one to an engine that cannot run waits to lapse.
+        # A change for a later height waits for commands, and one to an engine that cannot run waits to expire.
         return lacks_member or change.ends_at > 0 or bool(node.replica.readiness.problem)
 
     def waiting() -> int:
@@ -434,11 +464,11 @@ def _expect_requests_to_end(world: World) -> None:
 
     while not world.may_halt and (before := waiting()):
         if not _advance(world, 2 * liveness_bound_ms(world), lambda: waiting() < before):
-            raise Violation(f"{before} requests of the application wait in a healed group: " + _describe(world))
+            raise Violation(f"{before} application requests are still pending in a healed group: " + _describe(world))
 
 
 def _expect_timers_to_run(world: World) -> None:
-    """Check that a healed group without clients runs the timers of the near future, if f + 1 clocks are good."""
+    """Check that a healed, idle group runs the timers that are due soon, provided that f + 1 clocks are accurate."""
     until_ms, settings = BEGINNING_MS + world.events.now_us // 1_000 + TIMERS_MS, _newest_settings(world)
 
     def have_run() -> bool:
@@ -452,21 +482,21 @@ def _expect_timers_to_run(world: World) -> None:
     if world.may_halt or not settings.limits.clock_ms or not has_good_clocks():
         return
     bound_ms = TIMERS_MS + SKEW_MS + STEP_MS + liveness_bound_ms(world)
-    # A reconfiguration that was under way may have removed a good clock.
+    # A reconfiguration that was in progress may have removed a good clock.
     if not _advance(world, bound_ms, have_run) and has_good_clocks():
         raise Violation(f"a timer for {min(_timers(world))} has not run in a healed group: " + _describe(world))
 
 
 def _timers(world: World) -> list[int]:
-    """Return the first timer of the application on each correct member that has one, in Unix milliseconds."""
+    """Return when the next application timer is due on each correct member, in Unix milliseconds."""
     return [time_ms for node in _correct_members(world) if (time_ms := node.executor.next_due_ms) is not None]
 
 
 def _expect_silence(world: World) -> None:
-    """Check that an idle group stops sending messages, except heartbeats, and requests of members that wait for others.
+    """Check that an idle group sends nothing but heartbeats, unless a member is waiting for a peer.
 
-    Skipped if a member is Byzantine or damaged: correct ones may answer it for ever; and if timers of the application
-    are left. Removed members that have not learned of it are switched off first, as their operator would do.
+    The check is skipped if application timers are pending, or if a member is Byzantine or damaged, because correct
+    members may keep responding to it. Removed members that are still running are shut down first.
     """
     if world.checkers.suspects or world.checkers.rolled_back or _timers(world):
         return

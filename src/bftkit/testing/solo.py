@@ -4,7 +4,7 @@ Read it before you write an engine. It shows:
 
 * An engine is an object with three methods. It keeps only its own variables. Batch bodies, sessions, the log, keys and
   clocks belong to the replica that hosts it.
-* `Persist` is a barrier. Solo persists a position, sends itself a message behind that barrier, and commits when the
+* `Persist` is a barrier. Solo persists a position, sends itself a message after that barrier, and commits when the
   message comes back, since the record is durable then. An engine with peers does the same with its votes.
 * The records are enough for a restart. `build` gets the records of the epoch since the newest stable checkpoint, and
   makes the same decisions again.
@@ -49,21 +49,21 @@ WINDOW_CHECKPOINTS = 2
 
 
 class SoloOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What can be set. ValueError if a value is out of range."""
+    """Options for the solo engine. Raises ValueError if a value is out of range."""
 
     batches_per_position: int = 16
-    """Batches that one position orders at most."""
+    """Maximum number of batches per position."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.batches_per_position <= 1_024:
-            raise ValueError(f"batches_per_position is {self.batches_per_position}, not between 1 and 1024")
+            raise ValueError(f"batches_per_position must be between 1 and 1024, not {self.batches_per_position}")
 
 
 # Messages and records are unions of tagged Structs. Solo has one of each.
 
 
 class Durable(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="durable"):
-    """The message that solo sends to itself behind a barrier: the record of this position is durable."""
+    """Confirms that the record for a position is durable. Solo sends it to itself after a `Persist` barrier."""
 
     position: Positive
 
@@ -71,7 +71,7 @@ class Durable(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 class OrderedPosition(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="ordered"
 ):
-    """The batches of one position."""
+    """A record of the batches assigned to one position."""
 
     position: int
     refs: tuple[BatchRef, ...]
@@ -87,7 +87,7 @@ SoloRecord = OrderedPosition | Retained
 
 
 class SoloEngine:
-    """The engine of the only replica; see `ConsensusEngine` for the contract.
+    """A consensus engine for a single replica; see `ConsensusEngine` for the contract.
 
     Invariants: `_ordered` holds the positions above `_low` without a gap, up to `_top`. Those up to `_committed` have
     been output. Each undecided batch is in `_pending` or in one entry of `_ordered`.
@@ -139,7 +139,7 @@ class SoloEngine:
         """Return the view, the leader, and what solo waits for."""
         waiting = ""
         if self._top > self._committed:
-            waiting = f"its own disk, which is to hold position {self._committed + 1}"
+            waiting = f"its own disk to persist position {self._committed + 1}"
         elif len(self._pending):
             waiting = f"a stable checkpoint above position {self._low}, so that the window moves"
         return EngineStatus(0, self._own, self._committed, "normal", waiting, (self._own,) if waiting else ())
@@ -159,7 +159,7 @@ class SoloEngine:
         while len(self._pending) and self._top < self._low + self._window and self._sealed is None:
             entry = OrderedPosition(self._top + 1, tuple(self._pending.take(self._max_batches)))
             self._add(entry)
-            # The message leaves only when the record is durable, so its arrival shows that.
+            # The message leaves only when the record is durable, so its arrival confirms the write.
             out += [Persist(entry), Send(self._own, Durable(entry.position))]
         return out
 
@@ -185,7 +185,7 @@ class SoloEngine:
         return []
 
     def _on_sealed(self, event: EpochEnded) -> list[EngineOutput]:
-        """Order nothing more: the epoch ends at this position."""
+        """Stop ordering batches, because the epoch has ended."""
         self._sealed = event.position
         return []
 
@@ -194,7 +194,7 @@ class SoloEngine:
         return [ReadIndexReady(event.token, self._committed)]
 
     def _on_nothing(self, event: TimerFired | TransferLeadership) -> list[EngineOutput]:
-        """Ignore an input that solo has no use for: it sets no timer and has no other member to lead."""
+        """Ignore timers and leadership transfers, since solo has neither timers nor peers."""
         return []
 
     # -- variables --------------------------------------------------------------------------------
@@ -219,14 +219,14 @@ class SoloEngine:
 def build(
     context: EngineContext, genesis: Genesis, checkpoint: CheckpointCertificate, records: Sequence[SoloRecord]
 ) -> SoloEngine:
-    """Return an engine restored from the newest checkpoint and the records since; ValueError for several members."""
+    """Restore an engine from a checkpoint and later records. Raises ValueError if the group has several members."""
     if len(context.membership) != 1:
         raise ValueError("the solo engine decides alone: a group of several members needs another engine")
     return SoloEngine(context, checkpoint, records)
 
 
 def check(context: EngineContext, sender: ReplicaIndex, message: Durable) -> str | None:
-    """Return what is wrong with a message, or None: solo accepts only its own."""
+    """Return why a message is invalid, or None. Solo accepts only messages from itself."""
     return None if sender == context.own else "solo accepts no message from other members"
 
 
@@ -241,7 +241,7 @@ def references(message: Durable) -> Iterable[BatchRef]:
 
 
 def routing_key(message: Durable) -> bytes:
-    """Return the shard of a message; one worker verifies the messages of a shard."""
+    """Return the key that assigns a message to a shard. Each shard is verified by one worker."""
     return message.position.to_bytes(8, "big", signed=True)
 
 
@@ -251,8 +251,8 @@ def window(context: EngineContext) -> int:
 
 
 def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
-    """Return why an entry's proof is malformed, or None. Its sender may only crash, so no votes are needed."""
-    return None if entry.proof == CommitProof() else "solo proves nothing"
+    """Return why a commit proof is malformed, or None. Under the crash fault model, a proof needs no votes."""
+    return None if entry.proof == CommitProof() else "a solo commit proof must be empty"
 
 
 _SPEC = EngineSpec(

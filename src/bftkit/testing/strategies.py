@@ -18,11 +18,11 @@ MOST_SEED = 2**32 - 1
 """The highest seed that is drawn."""
 
 MOST_COMMANDS = 16
-"""Default limit of different commands in one run."""
+"""Default maximum number of distinct commands per run."""
 
 
 class OneOf(msgspec.Struct, frozen=True):
-    """Makes commands by choosing from a fixed set."""
+    """Generates commands by choosing from a fixed set."""
 
     commands: tuple[bytes, ...]
 
@@ -32,15 +32,23 @@ class OneOf(msgspec.Struct, frozen=True):
 
 
 class Schedule(msgspec.Struct, frozen=True):
-    """An example of a property test: a seed, a fault profile, and the commands that clients choose from."""
+    """A Hypothesis example: a seed, a fault profile, and the commands that clients choose from."""
 
     seed: int
     profile: str
     commands: tuple[bytes, ...]
 
-    def run(self, make_machine: Callable[[], Application], **how: Any) -> Outcome:
-        """Run a state machine through this schedule; `how` is passed to `simulate`."""
-        return simulate(make_machine, seed=self.seed, faults=self.profile, commands=OneOf(self.commands), **how)
+    def run(self, make_machine: Callable[[], Application], **extra: Any) -> Outcome:
+        """Run a state machine through this schedule.
+
+        Args:
+            make_machine: Returns a new state machine on every call.
+            **extra: Additional arguments for `simulate`.
+
+        Returns:
+            The outcome of the run.
+        """
+        return simulate(make_machine, seed=self.seed, faults=self.profile, commands=OneOf(self.commands), **extra)
 
 
 def schedules(
@@ -49,10 +57,18 @@ def schedules(
     profiles: Sequence[str] = PROFILES,
     max_commands: int = MOST_COMMANDS,
 ) -> "SearchStrategy[Schedule]":
-    """Return a strategy of schedules; `commands` draws single commands, small numbers by default.
+    """Create a Hypothesis strategy that generates schedules.
 
-    Examples shrink towards the first of `profiles`, few and simple commands, and a low seed. Raises ConfigurationError
-    if Hypothesis is not installed, or for an unknown profile.
+    Args:
+        commands: Strategy for a single command. Defaults to small numbers.
+        profiles: Names of the fault profiles to choose from.
+        max_commands: Maximum number of distinct commands per schedule.
+
+    Returns:
+        A strategy whose examples shrink towards the first profile, fewer and simpler commands, and a lower seed.
+
+    Raises:
+        ConfigurationError: If Hypothesis is not installed, or `profiles` is empty or contains an unknown name.
     """
     try:
         from hypothesis import strategies
@@ -62,7 +78,7 @@ def schedules(
         ) from error
     unknown = [name for name in profiles if name not in PROFILES]
     if unknown or not profiles:
-        raise ConfigurationError(f"there is no profile {unknown}: use some of {', '.join(PROFILES)}")
+        raise ConfigurationError(f"invalid profiles {unknown}: choose one or more of {', '.join(PROFILES)}")
     single = commands if commands is not None else strategies.integers(-99, 99).map(b"%d".__mod__)
     return strategies.builds(
         Schedule,

@@ -66,7 +66,7 @@ def test_a_broken_property_is_reported(capsys):
     ("arguments", "reason"),
     [
         (["unknown"], "is not installed"),
-        (["solo", "--property", "perfect"], "there is no promise"),
+        (["solo", "--property", "perfect"], "unknown property"),
         (["solo", "--members", "3"], "supports 1 members"),
         (["solo", "--seeds", "some"], "comma-separated integers"),
         (["solo", "--seeds", "3:3"], "is empty"),

@@ -50,9 +50,9 @@ def test_a_tidy_package_is_written(name, capsys):
     ("name", "reason"),
     [
         *((name, "is not a valid name") for name in ("", "Big", "1st", "a/b", "..", "a b", "a-", "é", "a\n", "a" * 33)),
-        ("raft", "the engine 'raft' is installed already"),
-        ("taken", "the package bftkit_taken exists already"),
-        *((name, f"{name} exists already") for name in ("folder", "file", "link")),
+        ("raft", "the engine 'raft' is already installed"),
+        ("taken", "the package bftkit_taken already exists"),
+        *((name, f"{name} already exists") for name in ("folder", "file", "link")),
     ],
 )
 def test_a_bad_or_taken_name_changes_nothing(name, reason, capsys, tmp_path, monkeypatch):

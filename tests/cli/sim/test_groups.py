@@ -67,7 +67,7 @@ def test_a_violation_exits_with_4_and_names_the_replay_command(capsys, broken, m
         (["sim", "replay", "1", "--replicas", "32"], "32"),
         (["sim", "replay", "1", "--engine", "solo", "--replicas", "4"], "solo refuses a group of 4"),
         (["sim", "replay", "1", "--engine", "pbft", "--replicas", "3"], "has 4 to 31 replicas, not 3"),
-        (["sim", "shrink", "1", "--engine", "solo", "--profile", "calm"], "does not show the violation"),
+        (["sim", "shrink", "1", "--engine", "solo", "--profile", "calm"], "does not reproduce"),
     ],
 )
 def test_impossible_runs_exit_with_2(capsys, arguments, says):

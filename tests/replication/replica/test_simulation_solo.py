@@ -22,7 +22,7 @@ def test_schedules_of_crashes_exercise_what_they_are_for():
     assert total(outcomes, "crashes") > SEEDS
     assert total(outcomes, "stable") > SEEDS
     # A single member cannot fetch what its disk has lost from another one.
-    whole = [outcome for outcome in outcomes if not outcome.counters.get("stopped for good")]
+    whole = [outcome for outcome in outcomes if not outcome.counters.get("stopped permanently")]
     assert len(whole) > 0.9 * SEEDS
     assert all(outcome.commands >= outcome.acknowledged > 0 for outcome in whole)
     kept = [outcome for outcome in whole if not {"sessions lost", "clients left"} & outcome.counters.keys()]

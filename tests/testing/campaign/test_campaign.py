@@ -190,8 +190,8 @@ def test_only_the_first_findings_are_kept_and_all_are_counted():
         ({"replicas": ()}, "`replicas` is empty"),
         ({"engine": "solo", "replicas": 4}, "solo refuses a group of 4"),
         ({"profile": "rain"}, "there is no profile 'rain': choose one of calm, "),
-        ({"seeds": range(0, 10, 2)}, "consecutive integers"),
-        ({"seeds": range(-1, 10)}, "integers from 0"),
+        ({"seeds": range(0, 10, 2)}, "consecutive"),
+        ({"seeds": range(-1, 10)}, "non-negative"),
         ({"seeds": range(5, 5)}, "part 1 of 1 of the seeds 5:5 is empty"),
         ({"shard": (3, 2)}, "no part 3 of 2"),
         ({"shard": (0, 2)}, "no part 0 of 2"),
@@ -272,9 +272,7 @@ def test_a_resume_file_accepts_an_own_profile_but_no_own_engine_or_workload(tmp_
     file, storm = tmp_path / "state.json", Profile(crashes=2, clients=1)
     for name in ("workload", "engine"):
         own = {"engine": "solo", "replicas": 1, name: OWN[name]}
-        with pytest.raises(
-            ConfigurationError, match="cannot store an engine or workload that the program defines itself"
-        ):
+        with pytest.raises(ConfigurationError, match="cannot store a custom engine or workload"):
             run_campaign(range(2), **own, resume=file, executor=Inline())
     assert not file.exists()
     how = {**SOLO, "resume": file, "executor": Inline()}
@@ -378,7 +376,7 @@ def test_a_file_of_another_campaign_is_refused(tmp_path):
     file.write_text(json.dumps({**document, "format": 9}))
     assert "its format is 9" in refusal()
     file.write_text("{}")
-    assert "is not the state" in refusal()
+    assert "is not a campaign state" in refusal()
     file.unlink()
     file.mkdir()
     assert "cannot be read" in refusal()

@@ -147,7 +147,10 @@ def test_without_dask_there_is_one_clear_error(monkeypatch, capsys):
 def test_a_missing_scheduler_is_an_error(monkeypatch):
     monkeypatch.setattr(dask_cluster, "CONNECT_S", 0.2)
     for address in ("tcp://127.0.0.1:1", "nonsense://x"):
-        with pytest.raises(ConfigurationError, match=f"no Dask scheduler answers at {address}"), dask_executor(address):
+        with (
+            pytest.raises(ConfigurationError, match=f"cannot connect to a Dask scheduler at {address}"),
+            dask_executor(address),
+        ):
             pass
 
 
@@ -231,7 +234,7 @@ def test_a_lost_scheduler_ends_a_campaign_which_can_go_on(tmp_path):
     with (
         a_scheduler(1) as cluster,
         dask_executor(cluster.scheduler_address) as executor,
-        pytest.raises(CampaignError, match="connection to the Dask scheduler is lost"),
+        pytest.raises(CampaignError, match="connection to the Dask scheduler was lost"),
     ):
         # It has connected, and is to look for the lost one no longer than this.
         executor._client._timeout = 1

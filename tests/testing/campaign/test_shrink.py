@@ -60,7 +60,7 @@ def test_a_file_that_holds_no_case_is_refused(tmp_path):
 
 def test_a_case_that_breaks_nothing_is_refused():
     case, _ = record_case(1, engine="solo", replicas=1, profile="calm")
-    with pytest.raises(ConfigurationError, match="does not show the violation"):
+    with pytest.raises(ConfigurationError, match="does not reproduce"):
         shrink_case(case)
 
 
@@ -160,7 +160,7 @@ def test_a_file_says_what_its_program_must_bring_along(red, tmp_path):
         match=r"the engine and the workload.*RecordedCase.read.*engine=\.\.\., workload=",
     ):
         RecordedCase.read(path)
-    with pytest.raises(ConfigurationError, match=r"was recorded with the engine of a program"):
+    with pytest.raises(ConfigurationError, match=r"was recorded with a custom engine"):
         RecordedCase.read(path, workload=OWN)
     whole = RecordedCase.read(path, engine=solo_spec(), workload=OWN)
     assert whole == red

@@ -167,7 +167,7 @@ def test_one_schedule_of_a_hundred_is_judged(seed, judged):
 def test_what_the_model_refuses_is_a_violation(monkeypatch):
     monkeypatch.setattr(TracingCheckers, "refusal", lambda self: "step 7")
     (violation,) = run_schedule(0, profile=CHANGING).violations
-    assert violation == "the reference model of the change refuses step 7"
+    assert violation == "the reconfiguration reference model rejects step 7"
 
 
 @pytest.mark.slow

@@ -205,7 +205,7 @@ def test_promises_of_another_fault_model_are_not_tried():
 
 
 def test_invalid_arguments_are_a_clear_error():
-    with pytest.raises(ConfigurationError, match="there is no promise 'perfect', only declared, "):
+    with pytest.raises(ConfigurationError, match="unknown property 'perfect': choose from declared, "):
         conformance_cases("solo", properties=["perfect"])
     with pytest.raises(ConfigurationError, match="solo supports 1 members, not 3"):
         conformance_cases("solo", members=[3])

@@ -263,10 +263,10 @@ BREAKS: list[tuple[str, str, Any]] = [
     ("wrong proof", "other batches", lambda group: [about_nothing(decision(group, 1, group.batch("a")))]),
     ("accusation", "without proof", lambda group: [groundless(1)]),
     ("rejection", "who is honest", lambda group: [Reject(1, "just so")]),
-    ("out of bounds", "does not decode to itself", lambda group: [Broadcast(vote(0))]),
+    ("out of bounds", "does not round-trip", lambda group: [Broadcast(vote(0))]),
     ("malformed", "refuses: a pre-prepare contains no batch", lambda group: [Broadcast(PrePrepare(0, 1, ()))]),
-    ("record", "does not decode to itself", lambda group: [Persist(group.batch("a"))]),
-    ("message", "does not decode to itself", lambda group: [Broadcast(group.batch("a"))]),
+    ("record", "does not round-trip", lambda group: [Persist(group.batch("a"))]),
+    ("message", "does not round-trip", lambda group: [Broadcast(group.batch("a"))]),
 ]
 
 

@@ -88,7 +88,7 @@ def test_members_can_be_byzantine_crash_and_restart():
         ("heal 1", "does not have the form: heal"),
         ("lose Prepare of 0 to", "does not have the form: lose KIND of MEMBER"),
         ("lose Ballot of 0 to 1", "pbft has no message 'Ballot', only PrePrepare, Prepare"),
-        ("lie politely 1", "there is no behaviour 'politely', only silence"),
+        ("lie politely 1", "unknown behaviour 'politely'; available: silence"),
         ("crash seven", "does not have the form: crash MEMBER"),
         ("restart 9", "out of range"),
         ("transfer 0 to 9", "out of range"),

@@ -136,7 +136,7 @@ def test_only_members_with_a_damaged_disk_stop():
     for seed in range(30):
         outcome = run_schedule(seed, engine="pbft", profile=Profile(rot=6, crashes=6, clients=3))
         assert outcome.violations == (), f"seed {seed}"
-        stopped += outcome.counters.get("stopped for good", 0)
+        stopped += outcome.counters.get("stopped permanently", 0)
     assert stopped > 3
 
 

@@ -1,1 +1,1 @@
-"""Runs campaigns of many simulations, and replays, shrinks and displays a failing one."""
+"""Run campaigns of many simulations, and replay, shrink and chart failures. Start with `campaign.py`."""

@@ -1,4 +1,4 @@
-"""Run campaigns: one simulated schedule per seed, in processes or on any executor, summed up to one result.
+"""Run one simulation per seed, in worker processes or on any executor, and aggregate the results.
 
 Workers receive ranges of seeds. The result depends only on the seeds, not on the executor, the number of workers, the
 size of the ranges, or the order in which they finish.
@@ -35,19 +35,19 @@ from bftkit.testing.sim.workload import Workload
 from bftkit.testing.simulation import run_schedule, size_problem
 
 USUAL_REPLICAS = 4
-"""Default number of members: the fewest that tolerate a Byzantine one."""
+"""Default group size: the smallest that tolerates one Byzantine member."""
 
 PORTION_S = 0.5
 """Target CPU time of a task: long compared with its overhead, but short enough for regular progress."""
 
 MOST_SEEDS = 256
-"""The most seeds in one task."""
+"""Maximum number of seeds per task."""
 
 PORTIONS_FOR_EACH_JOB = 2
-"""Tasks submitted per worker: one that runs, and one that waits, so that no worker is idle."""
+"""Number of tasks in flight per worker: one running and one queued, so that workers are never idle."""
 
 WRITE_EVERY_S = 1.0
-"""How often the file for `resume` is written."""
+"""Interval between writes of the resume file."""
 
 
 class CampaignError(BftkitError):
@@ -59,21 +59,21 @@ class CampaignProgress(msgspec.Struct, frozen=True):
 
     done: int
     planned: int
-    """Schedules to run in this call: all, or one part of them."""
+    """Total number of schedules in the campaign, or in the selected shard."""
     violated: int
-    """Schedules with a violation."""
+    """Number of schedules with a violation."""
     events_per_s: float
 
 
 class CampaignResult(msgspec.Struct, frozen=True):
-    """The result of a campaign, including what earlier calls have done for it."""
+    """The result of a campaign, including earlier progress if it was resumed."""
 
     plan: Plan
     seeds: tuple[int, int]
     """The half-open range of seeds that was run."""
     figures: Figures
     elapsed_s: float
-    """Duration of this call."""
+    """Wall-clock duration of the latest `run_campaign` call."""
 
     @property
     def ok(self) -> bool:
@@ -107,16 +107,16 @@ class CampaignResult(msgspec.Struct, frozen=True):
 
     @property
     def events_per_s(self) -> float:
-        """Return the inputs that replicas handled per CPU second of one core."""
+        """Return the number of replica inputs handled per CPU second."""
         return events_per_s(self.figures)
 
 
 def events_per_s(figures: Figures) -> float:
-    """Return the inputs that replicas handled per CPU second, or 0 before there are any."""
+    """Return the number of replica inputs handled per CPU second, or 0 if nothing has run yet."""
     return figures.events / figures.cpu_s if figures.cpu_s else 0.0
 
 
-def run_campaign(  # noqa: PLR0913  # what to run, on what, and from where: each has its default
+def run_campaign(  # noqa: PLR0913  # mostly optional keywords
     seeds: range,
     *,
     engine: str | EngineSpec,
@@ -131,23 +131,33 @@ def run_campaign(  # noqa: PLR0913  # what to run, on what, and from where: each
     progress: Callable[[CampaignProgress], None] = lambda progress: None,
     portion: int | None = None,
 ) -> CampaignResult:
-    """Run the schedules of a range of seeds, and return all violations in the result.
+    """Run one simulation for each seed in a range.
 
-    `replicas` is the size of the group. With several sizes, a seed uses the one at index `seed % len(replicas)`. The
-    default is four, or the engine's minimum. `settings` are options of the engine. `engine`, `profile` and `workload`
-    may be defined by the calling program, as for `run_schedule`; worker processes import them by name, so they must be
-    in a module. `shard` (i, n) runs only part i of n, counted from 1.
+    A custom engine or workload must be defined in a module that worker processes can import.
 
-    `executor` may be any executor of `concurrent.futures` that accepts functions by name; `jobs` then says how many
-    calls it runs at once. Without one, the campaign starts `jobs` processes, by default one per core, and ends them
-    before it returns.
+    Args:
+        seeds: Consecutive, non-negative seeds.
+        engine: Name of an installed engine, or an engine specification.
+        replicas: Group size; four or the engine's minimum by default. Given several sizes, each seed uses
+            `replicas[seed % len(replicas)]`.
+        profile: A fixed `Profile`, or the name of a profile to draw from each seed.
+        settings: Overrides for engine options.
+        workload: The state machine and its commands.
+        executor: Runs the tasks. By default, the campaign starts and stops its own process pool.
+        jobs: Number of processes to start, or the parallelism of `executor`. Defaults to the number of cores.
+        shard: `(i, n)` runs only part i of n, counting from 1.
+        resume: File to save progress to, and to resume from if it exists. It is rejected if the library or engine
+            sources have changed, and cannot be used with a custom engine or workload.
+        progress: Called as tasks complete.
+        portion: Number of seeds per task. By default, it adapts to the measured speed.
 
-    `resume` is a file with the progress of the campaign. It is written regularly, and continued if it exists. It is
-    rejected if the sources of the library or of an engine have changed, and for an engine or workload of the calling
-    program, whose sources are unknown. `portion` fixes the number of seeds per task; by default it follows from their
-    duration.
+    Returns:
+        The aggregated statistics and violations.
 
-    Raises ConfigurationError or EngineError for invalid arguments, and CampaignError if a worker dies.
+    Raises:
+        ConfigurationError: If an argument is invalid.
+        EngineError: If the engine is not installed.
+        CampaignError: If a worker dies.
     """
     plan = make_plan(engine, replicas, profile, settings, workload)
     part = shard_of(seeds, *(shard or (1, 1)))
@@ -182,7 +192,7 @@ def make_plan(
         replicas = usual_size(engine, settings)
     sizes = (replicas,) if isinstance(replicas, int) else tuple(replicas)
     if not sizes:
-        raise ConfigurationError("`replicas` is empty")
+        raise ConfigurationError("`replicas` is empty: pass at least one group size")
     for size in sizes:
         problem = size_problem(engine, size, settings)
         if problem is not None:
@@ -198,18 +208,16 @@ def usual_size(engine: str | EngineSpec, settings: Settings = ()) -> int:
 
 
 def _state(plan: Plan, seeds: range, file: Path | None) -> CampaignState:
-    """Return a new state, or the one in a file. Raises ConfigurationError if the file does not fit."""
+    """Load or create the campaign state. Raises ConfigurationError if the file belongs to another campaign."""
     if file is None:
         return CampaignState(plan)
     if plan.is_custom:
-        raise ConfigurationError(
-            f"{file} cannot store an engine or workload that the program defines itself: leave out `resume`"
-        )
+        raise ConfigurationError(f"{file} cannot store a custom engine or workload: omit `resume`")
     return read_state(file, plan, installation(), seeds)
 
 
 def _expect_portable(plan: Plan) -> None:
-    """Raise ConfigurationError if worker processes cannot import the program's own engine or workload."""
+    """Raise ConfigurationError if worker processes cannot import a custom engine or workload."""
     if not plan.is_custom:
         return
     advice = "move it to a module, or use an executor with threads"
@@ -229,9 +237,9 @@ def _expect_portable(plan: Plan) -> None:
 def shard_of(seeds: range, part: int, parts: int) -> range:
     """Return one part of a range of seeds, counted from 1. Raises ConfigurationError if the part is empty."""
     if seeds.step != 1 or seeds.start < 0:
-        raise ConfigurationError("seeds must be a range of consecutive integers from 0")
+        raise ConfigurationError(f"seeds must be a range of consecutive, non-negative integers, not {seeds}")
     if not 1 <= part <= parts:
-        raise ConfigurationError(f"there is no part {part} of {parts}")
+        raise ConfigurationError(f"invalid shard {part}/{parts}: the part must be between 1 and {parts}")
     first = seeds.start + len(seeds) * (part - 1) // parts
     beyond = seeds.start + len(seeds) * part // parts
     if first == beyond:
@@ -240,7 +248,7 @@ def shard_of(seeds: range, part: int, parts: int) -> range:
 
 
 def run_portion(plan: Plan, seeds: range) -> Figures:
-    """Run some schedules one after the other, and return their sums; this is the task of a worker."""
+    """Run a range of seeds sequentially on a worker, and return their totals."""
     figures = Figures()
     began = time.thread_time()
     for seed in seeds:
@@ -297,7 +305,7 @@ class _Dispatcher(msgspec.Struct):
     _pending: dict[Future[Figures], range] = msgspec.field(default_factory=dict)
 
     def run(self, todo: Sequence[range]) -> None:
-        """Run all seeds. The file holds everything that was done, even if this raises."""
+        """Run all remaining seeds. Progress is saved to the resume file even if this method raises."""
         portions = self._portions(todo)
         self._write()
         try:
@@ -316,7 +324,7 @@ class _Dispatcher(msgspec.Struct):
             self._write()
 
     def _portions(self, todo: Sequence[range]) -> Iterator[range]:
-        """Split the seeds into tasks, with sizes from the speed measured so far."""
+        """Split the seeds into tasks, sized according to the speed measured so far."""
         left = sum(map(len, todo))
         for part in todo:
             start = part.start

@@ -1,4 +1,4 @@
-"""A chart of all messages of a simulated run, as one self-contained HTML file.
+"""Render a simulated run as a message sequence chart in a self-contained HTML file.
 
 Each instance has a line, time runs downwards, and arrows are messages; marks show crashes, timers and decisions. The
 page opens at the end, where the violation is, and has filters. Rows are events, not equal steps of time, so that busy
@@ -27,10 +27,7 @@ _IN_SCRIPTS = (("&", "\\u0026"), ("<", "\\u003c"), (">", "\\u003e"), ("\u2028", 
 def chart_page(
     journal: Journal, *, title: str, violation: str | None = None, names: Sequence[str] | None = None
 ) -> str:
-    """Return the HTML page of a run.
-
-    `names` are those of the instances, by default n0, n1, ...; a note may follow after ": ".
-    """
+    """Render the chart of a run as HTML. See `write_chart` for the arguments."""
     data: dict[str, Any] = {
         "title": title,
         "violation": violation or "",
@@ -51,7 +48,7 @@ def _names(journal: Journal) -> list[str]:
 
 
 def instance_names(world: "World") -> list[str]:
-    """Return the names of a world's instances, with a note for each member that may break rules."""
+    """Return a label for each instance in a world, with an annotation for faulty members."""
     suspects, members = world.checkers.suspects, len(world.instances)
     names = []
     for node in world.nodes:
@@ -69,6 +66,17 @@ def write_chart(
     violation: str | None = None,
     names: Sequence[str] | None = None,
 ) -> None:
-    """Write the HTML page of a run to a file; the arguments are those of `chart_page`."""
+    """Write the message sequence chart of a run to an HTML file.
+
+    Args:
+        path: The output file.
+        journal: The events of the run.
+        title: The page title.
+        violation: The violation to display, if any.
+        names: Instance labels; n0, n1, ... by default. An annotation may follow ": ".
+
+    Raises:
+        OSError: If the file cannot be written.
+    """
     page = chart_page(journal, title=title, violation=violation, names=names)
     Path(path).write_text(page, encoding="utf-8")

@@ -16,22 +16,22 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 CONNECT_S = 10
-"""How long the scheduler may take to accept the connection."""
+"""Timeout for connecting to the Dask scheduler."""
 
 SHOWN_WORKERS = 3
-"""The most workers that an error message names."""
+"""Maximum number of workers to list in an error message."""
 
 
 class DaskExecutor(Executor):
-    """Runs calls on the workers of a cluster. If a worker dies, another one repeats its calls.
+    """Runs calls on a Dask cluster. If a worker dies, its calls are retried on another worker.
 
-    A call fails with ConfigurationError if a worker has other sources than this process, with BrokenExecutor if several
-    workers died of it, and with CampaignError if the connection to the scheduler is lost.
+    A call fails with ConfigurationError if the worker runs different source code, with BrokenExecutor if the call kills
+    several workers, and with CampaignError if the connection to the scheduler is lost.
     """
 
     def __init__(self, client: Any, jobs: int) -> None:
         self.jobs = jobs
-        """Calls that the cluster could run at once when it was opened."""
+        """Number of worker threads in the cluster at connection time."""
         self._client = client
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
@@ -41,7 +41,7 @@ class DaskExecutor(Executor):
         # The scheduler, or a worker without bftkit, must be able to load this with the standard library alone: Dask
         # swallows an ImportError there, and the call would never return.
         call = dumps(_Call(_run, installation(), function, args, kwargs))  # type: ignore[no-untyped-call]  # Dask's own
-        # Dask gives equal pure calls one result. Here each call must run.
+        # Dask deduplicates identical pure calls, but every call must run here.
         task = self._client.submit(pickle.loads, call, pure=False)
         result: Future[T] = Future()
         result.add_done_callback(lambda done: task.cancel() if done.cancelled() else None)
@@ -56,7 +56,7 @@ class DaskExecutor(Executor):
 
 @contextmanager
 def dask_executor(address: str) -> Iterator[DaskExecutor]:
-    """Connect to the Dask scheduler at an address; leaving the block cancels open calls.
+    """Connect to a Dask scheduler. Leaving the context cancels pending calls.
 
     The address is like `tcp://10.0.0.1:8786`. Raises ConfigurationError if Dask is not installed, if no scheduler
     answers, or if there are no workers. All workers must have the same sources as this process, so that a seed gives
@@ -70,7 +70,7 @@ def dask_executor(address: str) -> Iterator[DaskExecutor]:
     try:
         client = connect(address, timeout=CONNECT_S, set_as_default=False)
     except (OSError, ValueError) as error:
-        raise ConfigurationError(f"no Dask scheduler answers at {address}: {error}") from error
+        raise ConfigurationError(f"cannot connect to a Dask scheduler at {address}: {error}") from error
     with client:
         _expect_same_program(client)
         yield DaskExecutor(client, sum(client.nthreads().values()))
@@ -87,7 +87,7 @@ class _Call:
 
 
 def _run(expected: str, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> T:
-    """Run a call on a worker. It may have joined after the others were checked, so check it again."""
+    """Run a call on a worker. Check its version first, since it may have joined after the initial check."""
     if installation() != expected:
         raise ConfigurationError(
             f"a worker on {platform.node()} runs {installation()}, but this process runs {expected}"
@@ -117,13 +117,13 @@ def _difference(answer: object) -> str:
 
 
 def _settle(result: Future[T], task: Any) -> None:
-    """Copy the outcome of a Dask task to a future, unless that was cancelled."""
+    """Copy the outcome of a Dask task to a future, unless the future was cancelled."""
     from distributed import KilledWorker
 
     if not result.set_running_or_notify_cancel():
         return
     if task.cancelled():
-        result.set_exception(CampaignError("the connection to the Dask scheduler is lost"))
+        result.set_exception(CampaignError("the connection to the Dask scheduler was lost"))
         return
     error = task.exception()
     if error is None:

@@ -1,4 +1,4 @@
-"""A readable journal of all events of one simulated run, kept on request only."""
+"""An optional, human-readable journal of the events in a simulated run."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -22,10 +22,10 @@ _KINDS = {
 """Names of the event kinds in a trace; messages are recorded separately."""
 
 CLIENTS_EVENTS = frozenset({"answered", "read"})
-"""Events of a client instead of an instance."""
+"""Event kinds whose subject is a client rather than an instance."""
 
 LONGEST_TEXT = 400
-"""The most characters of a message's fields."""
+"""Maximum length of a message summary, in characters."""
 
 
 class JournalEntry(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -34,7 +34,7 @@ class JournalEntry(msgspec.Struct, frozen=True, omit_defaults=True):
     at_us: int
     """Virtual time in microseconds."""
     kind: str
-    """"message" when it arrives, "lost" if it never arrives, "starts", "crashes", "timer", ..."""
+    """The event kind: "message" for a delivery, "lost" for a dropped message, "starts", "crashes", "timer", etc."""
     who: int
     """The instance concerned; the sender of a message; the client for "answered" and "read"."""
     to: int | None = None
@@ -44,7 +44,7 @@ class JournalEntry(msgspec.Struct, frozen=True, omit_defaults=True):
     what: str = ""
     """The type of a message, the name of a timer, or the event of a report."""
     text: str = ""
-    """Details, such as the fields of a message in short."""
+    """Details, such as a summary of the message's fields."""
 
 
 class Journal:
@@ -53,10 +53,18 @@ class Journal:
     def __init__(self) -> None:
         self.entries: list[JournalEntry] = []
         self.peek: Callable[[bytes], Any] = lambda frame: frame
-        """Decodes a message, in runs that encode them."""
+        """Decodes a frame, in runs that serialise their messages."""
 
     def line(self, at_us: int, kind: str, who: int, number: int, what: Any) -> None:
-        """Add an event from the trace."""
+        """Record a trace event.
+
+        Args:
+            at_us: Virtual time in microseconds.
+            kind: One-letter event code. Unknown codes are ignored.
+            who: Index of the instance or client.
+            number: A value that depends on the kind, such as a height.
+            what: A detail, such as a timer name or a digest.
+        """
         name = _KINDS.get(kind)
         if name is not None:
             text = what.hex()[:12] if isinstance(what, bytes) else str(what)
@@ -65,23 +73,43 @@ class Journal:
     def message(
         self, at_us: int, sender: int, receiver: int, sent_us: int, message: Any, kind: str = "message"
     ) -> None:
-        """Add a message that has arrived."""
+        """Record a delivered message.
+
+        Args:
+            at_us: Delivery time in virtual microseconds.
+            sender: Index of the sending instance.
+            receiver: Index of the receiving instance.
+            sent_us: Send time in virtual microseconds.
+            message: The message, or its encoded frame.
+            kind: The event kind to record.
+        """
         message = self.peek(message) if type(message) is bytes else message
         self.entries.append(
             JournalEntry(at_us, kind, sender, receiver, sent_us, type(message).__name__, _words(message))
         )
 
     def lost(self, at_us: int, sender: int, receiver: int, message: Any) -> None:
-        """Add a message that was lost."""
+        """Record a dropped message.
+
+        Args:
+            at_us: Virtual time in microseconds.
+            sender: Index of the sending instance.
+            receiver: Index of the intended receiver.
+            message: The message, or its encoded frame.
+        """
         self.message(at_us, sender, receiver, at_us, message, "lost")
 
     def write(self, path: str | Path) -> None:
-        """Write all events to a file, as lines of JSON."""
+        """Write all events in JSON Lines format.
+
+        Args:
+            path: The output file.
+        """
         Path(path).write_bytes(msgspec.json.Encoder().encode_lines(self.entries))
 
 
 def _words(message: Any) -> str:
-    """Return a message's fields in short: numbers in full, and the first digits of bytes."""
+    """Summarise a message's fields, abbreviating byte strings."""
     if isinstance(message, bytes):
         return f"{len(message)} bytes"
     if isinstance(message, BatchBody):

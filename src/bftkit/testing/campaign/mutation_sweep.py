@@ -1,8 +1,8 @@
-"""Try every single-field mutation of every message type, from one Byzantine member in an otherwise equal schedule.
+"""Have one Byzantine member try every single-field mutation of every message type, on a fixed schedule.
 
-Random behaviours show likely faults; a sweep covers all small ones. It changes each field of each type to a slightly
-wrong or stale value, swaps or removes it, and also drops each type completely. Engines that tolerate Byzantine members
-must keep every rule; others must at least not raise.
+Random behaviours find likely bugs, whereas a sweep covers all small deviations. Each field is given a slightly wrong or
+stale value, swapped, or removed, and each message type is also dropped entirely. Byzantine-fault-tolerant engines must
+uphold every guarantee; other engines must at least not raise.
 """
 
 from collections.abc import Callable, Sequence
@@ -33,13 +33,13 @@ SWEPT = Profile(
     checkpoint_interval=4,
     snapshot_positions=8,
 )
-"""Few faults, but enough for view changes, requests for bodies, and state transfer."""
+"""A mild fault profile that still triggers view changes, batch fetches and state transfer."""
 
 NEVER_SAID = -1
 """Number of the mutation that drops the message."""
 
 _RAISED = " raised "
-"""Text in the violation of a member whose code raised."""
+"""Substring that identifies a violation caused by an exception in a member."""
 
 
 class MutationCase(msgspec.Struct, frozen=True):
@@ -74,7 +74,7 @@ class SweepResult(msgspec.Struct, frozen=True):
     messages: tuple[str, ...]
     """The message types that were changed."""
     findings: tuple[tuple[MutationCase, str], ...]
-    """Cases with a violation, and its text."""
+    """Each failing case, with the description of its violation."""
 
     @property
     def ok(self) -> bool:
@@ -124,7 +124,7 @@ def mutation_cases(
 
 
 def run_mutation_case(case: MutationCase) -> Outcome:
-    """Run one case; this is the task of a worker process."""
+    """Run one mutation case, typically in a worker process."""
     return finish(case.world())
 
 
@@ -138,9 +138,19 @@ def sweep_mutations(
     executor: Executor | None = None,
     progress: Callable[[MutationCase, Outcome], None] = lambda case, outcome: None,
 ) -> SweepResult:
-    """Run every case, or one in `step`, and return the violations.
+    """Run a simulation for every single-field mutation of a Byzantine member's messages.
 
-    `executor` may be any executor of `concurrent.futures`; use processes for a whole sweep.
+    Args:
+        engine: Name of an installed engine.
+        replicas: Number of members.
+        byzantine: Index of the member whose messages are mutated.
+        seed: Seed of the schedule that all cases share.
+        step: Run only one in every `step` cases.
+        executor: Runs the cases; by default they run in this process. Use a process pool for a full sweep.
+        progress: Called with each case and its outcome.
+
+    Returns:
+        The number of cases, the mutated message types, and the violations.
     """
     chosen: Sequence[MutationCase] = mutation_cases(engine, replicas=replicas, byzantine=byzantine, seed=seed)[::step]
     ran = map(run_mutation_case, chosen) if executor is None else executor.map(run_mutation_case, chosen)

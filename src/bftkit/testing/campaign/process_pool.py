@@ -1,6 +1,6 @@
-"""Worker processes for schedules: newly started, ended together with their parent, and not affected by Ctrl-C.
+"""A pool of spawned worker processes that ignore Ctrl-C and exit with their parent.
 
-Each has its own hash seed, so that a dependence on the order of sets shows in some of them.
+Each worker has its own hash seed, which helps to expose dependencies on set iteration order.
 """
 
 import gc
@@ -20,7 +20,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 ALLOCATIONS = 50_000
-"""Allocations between two runs of the garbage collector: the cycles of a schedule are only free at its end."""
+"""Garbage collection threshold. It is high because a simulation's reference cycles stay alive until it ends."""
 
 ENDED = 1
 """Exit code of a worker whose parent has closed the pool or died."""
@@ -28,11 +28,10 @@ ENDED = 1
 
 @contextmanager
 def worker_pool(jobs: int, prepare: Callable[[], object] = tuple) -> Iterator[ProcessPoolExecutor]:
-    """Open a pool of processes.
+    """Open a pool of worker processes.
 
-    Each calls `prepare`, which it imports by name, before it freezes its garbage collector.
-
-    If the block raises, or if this process is killed, the workers stop at once, in the middle of their work.
+    Each worker calls `prepare`, which must be importable, and then freezes its garbage collector. If the body of the
+    `with` statement raises or this process is killed, the workers exit immediately.
     """
     context = get_context("spawn")
     reader, writer = context.Pipe(duplex=False)
@@ -40,7 +39,7 @@ def worker_pool(jobs: int, prepare: Callable[[], object] = tuple) -> Iterator[Pr
     try:
         yield pool
     except BaseException:
-        # Closing the pipe stops the workers at once; `shutdown` alone would wait for their current calls.
+        # Closing the pipe stops the workers immediately; `shutdown` alone would wait for their current calls.
         writer.close()
         raise
     finally:

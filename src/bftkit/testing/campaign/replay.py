@@ -1,4 +1,4 @@
-"""Write the command or the Python call that runs a schedule again."""
+"""Format the shell command or Python call that reproduces a schedule."""
 
 from enum import Enum
 from typing import Any
@@ -12,7 +12,7 @@ from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Workload
 
 
-def replay_line(  # everything that a schedule consists of
+def replay_line(
     seed: int,
     engine: str | EngineSpec,
     replicas: int,
@@ -21,10 +21,10 @@ def replay_line(  # everything that a schedule consists of
     workload: Workload | None = None,
     options: Any = None,
 ) -> str:
-    """Return a line that runs a schedule again; the arguments are those of `World`.
+    """Return a line that reproduces a schedule. See `World` for the arguments.
 
-    It is a command if the command line supports all arguments, and otherwise a call, in which functions, classes and
-    engines of the program appear by name.
+    The line is a shell command if the CLI can express all arguments. Otherwise it is a Python call that refers to
+    custom functions, classes and engines by name.
     """
     meant = installed_name(engine)
     if meant is not None and isinstance(profile, str) and workload is None and options is None:
@@ -47,7 +47,7 @@ def installed_name(engine: str | EngineSpec) -> str | None:
 
 
 def as_python(value: Any) -> str:
-    """Return a Python expression for a value, without fields that have their defaults."""
+    """Return a Python expression for a value, omitting fields that have their default value."""
     match value:
         case EngineSpec():
             return value.name

@@ -26,15 +26,15 @@ from bftkit.testing.simulation import Outcome, finish, size_problem
 T = TypeVar("T")
 
 MOST_RUNS = 600
-"""The most runs for shrinking one case."""
+"""Default maximum number of simulations to run while shrinking a case."""
 
 _NUMBERS = re.compile(r"[0-9]+|b'[^']*'|0x[0-9a-f]+")
 _RULE_CHARACTERS = 48
-"""Characters at the start of a violation that identify the rule; the rest is detail."""
+"""Length of the prefix of a violation message that identifies the violated rule."""
 
 
 class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A schedule with a violation, and everything that is needed to run it again."""
+    """A failing schedule, with everything needed to reproduce it."""
 
     seed: int
     engine: str
@@ -45,13 +45,13 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
     violation: str = ""
     """The text of the violation."""
     settings: Settings = ()
-    """Options of the engine that do not have their defaults."""
+    """Overrides for engine options."""
     spec: EngineSpec | None = None
     """The engine, if it is not installed; it is not stored in files."""
     workload: Workload | None = None
-    """The replicated workload, if the program defines its own; it is not stored in files."""
+    """The custom workload, if any. It is not stored in files."""
     needs: tuple[str, ...] = ()
-    """In a file, which of these two must be passed to `read`."""
+    """In a saved case, the arguments that `read` requires: "engine", "workload", both or neither."""
 
     @property
     def meant(self) -> str | EngineSpec:
@@ -59,22 +59,22 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.spec or self.engine
 
     def data(self) -> "RecordedCase":
-        """Return the part that a file can store."""
+        """Return a serialisable copy, without the custom engine and workload."""
         own = {"engine": self.spec, "workload": self.workload}
         needs = tuple(name for name, value in own.items() if value is not None)
         return msgspec.structs.replace(self, spec=None, workload=None, needs=needs)
 
     def write(self, path: str | Path) -> None:
-        """Write the case to a file as JSON, without an engine or workload of the program."""
+        """Write the case to a JSON file, omitting any custom engine or workload."""
         Path(path).write_bytes(msgspec.json.format(msgspec.json.encode(self.data())) + b"\n")
 
     @classmethod
     def read(
         cls, path: str | Path, *, engine: EngineSpec | None = None, workload: Workload | None = None
     ) -> "RecordedCase":
-        """Read a case from a file. Pass `engine` and `workload` if the case was recorded with the program's own.
+        """Read a case from a file. Pass `engine` and `workload` if the case was recorded with custom ones.
 
-        Raises ConfigurationError if the file is invalid, or if one of the two is missing.
+        Raises ConfigurationError if the file is invalid, or if a required engine or workload is missing.
         """
         try:
             case = msgspec.json.decode(Path(path).read_bytes(), type=cls)
@@ -84,7 +84,7 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
         missing = [name for name in case.needs if name not in whole.data().needs]
         if missing:
             raise ConfigurationError(
-                f"{path} was recorded with the {' and the '.join(missing)} of a program: replay it there, "
+                f"{path} was recorded with a custom {' and '.join(missing)}: load it in Python "
                 f"with RecordedCase.read({str(path)!r}, {', '.join(f'{name}=...' for name in missing)})"
             )
         return whole
@@ -112,11 +112,11 @@ class Shrunk(msgspec.Struct, frozen=True):
 
     case: RecordedCase
     runs: int
-    """Schedules that were run."""
+    """Number of simulations that shrinking took."""
     decisions_before: int
 
 
-def record_case(  # which run, of what: all but the seed has a default
+def record_case(
     seed: int,
     *,
     engine: str | EngineSpec = "pbft",
@@ -125,7 +125,19 @@ def record_case(  # which run, of what: all but the seed has a default
     settings: Settings = (),
     workload: Workload | None = None,
 ) -> tuple[RecordedCase, Outcome]:
-    """Run a schedule and record all its random decisions; the arguments are those of `run_schedule`."""
+    """Run a schedule, and record its random decisions for replay or shrinking.
+
+    Args:
+        seed: Determines every random decision.
+        engine: Name of an installed engine, or an engine specification.
+        replicas: Number of members.
+        profile: A fixed `Profile`, or the name of a profile to draw from the seed.
+        settings: Overrides for engine options.
+        workload: The state machine and its commands.
+
+    Returns:
+        The recorded case and the outcome of the run.
+    """
     world = World(seed, profile, engine=engine, replicas=replicas, record=True, settings=settings, workload=workload)
     outcome = finish(world)
     decisions: Decisions = world.choices.recorded or {}
@@ -138,20 +150,29 @@ def record_case(  # which run, of what: all but the seed has a default
 
 
 def rule_of(violation: str) -> str:
-    """Return the rule of a violation: its text without numbers and details."""
+    """Identify the violated rule by stripping numbers and details from a violation message."""
     return _NUMBERS.sub("#", violation)[:_RULE_CHARACTERS]
 
 
 def shrink_case(
     case: RecordedCase, *, most_runs: int = MOST_RUNS, progress: Callable[[int, int], None] = lambda runs, left: None
 ) -> Shrunk:
-    """Shrink a failing case within a number of runs. Raises ConfigurationError if it does not fail.
+    """Reduce a failing case to a smaller case that violates the same rule.
 
-    `progress` is called with the number of runs and of remaining decisions.
+    Args:
+        case: A case from `record_case`.
+        most_runs: Maximum number of simulations to run.
+        progress: Called with the number of runs so far and the number of remaining decisions.
+
+    Returns:
+        The smallest failing case found, with statistics.
+
+    Raises:
+        ConfigurationError: If the case does not reproduce its violation.
     """
     attempt = _Attempts(case, most_runs, progress)
     if not attempt.fails(case):
-        raise ConfigurationError(f"seed {case.seed} does not show the violation of this case")
+        raise ConfigurationError(f"seed {case.seed} does not reproduce the recorded violation")
     attempt.have_fewer_members()
     attempt.simplify_profile()
     attempt.leave_out_groups()
@@ -161,7 +182,7 @@ def shrink_case(
 
 
 class _Attempts:
-    """The smallest failing case found so far."""
+    """Tries simplifications, and keeps the smallest failing case found so far."""
 
     def __init__(self, case: RecordedCase, most_runs: int, progress: Callable[[int, int], None]) -> None:
         self.best = case
@@ -229,7 +250,7 @@ class _Attempts:
             self._keep([(name, answer) for name, answer in self.best.decisions if name[:2] != group])
 
     def leave_out_decisions(self) -> None:
-        """Remove parts of the decisions until none can be removed."""
+        """Minimise the list of decisions by delta debugging."""
         minimal(self.best.decisions, self._keep, lambda: self.runs < self._most_runs)
 
     def _keep(self, decisions: Sequence[tuple[Name, int]]) -> bool:

@@ -1,4 +1,4 @@
-"""The sums of a campaign, and the file from which a later call continues."""
+"""Campaign statistics, and the state file that allows a campaign to be resumed."""
 
 from pathlib import Path
 
@@ -14,26 +14,26 @@ from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Workload
 
 MOST_FINDINGS = 1_000
-"""The most findings that are stored, those with the lowest seeds."""
+"""Maximum number of findings to store. Findings with the lowest seeds are kept."""
 
 FORMAT = 2
 """Version of the file format."""
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """The common settings of all schedules in a campaign, so that a seed determines a schedule."""
+    """The settings that all schedules in a campaign share. A plan and a seed determine a schedule."""
 
     engine: str
     replicas: tuple[int, ...]
-    """Sizes of the group: a seed uses the one at index `seed % len(replicas)`."""
+    """Group sizes. Each seed uses `replicas[seed % len(replicas)]`."""
     profile: str | Profile
     """The name of a profile, from which each seed draws its faults, or one profile for all seeds."""
     settings: Settings = ()
-    """Options of the engine that do not have their defaults."""
+    """Overrides for engine options."""
     spec: EngineSpec | None = None
     """The engine, if it is not installed; it cannot be stored in a file."""
     workload: Workload | None = None
-    """The replicated workload, if the program defines its own; it cannot be stored in a file."""
+    """The custom workload, if any. It cannot be stored in a file."""
 
     @property
     def meant(self) -> str | EngineSpec:
@@ -46,7 +46,7 @@ class Plan(msgspec.Struct, frozen=True):
         return self.spec is not None or self.workload is not None
 
     def replicas_of(self, seed: int) -> int:
-        """Return the number of members in the schedule of a seed."""
+        """Return the group size for a seed."""
         return self.replicas[seed % len(self.replicas)]
 
     def replay(self, seed: int) -> str:
@@ -63,21 +63,21 @@ class Finding(msgspec.Struct, frozen=True, order=True):
     property: str
     """The text of the violation."""
     replay: str
-    """The command or the Python call that shows it again."""
+    """The shell command or Python call that reproduces the violation."""
 
 
 class Figures(msgspec.Struct):
-    """Sums over schedules. Except for `cpu_s`, they do not depend on the order of addition."""
+    """Totals over a set of schedules. Except for `cpu_s`, they do not depend on the order of merging."""
 
     schedules: int = 0
     violated: int = 0
-    """Schedules with a violation."""
+    """Number of schedules with a violation."""
     events: int = 0
-    """Inputs that replicas handled."""
+    """Number of inputs that replicas handled."""
     commits: int = 0
-    """Decided positions that contain batches."""
+    """Number of committed positions that contain batches."""
     swaps: int = 0
-    """Epoch transitions."""
+    """Number of epoch transitions."""
     commands: int = 0
     acknowledged: int = 0
     virtual_ms: int = 0
@@ -89,10 +89,10 @@ class Figures(msgspec.Struct):
     faults_hit: dict[str, int] = {}
     """How often each class of fault was injected."""
     findings: list[Finding] = []
-    """Sorted by seed."""
+    """The violations found, sorted by seed."""
 
     def add(self, other: "Figures") -> None:
-        """Add the sums over other schedules."""
+        """Merge the totals of `other` into this object."""
         for field, more in msgspec.structs.asdict(other).items():
             own = getattr(self, field)
             if isinstance(own, int | float):
@@ -110,14 +110,14 @@ class CampaignState(msgspec.Struct):
 
     plan: Plan
     program: str = ""
-    """Versions of library and engines, and a digest of their sources: sums over different sources are meaningless."""
+    """Library and engine versions with a source digest, which prevents mixing results from different code."""
     done: list[tuple[int, int]] = []
     """Half-open ranges of completed seeds, sorted and not adjacent."""
     figures: Figures = msgspec.field(default_factory=Figures)
     format: int = FORMAT
 
     def add(self, seeds: range, figures: Figures) -> None:
-        """Add a completed range of seeds with its sums."""
+        """Mark a range of seeds as completed, and merge its totals."""
         self.figures.add(figures)
         ranges: list[tuple[int, int]] = []
         for start, stop in sorted([*self.done, (seeds.start, seeds.stop)]):
@@ -154,7 +154,7 @@ def read_state(path: Path, plan: Plan, program: str, seeds: range) -> CampaignSt
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
     except DECODE_ERRORS as error:
-        raise ConfigurationError(f"{path} is not the state of a campaign: {error}") from error
+        raise ConfigurationError(f"{path} is not a campaign state file: {error}") from error
     problem = _difference(state, plan, program, seeds)
     if problem is not None:
         raise ConfigurationError(f"{path} belongs to another campaign: {problem}")
@@ -162,7 +162,7 @@ def read_state(path: Path, plan: Plan, program: str, seeds: range) -> CampaignSt
 
 
 def _difference(state: CampaignState, plan: Plan, program: str, seeds: range) -> str | None:
-    """Return why a state does not fit a campaign, or None."""
+    """Return why a saved state does not match the campaign, or None."""
     if state.format != FORMAT:
         return f"its format is {state.format}, not {FORMAT}"
     for field in Plan.__struct_fields__:

@@ -13,7 +13,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 AT_ONCE = 32
-"""Tasks submitted before the first result is needed."""
+"""Maximum number of tasks in flight."""
 
 
 def in_turn(work: Callable[[P, T], R], plan: P, pieces: Iterable[T], executor: Executor | None) -> Iterator[R]:
@@ -37,7 +37,7 @@ def in_turn(work: Callable[[P, T], R], plan: P, pieces: Iterable[T], executor: E
             yield result
     except BrokenExecutor as error:
         first = current.start if isinstance(current, range) else current
-        raise CampaignError(f"a worker died; the first missing result is that of {first}") from error
+        raise CampaignError(f"a worker died; results are missing from task {first} onwards") from error
     finally:
         for _, future in running:
             future.cancel()

@@ -1,4 +1,4 @@
-"""Identify the sources that a campaign tests: results of different sources must not be added up."""
+"""Fingerprint the code under test, so that results from different versions are never merged."""
 
 import sys
 from functools import lru_cache
@@ -11,7 +11,7 @@ from bftkit.errors import EngineError
 from bftkit.plugins import ENTRY_POINT_GROUP, installed_engines, load_engine
 
 DIGEST_BYTES = 8
-"""Enough to distinguish the versions of one source tree."""
+"""Size of the source digest; enough to distinguish versions of one source tree."""
 
 
 @lru_cache
@@ -32,7 +32,7 @@ def _described(engines: list[str]) -> str:
 
 
 def digest_of_sources(roots: list[Path]) -> str:
-    """Return a hexadecimal digest of all Python files in some files and folders."""
+    """Return a hexadecimal digest of all Python files under the given paths."""
     digest = blake2b(digest_size=DIGEST_BYTES)
     for root in roots:
         for path in sorted(root.rglob("*.py")) if root.is_dir() else [root]:
@@ -42,13 +42,13 @@ def digest_of_sources(roots: list[Path]) -> str:
 
 
 def _packages(engine: str) -> list[str]:
-    """Return the names of the packages of the library and of an engine."""
+    """Return the top-level package names of the library and the given engine."""
     points = [point for point in entry_points(group=ENTRY_POINT_GROUP) if point.name == engine]
     return list(dict.fromkeys(["bftkit", *(point.module.partition(".")[0] for point in points)]))
 
 
 def _roots(package: str) -> list[str]:
-    """Return the folder of a package, or its single file."""
+    """Return a package's directories, or its file if it is a single module."""
     spec = find_spec(package)
     if spec is None or (spec.origin is None and not spec.submodule_search_locations):
         raise EngineError(f"the sources of {package} cannot be found")

@@ -1,4 +1,4 @@
-"""Conformance tests: check an engine of any kind against every promise of the engine contract.
+"""Conformance tests that check any engine against the engine contract. Start with `report.py`.
 
 In the tests of an engine::
 

@@ -1,4 +1,4 @@
-"""Promises about agreement: all members decide the same log without gaps, and its proofs convince others."""
+"""Agreement properties: all members decide the same gap-free log, with proofs that others can verify."""
 
 from collections.abc import Iterator
 
@@ -78,7 +78,7 @@ def proofs(trial: Trial) -> None:
             expect(problem is None, f"{instance.name} rejects the proof of position {entry.position}: {problem}")
         expect(_is_proved(trial, group, entry), f"the proof of position {entry.position} has a bad signature")
     if trial.spec.fault_model is FaultModel.BYZANTINE:
-        # Each entry has many forgeries, so a few entries must do.
+        # Each entry has many forgeries, so check only a sample of the entries.
         for entry in log[:: max(1, len(log) // 6)]:
             for other in _forgeries(entry, log):
                 if _is_proved(trial, group, other):

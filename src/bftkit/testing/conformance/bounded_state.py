@@ -1,4 +1,4 @@
-"""Promises about bounds: the state of an engine does not grow forever, and idle members send no messages."""
+"""Resource properties: engine state stays bounded, and idle members stay quiet."""
 
 import gc
 import sys
@@ -14,21 +14,21 @@ from bftkit.testing.conformance.recordings import EngineSandbox, Recording
 
 _FLOOD = 600
 _FLOODS = 4
-"""After a first flood of messages, so many more must not increase the state."""
+"""Number of additional message floods, after the first, during which the state must not grow."""
 _SLACK = 256
-"""Objects by which the state may differ for other reasons."""
+"""Tolerance when comparing state sizes, in objects."""
 
 _QUIET_MS = 60_000
 _HEARTBEATS_PER_S = 50
-"""The most messages per second from one member to another while idle, for protocols with heartbeats."""
+"""Maximum number of messages per second between two idle members, for protocols with heartbeats."""
 
 _CODE = (type, ModuleType, FunctionType, BuiltinFunctionType, MethodType)
 
 
 def state_size(engine: Any, *shared: Any) -> int:
-    """Return the number of objects that an engine refers to, without code and shared values.
+    """Count the objects reachable from an engine, excluding code and `shared` values.
 
-    Long strings count more.
+    A large object counts once more for every 256 bytes.
     """
     seen = {id(one) for one in _reach(list(shared), set())}
     return sum(1 + sys.getsizeof(one) // 256 for one in _reach([engine], seen))
@@ -53,10 +53,7 @@ def _reach(roots: list[Any], seen: set[int]) -> list[Any]:
 
 @promise("bounded", "bounds", eventful, once=True)
 def flooded(trial: Trial) -> None:
-    """Messages of faulty members about distant views and positions take bounded memory.
-
-    Send messages of faulty members about ever more distant views and positions: the state must stay bounded.
-    """
+    """Messages from faulty members about distant views and positions use bounded memory."""
     recording = Recording(trial)
     for number, inputs in recording.inputs.items():
         box = recording.sandbox(number, len(inputs) * 2 // 3)
@@ -89,7 +86,7 @@ def _flood(
 
 
 def _far_away(message: Any, distance: int, which: int) -> Any:
-    """Increase some integer fields of a message: the odd ones, the even ones, or both."""
+    """Add `distance` to a message's even-indexed integer fields, odd-indexed integer fields, or both."""
     numbers = [
         name
         for name in message.__struct_fields__
@@ -101,10 +98,7 @@ def _far_away(message: Any, distance: int, which: int) -> Any:
 
 @promise("window", "bounds", lambda trial: calm(trial, 24, interval=4), once=True)
 def window(trial: Trial) -> None:
-    """State and records below a stable checkpoint are deleted: a long run holds no more than a short one.
-
-    Check that an engine holds no more after many checkpoints than after a few.
-    """
+    """State and records below a stable checkpoint are deleted, so memory use does not grow with the log."""
     group = trial.play()
     sizes = [state_size(one.engine, one.context) for one in group.instances]
     records = [len(one.records) for one in group.instances]
@@ -116,7 +110,7 @@ def window(trial: Trial) -> None:
         after, kept = state_size(instance.engine, instance.context), len(instance.records)
         expect(
             after <= size + size // 4 + _SLACK,
-            f"{instance.name} held {size} objects after the scenario, and {after} after 60 batches more",
+            f"{instance.name} held {size} objects after the scenario, and {after} after 60 more batches",
         )
         limit = count + 8 * instance.context.limits.checkpoint_interval
         expect(kept <= limit, f"{instance.name} has {kept} records: stable checkpoints do not trim them")
@@ -124,10 +118,7 @@ def window(trial: Trial) -> None:
 
 @promise("quiet", "bounds", calm)
 def quiet(trial: Trial) -> None:
-    """Without work, members send no messages, except for heartbeats if the protocol needs them.
-
-    Count the messages of a minute after all work is done.
-    """
+    """Idle members send no messages, except for heartbeats if the protocol needs them."""
     group = trial.play()
     group.run(_QUIET_MS)
     sent_before = group.sent

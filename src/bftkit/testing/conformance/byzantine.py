@@ -1,4 +1,4 @@
-"""Byzantine behaviours for engines of any kind: members change, drop or repeat messages, with valid signatures."""
+"""Engine-independent Byzantine behaviours: members alter, drop or replay messages, with valid signatures."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from bftkit.testing.engines.group import EngineGroup, Rewrite
 from bftkit.testing.engines.scenario import Lie
 
 _REMEMBERED = 64
-"""Own messages that a member may repeat."""
+"""Number of its own recent messages that a Byzantine member keeps for replay."""
 
 
 def altered(group: EngineGroup, member: int, message: Any, random: Random) -> Any:
@@ -30,14 +30,14 @@ def silent(member: int, group: EngineGroup) -> Rewrite:
 
 
 def partial(member: int, group: EngineGroup) -> Rewrite:
-    """Send only to so many members that they and the sender are one short of a quorum."""
+    """Send only to a subset of members that, including the sender, is one short of a quorum."""
     members = group.members
     receivers = [(member + step) % members for step in range(1, max(2, group.quorum.quorum - 1))]
     return lambda receiver, message: message if group.instances[receiver].identity in receivers else None
 
 
 def two_faced(member: int, group: EngineGroup) -> Rewrite:
-    """Send changed messages to the members with odd numbers, and the true ones to the others."""
+    """Send altered messages to odd-numbered members, and the originals to the rest."""
     random = Random(f"two-faced/{member}")
 
     def rewrite(receiver: int, message: Any) -> Any:
@@ -76,4 +76,4 @@ LIES: dict[str, Lie] = {
     "altering": altering,
     "stale": stale,
 }
-"""Each behaviour, by its name in scenarios."""
+"""Byzantine behaviours, by the name that scenarios use."""

@@ -1,4 +1,4 @@
-"""One test case of one promise, and the report of a failure with the smallest scenario that shows it."""
+"""Conformance test cases, and failure reports with a minimised scenario."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _LONGEST_PROBLEM = 2_000
 _LONG_BYTES = re.compile(r"""b(['"])((?:\\x..|\\[^x]|(?!\1)[^\\]){4})(?:\\.|(?!\1)[^\\]){12,}\1""")
 
 _TRACE_LINES = 60
-"""The last lines of a trace, which a failure shows."""
+"""Number of trailing trace lines to include in a failure report."""
 
 BOTH = (FaultModel.CRASH, FaultModel.BYZANTINE)
 
@@ -43,9 +43,9 @@ class Property(msgspec.Struct, frozen=True):
     check: Callable[[Trial], None]
     """Raises `Violation` if the promise is broken. Any other exception also counts as a failure of the engine."""
     plan: Callable[[Trial], list[str]] = lambda trial: []
-    """Draws the scenario for `check`, line by line. Shrinking may remove any line but the first."""
+    """Generates the scenario lines for `check`. Shrinking may remove any line except the first."""
     models: tuple[FaultModel, ...] = BOTH
-    """The fault models of engines that make this promise."""
+    """The fault models to which this property applies."""
     needs_faults: bool = False
     """Whether the group must tolerate at least one faulty member."""
     needs_new_leader: bool = False
@@ -53,12 +53,12 @@ class Property(msgspec.Struct, frozen=True):
     once: bool = False
     """Whether one case is enough, with the smallest group and one seed."""
     seeds: int = 3
-    """Seeds for each group size, by default."""
+    """Default number of seeds per group size."""
     most_runs: int = 200
-    """The most runs for shrinking the scenario of a failure."""
+    """Maximum number of runs to spend on shrinking a failing scenario."""
 
     def exemption(self, spec: EngineSpec, members: int) -> str | None:
-        """Return why an engine does not make this promise with so many members, or None if it does."""
+        """Return why this property does not apply to the engine at this group size, or None if it applies."""
         if spec.fault_model not in self.models:
             return f"the fault model is {spec.fault_model}"
         if self.needs_faults and not Quorum.of(spec.fault_model, members).faults:
@@ -71,7 +71,7 @@ class Property(msgspec.Struct, frozen=True):
 def promise(
     name: str, group: str, plan: Callable[[Trial], list[str]] = lambda trial: [], **conditions: Any
 ) -> Callable[[Callable[[Trial], None]], Property]:
-    """Make a `Property` of its test. The first line of the test's docstring is the promise, as reports show it."""
+    """Return a decorator that turns a test into a `Property`. Reports show the first line of the test's docstring."""
     return lambda test: Property(name, group, (test.__doc__ or name).partition("\n")[0], test, plan, **conditions)
 
 
@@ -81,7 +81,7 @@ class Settings(msgspec.Struct, frozen=True):
     bound_ms: int = BOUND_MS
     """Time within which a healed group must decide everything."""
     interpreters: tuple[str, ...] = ()
-    """Other Python interpreters, under which a run must be the same."""
+    """Additional Python interpreters that must produce identical runs."""
 
 
 USUAL = Settings()
@@ -89,7 +89,7 @@ USUAL = Settings()
 
 
 class Trial:
-    """One run of a test: a promise, an engine, a number of members, a seed, and the lines of a scenario."""
+    """A single execution of a property's test, for a given engine, group size, seed and scenario."""
 
     def __init__(self, tried: Property, spec: EngineSpec, members: int, seed: int, settings: Settings = USUAL) -> None:
         self.property = tried
@@ -101,24 +101,24 @@ class Trial:
         self.interpreters: tuple[str, ...] = settings.interpreters
         self.quorum: Quorum = Quorum.of(spec.fault_model, members)
         self.random: Random = Random(f"{tried.name}/{members}/{seed}")
-        """Random choices of the promise's test."""
+        """The random source for the property's test."""
         self.traced = False
         self.steps: int = 0
         """Inputs that engines have handled."""
         self.group: EngineGroup | None = None
-        """The group of the last scenario."""
+        """The group that ran the most recent scenario."""
         self.lines: Sequence[str] = tuple(tried.plan(self))
 
     def again(self, lines: Sequence[str], *, traced: bool = False) -> Trial:
-        """Return a trial that differs only in its lines."""
+        """Return a new trial with the same parameters but different scenario lines."""
         trial = Trial(self.property, self.spec, self.members, self.seed, self.settings)
         trial.lines, trial.traced = tuple(lines), traced
         return trial
 
     def play(self, on_step: OnStep | None = None, *, begin_ms: int = 0) -> EngineGroup:
-        """Run the scenario, and return its group, which checks decisions and signatures, and that all is decided.
+        """Run the scenario, and return its group. The group checks decisions, signatures and progress as it runs.
 
-        `on_step` is called after each step of an engine; `group` is set by then.
+        `on_step` is called after each engine step, and may use `self.group`.
         """
 
         def prepare(group: EngineGroup) -> None:
@@ -146,7 +146,7 @@ class Trial:
 
 
 class Failure(msgspec.Struct, frozen=True):
-    """A broken promise, with all that is needed to repeat the failure."""
+    """A violated property, with everything needed to reproduce the failure."""
 
     engine: str
     property: str
@@ -157,7 +157,7 @@ class Failure(msgspec.Struct, frozen=True):
     scenario: str
     """The smallest failing scenario that was found, with the end of its trace; empty if the test uses no scenario."""
     again: tuple[str, ...]
-    """Ways to repeat the failure: a command if the engine is installed, and a call."""
+    """Ways to reproduce the failure: a Python call, preceded by a shell command if the engine is installed."""
 
     def __str__(self) -> str:
         parts = [
@@ -180,7 +180,7 @@ class NotConforming(Violation):
 
 
 class Case(msgspec.Struct, frozen=True):
-    """One test of one promise, ready to run. `str` gives its promise, members and seed."""
+    """A runnable conformance test. Its string form contains the property name, group size and seed."""
 
     spec: EngineSpec
     property: Property
@@ -229,7 +229,7 @@ class Case(msgspec.Struct, frozen=True):
 
 
 def _shortened(problem: str) -> str:
-    """Shorten digests and signatures in a text."""
+    """Abbreviate the digests and signatures in a failure message."""
     return _LONG_BYTES.sub(r"b\1\2..\1", problem)[:_LONGEST_PROBLEM]
 
 
@@ -263,7 +263,7 @@ class _Shrinking:
 
 
 def _with_smaller_numbers(line: str) -> Iterator[str]:
-    """Yield a command with a shorter time, or with an earlier crash, the smallest first."""
+    """Yield variants of a command with a shorter duration or an earlier crash, smallest first."""
     found = re.fullmatch(r"(run |crash \w+ after )(\d+)", line)
     if found is not None:
         number = int(found[2])

@@ -1,4 +1,4 @@
-"""Promises about the specification of an engine: names, options, window, and signing rules."""
+"""Properties of an engine specification: names, options, window and signing rules."""
 
 import re
 from typing import Any
@@ -22,15 +22,12 @@ _NONSENSE = (-1, 2**62)
 
 @promise("declared", "declarations", once=True)
 def declared(trial: Trial) -> None:
-    """A specification has a name, a version, a fault model, and a window within the bounds of the contract.
-
-    Check the attributes of the specification that do not depend on messages.
-    """
+    """A specification has a name, a version, a fault model, and a window within the bounds of the contract."""
     spec = trial.spec
     expect(_NAME.fullmatch(spec.name), f"the name {spec.name!r} may contain only lower-case letters, digits, - and _")
     expect(spec.version, "the version is empty")
     expect(isinstance(spec.fault_model, FaultModel), f"{spec.fault_model!r} is not a fault model")
-    expect(spec.min_members >= 1, f"min_members is {spec.min_members}")
+    expect(spec.min_members >= 1, f"min_members must be at least 1, not {spec.min_members}")
     problem = spec.leaders_problem(membership_of(spec, trial.members), spec.options_type())
     expect(spec.consecutive_leaders_needed(spec.options_type()) >= 1, "consecutive_leaders_needed must be at least 1")
     expect(problem is None, f"{problem}")
@@ -61,23 +58,18 @@ def signing_rules(trial: Trial) -> None:
 
 @promise("options", "declarations", once=True)
 def options(trial: Trial) -> None:
-    """Options have defaults, decode to themselves, and reject unknown names and invalid numbers.
-
-    Check that options have defaults that survive encoding, and reject unknown names and invalid numbers.
-    """
+    """Options have defaults, survive an encoding round trip, and reject unknown names and invalid numbers."""
     kind = trial.spec.options_type
     defaults = kind()
-    expect(
-        msgspec.msgpack.decode(canonical(defaults), type=kind) == defaults, "the defaults do not decode to themselves"
-    )
-    expect(_is_refused(kind, {"no_such_option": 1}), "an option that does not exist is not refused")
+    expect(msgspec.msgpack.decode(canonical(defaults), type=kind) == defaults, "the default options do not round-trip")
+    expect(_is_refused(kind, {"no_such_option": 1}), "unknown options are accepted: set forbid_unknown_fields=True")
     for field in msgspec.structs.fields(kind):
         name = field.name
-        expect(_is_refused(kind, {name: {"of": "no type"}}), f"{name} may be a mapping")
+        expect(_is_refused(kind, {name: {"of": "no type"}}), f"option {name} accepts an arbitrary mapping")
         if isinstance(getattr(defaults, name), bool) or _is_refused(field.type, 1):
             continue
         for number in _NONSENSE:
-            expect(_is_refused(kind, {name: number}), f"{name} may be {number}")
+            expect(_is_refused(kind, {name: number}), f"option {name} accepts {number}: restrict its range")
 
 
 def _is_refused(kind: Any, value: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Promises about determinism: equal inputs give equal outputs, at any time and in any process."""
+"""Determinism properties: the same inputs produce the same outputs, at any time and in any process."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from bftkit.testing.conformance.plans import eventful, rough
 from bftkit.testing.engines.group import Instance
 
 _LATER_MS = 86_400_000_000
-"""Offset of the clock in one of two runs that must be the same."""
+"""Clock offset used to check that outputs do not depend on absolute time."""
 
 _HASH_SEEDS = ("0", "1", "4242")
 _SECONDS = 120
@@ -40,10 +40,7 @@ def journal(trial: Trial, *, begin_ms: int = 0) -> list[tuple[int, list[EngineOu
 
 @promise("repeatable", "determinism", rough)
 def repeatable(trial: Trial) -> None:
-    """The same inputs give the same outputs: in a second run, after another group, and at any start of the clock.
-
-    Run the same scenario again after another group has run, and again with another start of the clock.
-    """
+    """The same inputs produce the same outputs, regardless of earlier runs and of the clock's start time."""
     first = journal(trial)
     trial.again(rough(trial)).play()
     for second, when in ((journal(trial), "a second time"), (journal(trial, begin_ms=_LATER_MS), "at a later time")):
@@ -54,7 +51,7 @@ def repeatable(trial: Trial) -> None:
 
 @promise("hash-seeds", "determinism", eventful, once=True, most_runs=1)
 def hash_seeds(trial: Trial) -> None:
-    """A run depends neither on the order of sets, which differs between processes, nor on the version of Python.
+    """A run depends neither on set iteration order nor on the Python version.
 
     Run the same scenario in processes with different hash seeds, and under the given interpreters.
     """
@@ -70,7 +67,7 @@ def hash_seeds(trial: Trial) -> None:
 
 
 def _shared_paths() -> list[str]:
-    """Return the import paths of sources, without those that belong to this interpreter and its environment."""
+    """Return the `sys.path` entries that are outside this interpreter's installation and virtual environment."""
     own = tuple(str(Path(prefix).resolve()) + os.sep for prefix in {sys.prefix, sys.base_prefix, sys.exec_prefix})
     return [path for path in sys.path if not str(Path(path).resolve()).startswith(own)]
 
@@ -81,12 +78,12 @@ def _digest_under(interpreter: str, paths: Sequence[str], hash_seed: str, work: 
     done = subprocess.run(command, input=work, capture_output=True, env=environment, check=False, timeout=_SECONDS)
     if done.returncode:
         problem = done.stderr.decode(errors="replace")[-2_000:]
-        raise Violation(f"a run in another process, of {interpreter}, fails: {problem}")
+        raise Violation(f"the run failed in a subprocess of {interpreter}: {problem}")
     return done.stdout.decode().strip()
 
 
 def main() -> None:
-    """Run the work from standard input, and write a digest of all outputs to standard output."""
+    """Run the pickled trial from standard input, and write a digest of its outputs to standard output."""
     work: tuple[EngineSpec, str, int, int, tuple[str, ...]] = pickle.load(sys.stdin.buffer)
     spec, name, members, seed, lines = work
     trial = Trial(next(one for one in PROPERTIES if one.name == name), spec, members, seed).again(lines)

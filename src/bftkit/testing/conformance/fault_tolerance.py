@@ -1,4 +1,4 @@
-"""Promises about Byzantine members: as many as the fault model allows neither divide nor stop the others."""
+"""Byzantine fault tolerance properties: up to f faulty members cannot break safety or liveness."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ _of_faulty_members = partial(promise, models=_BYZANTINE, needs_faults=True)
 
 @_of_faulty_members("silent-members", "faults", partial(with_byzantine, behaviours=["silent", "partial"]))
 def silent_members(trial: Trial) -> None:
-    """Byzantine members that send nothing, or only to some members, neither divide nor stop the others."""
+    """Byzantine members that stay silent, or send only to some members, cannot break safety or liveness."""
     trial.play()
 
 
 @_of_faulty_members("liars", "faults", partial(with_byzantine, behaviours=["two-faced", "altering", "stale"]))
 def changed_messages(trial: Trial) -> None:
-    """Byzantine members that change, swap and repeat their signed messages neither divide nor stop the others."""
+    """Byzantine members that alter, swap and replay their signed messages cannot break safety or liveness."""
     trial.play()
 
 
 @_of_faulty_members("twins", "faults", with_twins)
 def twins(trial: Trial) -> None:
-    """Byzantine members with two instances under one key neither divide nor stop the others."""
+    """Byzantine members that run two instances with the same key cannot break safety or liveness."""
     trial.play()
 
 
@@ -64,7 +64,7 @@ def accused(trial: Trial) -> None:
 
 
 def _signed_messages(trial: Trial, recording: Recording) -> Iterator[tuple[int, int, SentMessage]]:
-    """Draw signed messages that members received from others, with the index among their inputs."""
+    """Sample signed messages received from peers. Yield the receiver, the input index and the message."""
     all_of_them = [
         (number, place, SentMessage(event.sender, event.message))
         for number, inputs in recording.inputs.items()
@@ -76,7 +76,7 @@ def _signed_messages(trial: Trial, recording: Recording) -> Iterator[tuple[int, 
 
 
 def _other_statement(trial: Trial, recording: Recording, number: int, sent: SentMessage) -> Any:
-    """Return a message of the same sender with other content for the same slot, or None."""
+    """Return a conflicting message from the same sender for the same slot, or None."""
     group, first = recording.group, sent.message.statement()
     context = group.instances[number].context
     variants = list(alterations(sent.message))

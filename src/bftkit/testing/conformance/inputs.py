@@ -1,4 +1,4 @@
-"""Promises about inputs from the replica: checkpoints, catch-up, reads and the end of the epoch, in any order."""
+"""Properties of replica inputs: checkpoints, catch-up, reads and the end of an epoch may arrive in any order."""
 
 from __future__ import annotations
 
@@ -82,12 +82,12 @@ class _Replica:
         for output in outputs:
             match output:
                 case Commit(decided):
-                    expect(decided == position + 1, f"it commits position {decided} after {position}")
+                    expect(decided == position + 1, f"the engine commits position {decided} after {position}")
                     position = decided
                 case ReadIndexReady(token):
-                    expect(token in self._reads, f"it answers read {token}, which was not requested")
+                    expect(token in self._reads, f"the engine answers read {token}, which was not requested")
         status = self._box.engine.status()
-        expect(status.position == position, f"it reports position {status.position}, but is at {position}")
+        expect(status.position == position, f"the engine reports position {status.position}, but is at {position}")
 
     def _judge_stable(self, event: CheckpointStable, outputs: list[EngineOutput]) -> None:
         """Check that a stable checkpoint leads to one record that replaces all earlier ones.
@@ -104,10 +104,7 @@ class _Replica:
 
 @promise("any-input", "inputs", eventful)
 def any_input(trial: Trial) -> None:
-    """Checkpoints, catch-up, batch bodies, reads, leadership transfers and late timers are accepted in any order.
-
-    Give engines in many states inputs that a replica may produce, in any order.
-    """
+    """Checkpoints, catch-up, batch bodies, reads, leadership transfers and late timers are accepted in any order."""
     recording = Recording(trial)
     started = [number for number, inputs in recording.inputs.items() if inputs]
     for _ in range(_SANDBOXES):
@@ -160,10 +157,7 @@ def _with_reads(trial: Trial) -> list[str]:
 
 @promise("reads", "inputs", _with_reads)
 def reads(trial: Trial) -> None:
-    """A read is answered at most once, with a position no older than those decided before it was requested.
-
-    Request reads during a run. A read must not be answered with a position older than those decided before it.
-    """
+    """A read is answered at most once, with a position that covers everything decided before the request."""
     asked: dict[int, tuple[int, int]] = {}
 
     def note(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:

@@ -1,4 +1,4 @@
-"""Promises about liveness: work continues despite loss and crashes, and a waiting engine reports what it waits for."""
+"""Liveness properties: engines make progress despite loss and crashes, and report what blocks them."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ def despite_loss(trial: Trial) -> None:
 
 @promise("without-leader", "liveness", with_gone, needs_faults=True, needs_new_leader=True)
 def without_leader(trial: Trial) -> None:
-    """If as many members as may fail crash for good, leaders among them, the others still decide batches."""
+    """If f members crash permanently, including leaders, the others still decide batches."""
     trial.play()
 
 
 @promise("without-followers", "liveness", with_followers_gone, needs_faults=True, seeds=1)
 def without_followers(trial: Trial) -> None:
-    """If as many members as may fail crash for good, but not the first leader, the others still decide batches."""
+    """If f members other than the first leader crash permanently, the others still decide batches."""
     trial.play()
 
 
@@ -43,7 +43,7 @@ class _KnownBatches:
         self._known: dict[int, tuple[int, dict[bytes, None]]] = {}
 
     def note(self, instance: Instance, event: EngineInput) -> None:
-        """Note the batches in an input."""
+        """Record the batches that an input announces."""
         life, known = self._known.get(instance.number, (-1, {}))
         if life != instance.life:
             known = {}

@@ -1,4 +1,4 @@
-"""Promises about messages: encoding, signatures, batch references, and the functions that replicas call for them."""
+"""Message properties: encoding, signatures, batch references and redundancy."""
 
 from typing import Any
 
@@ -20,23 +20,20 @@ from bftkit.testing.conformance.recordings import Recording, SentMessage
 from bftkit.testing.engines.group import EngineGroup, Instance
 
 _MOMENTS = 4
-"""Random states in which each engine receives messages that it calls redundant."""
+"""Number of random states in which each engine is given messages that it reports as redundant."""
 
 
 @promise("codec", "messages", eventful, once=True)
 def codec(trial: Trial) -> None:
-    """Each message and record decodes to itself, and routing keys are short.
-
-    Check that each message and record decodes to itself, and that routing keys are short.
-    """
+    """Every message and record survives an encoding round trip, and routing keys are short."""
     messages, records = Codec[Any](trial.spec.messages), msgspec.msgpack.Decoder(trial.spec.records)
     recording = Recording(trial)
     for _, message in recording.messages:
-        expect(messages.decode(messages.encode(message)) == message, f"it does not decode to itself: {message}")
+        expect(messages.decode(messages.encode(message)) == message, f"message does not round-trip: {message}")
         key = trial.spec.routing_key(message)
         expect(type(key) is bytes and len(key) <= ROUTING_KEY_BYTES, f"the routing key of {message} is {key!r}")
     for record in recording.records:
-        expect(records.decode(canonical(record)) == record, f"it does not decode to itself: {record}")
+        expect(records.decode(canonical(record)) == record, f"record does not round-trip: {record}")
 
 
 def _refuses(group: EngineGroup, sent: SentMessage) -> bool:
@@ -47,10 +44,7 @@ def _refuses(group: EngineGroup, sent: SentMessage) -> bool:
 
 @promise("claims", "messages", eventful, once=True)
 def claims(trial: Trial) -> None:
-    """`claims` lists every signature inside a message, so a flipped bit in any of them is detected.
-
-    Flip a bit in each signature inside each message, and check that verifying the claims detects it.
-    """
+    """`claims` lists every signature inside a message, so a flipped bit in any of them is detected."""
     recording = Recording(trial)
     group = recording.group
     for sent in recording.messages:
@@ -98,10 +92,7 @@ def _one_of_each_shape(recording: Recording) -> list[SentMessage]:
 
 @promise("references", "messages", eventful, once=True)
 def references(trial: Trial) -> None:
-    """`references` lists exactly the batches that a message names.
-
-    Compare the result of `references` with the batches that a message contains.
-    """
+    """`references` lists exactly the batches that a message contains."""
     for _, message in Recording(trial).messages:
         named = {one for one in _values(message) if isinstance(one, BatchRef)}
         listed = set(trial.spec.references(message))
@@ -110,10 +101,7 @@ def references(trial: Trial) -> None:
 
 @promise("early", "messages", eventful, once=True)
 def early(trial: Trial) -> None:
-    """Only unsigned messages of a leader may be sent before earlier records are durable, and no Byzantine proposal.
-
-    Check each message that may be sent before earlier records are durable.
-    """
+    """Only a leader's unsigned messages may bypass a `Persist` barrier, and never the proposals of a BFT engine."""
     byzantine = trial.spec.fault_model is FaultModel.BYZANTINE
 
     def look(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
@@ -149,7 +137,7 @@ def redundant(trial: Trial) -> None:
                     continue
                 if trial.spec.is_redundant(receiving.engine, sender, message):
                     outputs = receiving.step(Received(receiving.now, sender, message))
-                    expect(not outputs, f"{message} is called redundant, but leads to {outputs}")
+                    expect(not outputs, f"{message} is reported as redundant, but leads to {outputs}")
             for event in inputs[place:]:
                 one, other = _lasting(receiving.step(event)), _lasting(spared.step(event))
                 expect(one == other, f"after redundant messages {event} leads to {one}, without them to {other}")

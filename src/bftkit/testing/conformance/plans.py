@@ -1,4 +1,4 @@
-"""Random scenarios: client work under the faults that every engine must tolerate."""
+"""Generate random scenarios that submit batches under the faults that every engine must tolerate."""
 
 import itertools
 from collections.abc import Iterator
@@ -45,7 +45,7 @@ def eventful(trial: Trial) -> list[str]:
 
 
 def rough(trial: Trial, *, crashes: bool = True) -> list[str]:
-    """Submit batches in phases of loss, repetition, delay, partitions and crashes."""
+    """Submit batches during phases of message loss, duplication, delay, partitions and crashes."""
     random, name, members = _random(trial), names(), trial.members
     lines = [_cluster(trial), f"delay 1 {random.choice([1, 30, 300])}"]
     for _ in range(random.randint(3, 6)):
@@ -96,7 +96,7 @@ def all_crash(trial: Trial) -> list[str]:
 
 
 def with_gone(trial: Trial) -> list[str]:
-    """As many members as may fail crash for good, the leader first, while the others have work."""
+    """Permanently crash f members, starting with the leader, while batches are pending."""
     random, name, members = _random(trial), names(), trial.members
     lines = [_cluster(trial), "delay 1 10", *_submits(random, members, name, 3), f"run {random.randint(0, 40)}"]
     lines += ["crash leader for good", *_submits(random, members, name, 3), f"run {random.randint(0, 2_000)}"]
@@ -106,7 +106,7 @@ def with_gone(trial: Trial) -> list[str]:
 
 
 def with_followers_gone(trial: Trial) -> list[str]:
-    """As many members as may fail crash for good, but not the first leader, while the others have work."""
+    """Permanently crash f members other than the first leader while batches are pending."""
     random, name, members = _random(trial), names(), trial.members
     leader = EngineGroup(trial.spec, members).start().instances[0].engine.status().leader
     lines = [_cluster(trial), "delay 1 10", *_submits(random, members, name, 3), f"run {random.randint(0, 40)}"]
@@ -116,7 +116,7 @@ def with_followers_gone(trial: Trial) -> list[str]:
 
 
 def under_loss(trial: Trial) -> list[str]:
-    """Submit batches while a fifth of the messages is lost, some arrive twice, and all out of order."""
+    """Submit batches while the network drops a fifth of the messages, and duplicates and reorders others."""
     random, name, members = _random(trial), names(), trial.members
     lines = [_cluster(trial), "loss 20", "repeat 10", "delay 1 40"]
     for _ in range(4):
@@ -134,7 +134,7 @@ def repeated(trial: Trial) -> list[str]:
 
 
 def long_cut(trial: Trial) -> list[str]:
-    """No side of a partition has a quorum, for seconds or minutes; then the network heals."""
+    """Partition the group into halves, first for seconds and then for minutes, healing the network each time."""
     random, name, members = _random(trial), names(), trial.members
     half = " ".join(map(str, range(0, members, 2)))
     lines = [_cluster(trial), *_submits(random, members, name, 2), "run 20"]
@@ -145,7 +145,7 @@ def long_cut(trial: Trial) -> list[str]:
 
 
 def with_byzantine(trial: Trial, behaviours: list[str]) -> list[str]:
-    """As many members as may be faulty are Byzantine, each with its own behaviour, in a lossy network."""
+    """Make f members Byzantine, each with a randomly chosen behaviour, on a lossy network."""
     random, name, members = _random(trial), names(), trial.members
     byzantine = sorted(random.sample(range(members), trial.quorum.faults))
     lines = [_cluster(trial), f"delay 1 {random.choice([1, 30])}"]
@@ -157,7 +157,7 @@ def with_byzantine(trial: Trial, behaviours: list[str]) -> list[str]:
 
 
 def with_twins(trial: Trial) -> list[str]:
-    """As many members as may be faulty have twins, and instances receive batches in different orders."""
+    """Give f members a twin, and deliver batches to the instances in different orders."""
     random, members, faults = _random(trial), trial.members, trial.quorum.faults
     lines = [_cluster(trial, twins=faults), f"delay 1 {random.choice([1, 5, 40])}"]
     instances = range(members + faults)

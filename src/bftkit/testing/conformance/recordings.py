@@ -21,7 +21,7 @@ from bftkit.testing.conformance.case import Trial
 from bftkit.testing.engines.group import START, EngineGroup, Instance
 
 MOST_OWN_MESSAGES = 200
-"""The most messages to itself that an engine may handle after one input, in case it never stops."""
+"""Maximum number of self-addressed messages to deliver after one input. It guards against infinite loops."""
 
 
 class SentMessage(NamedTuple):
@@ -38,7 +38,7 @@ class Recording:
         self.inputs: dict[int, list[EngineInput]] = {}
         """For each instance, the inputs of its engine up to the first crash."""
         self.messages: dict[SentMessage, None] = {}
-        """Each message that an instance has received, once."""
+        """The distinct messages that instances received, in order of first arrival."""
         self.records: list[Any] = []
         self.refs: dict[bytes, BatchRef] = {}
         self.stables: dict[int, CheckpointCertificate] = {}
@@ -80,7 +80,7 @@ class Recording:
 
 
 class EngineSandbox:
-    """One engine in isolation. It receives its own messages, with signatures; those to others are dropped."""
+    """An isolated engine. Messages to itself are signed and delivered; messages to peers are dropped."""
 
     def __init__(self, group: EngineGroup, number: int) -> None:
         instance = group.instances[number]
@@ -89,9 +89,9 @@ class EngineSandbox:
         self.engine: ConsensusEngine[Any] = group.spec.build(instance.context, group.genesis, START, ())
         self.now: int = group.settings.begin_ms
         self.position: int = 0
-        """The last position that it has decided or caught up to."""
+        """The last position that the engine decided or caught up to."""
         self.stable: int = 0
-        """The highest stable checkpoint that it knows."""
+        """Position of the highest stable checkpoint that the engine knows."""
         self.own_messages: deque[Any] = deque()
         self._note(self.engine.start(self.now))
 
@@ -107,11 +107,11 @@ class EngineSandbox:
         return outputs
 
     def receive(self, sender: ReplicaIndex, message: Any) -> list[EngineOutput]:
-        """Give the engine a message, and then its own messages to itself; return all outputs."""
+        """Deliver a message and any resulting self-addressed messages, and return all outputs."""
         return self.step(Received(self.now, sender, message)) + self.receive_own()
 
     def receive_own(self) -> list[EngineOutput]:
-        """Give the engine its own messages to itself until there are none left; return all outputs."""
+        """Deliver self-addressed messages until none remain, and return all outputs."""
         out: list[EngineOutput] = []
         for _ in range(MOST_OWN_MESSAGES):
             if not self.own_messages:

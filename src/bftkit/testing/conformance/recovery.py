@@ -1,4 +1,4 @@
-"""Promises about recovery: the persisted records are enough to restart without contradicting an earlier statement."""
+"""Recovery properties: an engine can restart from its records without contradicting an earlier statement."""
 
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import all_crash, crashes_at_outputs, rough
@@ -18,7 +18,7 @@ def all_restart(trial: Trial) -> None:
 
 @promise("rebuilt", "records", rough)
 def rebuilt(trial: Trial) -> None:
-    """The records since a stable checkpoint are enough to rebuild the same engine, in no earlier view.
+    """The records since a stable checkpoint are enough to rebuild an engine, without its view going backwards.
 
     Build each engine twice from its records, and check that both are equal and have not gone back in views.
     """

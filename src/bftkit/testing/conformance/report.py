@@ -1,4 +1,4 @@
-"""All promises of the engine contract, the test cases for an engine, and their results."""
+"""Generate and run the conformance test cases for an engine, and report the results."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from bftkit.testing.conformance.case import BOUND_MS, Case, Failure, NotConformi
 from bftkit.testing.engines.group import EngineGroup
 
 LARGEST_GROUP = 7
-"""Members of the largest group that is tested."""
+"""Size of the largest group to test."""
 
 PROPERTIES: tuple[Property, ...] = (
     *declarations.PROPERTIES,
@@ -40,17 +40,17 @@ PROPERTIES: tuple[Property, ...] = (
     *inputs.PROPERTIES,
     *faults.PROPERTIES,
 )
-"""Every promise, in the order of the tests."""
+"""All properties, in the order in which they are tested."""
 
 
 class PropertyResult(msgspec.Struct, frozen=True):
-    """The result of all cases of one promise."""
+    """The combined result of a property's test cases."""
 
     name: str
     group: str
     promise: str
     cases: int
-    """Cases that were run; none follows the first failure."""
+    """Number of cases run. Testing stops at the property's first failure."""
     failure: Failure | None = None
 
 
@@ -61,7 +61,7 @@ class ConformanceReport(msgspec.Struct, frozen=True):
     fault_model: str
     results: tuple[PropertyResult, ...]
     not_applicable: dict[str, str] = {}
-    """The promises that were not tried because the engine does not make them, each with the reason."""
+    """Properties that were skipped because they do not apply to the engine, each with the reason."""
 
     @property
     def failures(self) -> tuple[Failure, ...]:
@@ -70,7 +70,7 @@ class ConformanceReport(msgspec.Struct, frozen=True):
 
 
 def sizes_of(spec: EngineSpec) -> tuple[int, ...]:
-    """Return the group sizes with which an engine can be tested: those for which it can be built.
+    """Return the group sizes that the engine supports, up to `LARGEST_GROUP`.
 
     Raises ConfigurationError if it cannot be built for its own `min_members`.
     """
@@ -82,7 +82,7 @@ def sizes_of(spec: EngineSpec) -> tuple[int, ...]:
 
 
 def _refusal(spec: EngineSpec, members: int) -> str | None:
-    """Return why an engine cannot be built for so many members, or None. Engines refuse with ValueError."""
+    """Return why the engine cannot be built for this group size, or None."""
     try:
         EngineGroup(spec, members).start()
     except ValueError as error:
@@ -99,12 +99,22 @@ def conformance_cases(
     bound_ms: int = BOUND_MS,
     interpreters: Iterable[str] = (),
 ) -> list[Case]:
-    """Return the test cases of an engine, for example as parameters for pytest.
+    """Generate the conformance test cases for an engine, for example to parametrise a pytest test.
 
-    `members` and `seeds` replace the defaults of each promise. `interpreters` are paths of other Python interpreters,
-    each with the dependencies of bftkit and of the engine installed; runs under them must give the same results. Raises
-    ConfigurationError for an unknown promise, a number of members that the engine does not support, or a missing
-    interpreter.
+    Args:
+        engine: Name of an installed engine, or an engine specification.
+        properties: Names of the properties to test. Defaults to all.
+        members: Group sizes to test. Defaults to all supported sizes up to seven.
+        seeds: Seeds to use instead of each property's defaults.
+        bound_ms: Virtual milliseconds within which a healed group must decide everything.
+        interpreters: Paths of other Python interpreters that must produce identical runs. Each needs the dependencies
+            of bftkit and of the engine.
+
+    Returns:
+        The cases. Call `run` on each.
+
+    Raises:
+        ConfigurationError: If a property is unknown, a group size is unsupported, or an interpreter is missing.
     """
     spec = load_engine(engine) if isinstance(engine, str) else engine
     settings = Settings(bound_ms, tuple(interpreters))
@@ -134,7 +144,7 @@ def _chosen(names: Iterable[str] | None) -> Sequence[Property]:
     wanted = list(names)
     for name in wanted:
         if name not in known:
-            raise ConfigurationError(f"there is no promise {name!r}, only {', '.join(known)}")
+            raise ConfigurationError(f"unknown property {name!r}: choose from {', '.join(known)}")
     return [known[name] for name in wanted]
 
 
@@ -163,7 +173,23 @@ def check_engine(
     bound_ms: int = BOUND_MS,
     interpreters: Iterable[str] = (),
 ) -> ConformanceReport:
-    """Check an engine against every promise of the contract. Raises NotConforming with all broken promises."""
+    """Check an engine against the engine contract.
+
+    Args:
+        engine: Name of an installed engine, or an engine specification.
+        properties: Names of the properties to test. Defaults to all.
+        members: Group sizes to test. Defaults to all supported sizes up to seven.
+        seeds: Seeds to use instead of each property's defaults.
+        bound_ms: Virtual milliseconds within which a healed group must decide everything.
+        interpreters: Paths of other Python interpreters that must produce identical runs.
+
+    Returns:
+        The result for each property.
+
+    Raises:
+        NotConforming: If the engine violates any property. The exception lists all failures.
+        ConfigurationError: If a property is unknown, a group size is unsupported, or an interpreter is missing.
+    """
     report = examine_engine(
         engine, properties=properties, members=members, seeds=seeds, bound_ms=bound_ms, interpreters=interpreters
     )
@@ -182,7 +208,7 @@ def examine_engine(
     interpreters: Iterable[str] = (),
     progress: Callable[[Case], None] = lambda case: None,
 ) -> ConformanceReport:
-    """Check an engine against every promise of the contract, and return the results."""
+    """Like `check_engine`, but return failures in the report instead of raising them."""
     spec = load_engine(engine) if isinstance(engine, str) else engine
     names = None if properties is None else tuple(properties)
     sizes = sizes_of(spec) if members is None else tuple(members)

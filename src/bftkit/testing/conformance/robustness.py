@@ -1,4 +1,4 @@
-"""Promises about robustness: no message of a peer makes an engine raise an exception."""
+"""Robustness properties: no message from a peer can make an engine raise an exception."""
 
 from itertools import pairwise
 from typing import Any
@@ -12,18 +12,15 @@ from bftkit.testing.conformance.plans import eventful
 from bftkit.testing.conformance.recordings import EngineSandbox, Recording, SentMessage
 
 _VARIANTS = 40
-"""Changed messages that are tried for each original."""
+"""Maximum number of altered variants to try per message."""
 _SANDBOXES = 24
 _INPUTS = 40
-"""Inputs for each engine."""
+"""Number of random inputs per sandboxed engine."""
 
 
 @promise("total-functions", "totality", eventful, once=True)
 def functions(trial: Trial) -> None:
-    """`check`, `claims`, `references`, `routing_key` and `commit_problem` never raise, for any message of a peer.
-
-    Call the functions of the specification with changed messages and decisions; none may raise.
-    """
+    """`check`, `claims`, `references`, `routing_key` and `commit_problem` never raise, whatever a peer sends."""
     recording = Recording(trial)
     spec, group, members = trial.spec, recording.group, trial.members
     contexts = [instance.context for instance in group.instances]
@@ -85,7 +82,7 @@ def _expect_valid(box: EngineSandbox, outputs: list[EngineOutput]) -> None:
 
 
 def faulty_variant(trial: Trial, recording: Recording, box: EngineSandbox, sent: SentMessage) -> SentMessage | None:
-    """Return a message unchanged, or changed by its sender; None if the replica would reject it."""
+    """Return the message or a variant that a faulty sender could produce, or None if a replica would reject it."""
     random, group, (sender, message) = trial.random, recording.group, sent
     if random.random() < 2 / 3:
         donors = [one for one in _some(trial, list(recording.messages), 20) if type(one.message) is type(message)]

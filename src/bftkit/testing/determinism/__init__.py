@@ -1,1 +1,1 @@
-"""Checks that a state machine is deterministic: equal commands must lead to equal states and results."""
+"""Check that a state machine is deterministic. Start with `check.py`."""

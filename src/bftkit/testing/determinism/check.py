@@ -1,6 +1,6 @@
 """Check that a state machine's results and state depend only on the log.
 
-The same commands are executed under different conditions: another order of sets, another clock and time zone, and with
+The same commands are executed under different conditions: a different set order, clock and time zone, and with
 snapshots and restarts in between. If a result differs, each condition is changed alone to find the cause.
 """
 
@@ -28,53 +28,53 @@ from bftkit.testing.determinism.runs import Trace
 COMMANDS = 300
 """Default number of commands."""
 VARIANTS = (1, 2)
-"""Ways to change all conditions: a set of two elements has the same order under half of all hash seeds."""
+"""Variants of the changed conditions. One is too few: a two-element set keeps its order under half the hash seeds."""
 LARGEST_BATCH = 12
-"""The largest batch, in the second half of a check; in the first half, each command has its own batch."""
+"""Maximum batch size in the second half of a check. In the first half, each command has its own batch."""
 WHOLE = 10
-"""Commands that are unchanged results of `make_command`, before damaged ones are mixed in."""
+"""Number of initial commands that are left intact before corrupted commands are mixed in."""
 DAMAGED = 0.2
-"""Fraction of damaged commands after that."""
+"""Fraction of generated commands that are corrupted, after the initial intact commands."""
 LONGEST_RANDOM_COMMAND = 24
 UNNAMED_CALLERS = (b"\x01" * 32, b"\x02" * 32)
-"""Public keys of made-up clients, who call beside those that the genesis arguments name."""
+"""Public keys of synthetic clients, used in addition to the keys found in the genesis arguments."""
 
 
 class ApplicationFinding(msgspec.Struct, frozen=True, kw_only=True):
-    """The first command with different effects in two executions, or which always stops its node."""
+    """The first command that behaves differently in two executions, or that always halts the node."""
 
     effect: str
-    """What differs: "result", "event", "state" or "exception", which stops some nodes; "raises" stops all."""
+    """What differs: "result", "event", "state" or "exception". "raises" means that the command halts every node."""
     number: int
-    """The number of the command, from 1."""
+    """The command's position in the sequence, counting from 1."""
     command: bytes
     batch: int
-    """Size of the batch from this command on; any of these commands may be the cause."""
+    """Number of commands, starting with this one, that may have caused the difference."""
     detail: str
     """The two different outcomes."""
     cause: str = ""
-    """The condition in `CAUSES` that makes a difference alone; empty if several are needed, or if all raise."""
+    """The key in `CAUSES` that explains the difference. Empty if no single condition does, or if every run raises."""
     keys: tuple[bytes, ...] = ()
     """The parts of the state that differ, if the state machine has `digests`."""
 
 
 class ApplicationVerdict(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a check."""
+    """The result of a determinism check."""
 
     application: str
     commands: int
     seed: int
     raised: dict[str, int]
-    """How many commands were answered with an exception, by the name of its type."""
+    """Number of commands that raised an exception, by exception type name."""
     changed_state: bool
     """Whether any command has changed the state. If not, the check proves nothing."""
     finding: ApplicationFinding | None = None
     warnings: tuple[str, ...] = ()
-    """What is deterministic but costly: plain fields of a typed class that have become large."""
+    """Performance warnings about plain fields of a typed class that have grown large."""
 
     @property
     def ok(self) -> bool:
-        """Return whether the check found no difference with commands that change the state."""
+        """Return whether the commands changed the state and all executions agreed."""
         return self.finding is None and self.changed_state
 
 
@@ -86,17 +86,24 @@ def check_application(
     seed: int = 0,
     genesis_arguments: Mapping[str, Any] | None = None,
 ) -> ApplicationVerdict:
-    """Execute commands under different conditions, and compare results and states after each batch.
+    """Execute commands under varying conditions, and compare the results and states after each batch.
 
-    The state machine is a class, or its name "package.module:Class", which other processes can import. The given
-    commands are extended to `count` by random ones, as in `simulate`, and by damaged
-    copies, because clients may submit anything. `seed` determines all random choices. `genesis_arguments` are those of
-    the class's `@genesis`, which runs under all conditions too. The class governs a made-up group of seven members,
-    and gets outcomes of its requests and evidence. The callers are the public keys among the genesis arguments, and two
-    made-up ones; the first of them calls all given commands.
+    The application governs a synthetic group of seven members, and receives request outcomes and evidence. Callers are
+    the public keys in the genesis arguments plus two synthetic keys. The first caller submits all of `commands`.
 
-    Raises ConfigurationError if the class cannot be imported or created or its genesis fails, and ApplicationError if
-    it ends its process.
+    Args:
+        application: The state machine class, or "package.module:Class". Other processes must be able to import it.
+        commands: Commands to execute first.
+        count: Pad `commands` to this length with random commands, as in `simulate`, and with corrupted copies.
+        seed: Determines every random choice.
+        genesis_arguments: Arguments for the `@genesis` methods, which also run under every condition.
+
+    Returns:
+        The verdict, with the first difference if there is one.
+
+    Raises:
+        ConfigurationError: If the class cannot be imported or instantiated, or its genesis fails.
+        ApplicationError: If the application terminates its process.
     """
     name = application if isinstance(application, str) else f"{application.__module__}:{application.__qualname__}"
     if name.startswith("__main__:"):
@@ -125,7 +132,7 @@ def check_application(
 
 
 def _keys_in(value: Any) -> Iterator[bytes]:
-    """Yield what looks like a public key in a genesis argument: 32 bytes, or their hexadecimal digits."""
+    """Yield the values in a genesis argument that look like public keys: 32 bytes, or 64 hexadecimal digits."""
     if isinstance(value, dict | list | tuple):
         for item in value.items() if isinstance(value, dict) else value:
             yield from _keys_in(item)
@@ -154,7 +161,7 @@ def _damaged(commands: Sequence[bytes], random: Random) -> bytes:
 
 
 def _in_batches(commands: Sequence[bytes], random: Random) -> list[list[bytes]]:
-    """Split commands into batches: single ones in the first half, to identify a faulty command, then random sizes."""
+    """Split commands into batches: one command each in the first half, to pinpoint failures, then random sizes."""
     place = len(commands) // 2
     batches = [[command] for command in commands[:place]]
     while place < len(commands):
@@ -165,7 +172,7 @@ def _in_batches(commands: Sequence[bytes], random: Random) -> list[list[bytes]]:
 
 
 def _find(laboratory: Laboratory, batches: Sequence[list[bytes]], usual: Trace) -> ApplicationFinding | None:
-    """Compare normal conditions with others. Return the first difference, or a command that always stops its node."""
+    """Return the first difference from the baseline run, or a command that always halts the node, or None."""
     for variant in VARIANTS:
         other = laboratory.execute(batches, CAUSES, variant)
         place = _parting(usual, other)
@@ -184,7 +191,7 @@ def _find(laboratory: Laboratory, batches: Sequence[list[bytes]], usual: Trace) 
 
 
 def _last_apart(batches: Sequence[list[bytes]]) -> list[list[bytes]]:
-    """Return the same batches, with each command of the last one in its own batch."""
+    """Return the batches with the last batch split into single commands."""
     return [*batches[:-1], *([command] for command in batches[-1])]
 
 
@@ -200,7 +207,7 @@ def _cause(laboratory: Laboratory, batches: Sequence[list[bytes]], usual: Trace)
 def _show(
     laboratory: Laboratory, batches: Sequence[list[bytes]], variant: int, cause: str
 ) -> ApplicationFinding | None:
-    """Repeat a difference, if possible with single commands at the end. Return None if it does not occur again."""
+    """Reproduce a difference, narrowing it to one command if possible. Return None if it does not recur."""
     for tried in (_last_apart(batches), batches):
         usual, other = laboratory.execute(tried), laboratory.execute(tried, CAUSES, variant)
         place = _parting(usual, other)
@@ -210,7 +217,7 @@ def _show(
 
 
 def _parting(one: Trace, other: Trace) -> int | None:
-    """Return the index of the first batch with another effect, or None."""
+    """Return the index of the first batch at which two traces diverge, or None."""
     for place, (here, there) in enumerate(zip(one.steps, other.steps, strict=False)):
         if msgspec.structs.replace(here, detail=there.detail) != there:
             return place
@@ -240,14 +247,14 @@ def _describe(
             "event",
             " / ".join("no event" if each is None else f"{each.kind} {each.data!r}" for each in pair),
         )
-        if (index := min(each.command for each in pair if each is not None)) >= 0:  # else a hook has emitted it
+        if (index := min(each.command for each in pair if each is not None)) >= 0:  # otherwise a hook emitted it
             first, together = index, 1
     elif here.requests != there.requests:
         effect, detail = "state", f"it requests {list(here.requests)} / {list(there.requests)}"
     else:
         effect, detail = "state", f"state digest {here.root.hex()[:12]} / {there.root.hex()[:12]}"
     if usual.start is not None and other.start is not None and usual.start.root != other.start.root:
-        detail += "; the states differ before the first command already: look at the genesis and the constructor"
+        detail += "; the states already differ before the first command: check the genesis and the constructor"
     at_end = len(usual.steps) == len(other.steps) == place + 1
     mine, theirs = (usual.digests or {}, other.digests or {}) if at_end else ({}, {})
     return ApplicationFinding(

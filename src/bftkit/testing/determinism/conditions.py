@@ -25,29 +25,29 @@ CAUSES = {
     "random numbers": "it draws random numbers: the client must draw them and put them into the command",
     "time zone": "it depends on the machine's time zone: use UTC, or name the zone",
     "locale": "it depends on the machine's locale or default encoding: name the encoding",
-    "snapshot": "`snapshot` and `restore` do not bring back the same state: look for attributes that are left out, for "
+    "snapshot": "`snapshot` and `restore` do not reproduce the same state: look for attributes that are left out, for "
     "the order of a dict, and for sums of floats, which depend on that order",
     "restart": "it keeps state outside of the snapshot: look for attributes of classes and modules",
     "query": "a query changes the state, but only the replica that answers it executes it: make it a command",
 }
-"""The conditions that can be changed, and the advice if one of them makes a difference.
+"""The conditions that the check varies, each with the advice to show if it causes a difference.
 
 For "chance", nothing is changed.
 """
 
 NOW, LATER = 1_767_225_600.0, 1_801_900_000.0
-"""Two times in seconds since 1970, which differ in year, hour and minute."""
+"""Two Unix timestamps that differ in year, hour and minute."""
 FAR_AWAY = "NPT-5:45"
 """An unusual time zone."""
 INTERRUPTED, RESTARTED = 0.3, 0.02
-"""Fraction of batches that are followed by a snapshot, and by a restart."""
+"""Probabilities that a batch is followed by a snapshot and by a restart, respectively."""
 
 
 class Laboratory:
     """Processes that run a state machine, one for each hash seed and locale."""
 
     def __init__(self, application: str, arguments: EncodedArguments, callers: list[bytes]) -> None:
-        """`callers` has the key of each command's client, however the commands are split into batches."""
+        """`callers` holds the client key for each command, independently of batch boundaries."""
         require_posix("the determinism check")
         self._callers = callers
         self._arguments = arguments
@@ -106,7 +106,7 @@ class Laboratory:
         write_message(process.stdin, msgspec.msgpack.encode(run))
         answer = read_message(process.stdout)
         if not answer:
-            raise ApplicationError(f"{self._application} has ended its process while it executed commands")
+            raise ApplicationError(f"{self._application} terminated its process while executing commands")
         return msgspec.msgpack.decode(answer, type=Trace)
 
 
@@ -123,7 +123,7 @@ def _start(hash_seed: int, *, in_utf8: bool) -> subprocess.Popen[bytes]:
 
 
 def _restarts(batches: int, variant: int, changed: Collection[str]) -> list[int]:
-    """Draw after how many batches each restart happens; the first one follows the first batch."""
+    """Choose the batch counts after which to restart. The first restart always follows the first batch."""
     random = Random(variant)
     drawn = [random.random() for _ in range(batches)]
     places = [place for place, share in enumerate(drawn, 1) if share < RESTARTED or place == 1]
@@ -131,7 +131,7 @@ def _restarts(batches: int, variant: int, changed: Collection[str]) -> list[int]
 
 
 def _interruptions(begin: int, end: int, variant: int, changed: Collection[str]) -> dict[int, Interruption]:
-    """Draw the interruption after each batch, by its index in the run; it does not depend on where the run begins."""
+    """Choose the interruptions, keyed by batch index within the run. The choice is independent of restarts."""
     kinds: dict[int, Interruption] = {}
     for place in range(begin, end) if "snapshot" in changed else ():
         drawn = Random(f"{variant} {place}").random()

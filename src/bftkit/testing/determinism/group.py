@@ -1,4 +1,4 @@
-"""The group that an application governs in a check: its requests end at once, and its members equivocate in turn."""
+"""A synthetic group for the application to govern: requests complete immediately, and members equivocate in turn."""
 
 from collections.abc import Sequence
 
@@ -12,27 +12,27 @@ from bftkit.protocol.reconfig.governance import ChangeOutcome, RequestedChange, 
 from bftkit.protocol.wire.auth import SigningKey
 
 EVIDENCE_EVERY = 16
-"""Heights between two pieces of evidence."""
+"""Number of blocks between two reports of equivocation."""
 
 LAPSES_EVERY = 3
-"""Requests fail at each height that this divides."""
+"""Requests expire at heights that are multiples of this number."""
 
 
 def first_config() -> EpochConfig:
-    """Return a group of seven members: three of them may leave."""
+    """Return the initial configuration. It has seven members, so that three can be removed."""
     keys = (SigningKey(bytes([index + 1]) * 32).public_key for index in range(7))
     members = tuple(Member(f"n{index}", key) for index, key in enumerate(keys))
     return EpochConfig("check", 0, 0, "pbft", "", FaultModel.BYZANTINE, b"", members, Limits(), governed=Governed())
 
 
 def next_view(config: EpochConfig, requests: Sequence[RequestedChange], height: int) -> GroupView:
-    """Return the group at the start of a block, given the configuration and the requests of the block before."""
+    """Return the group at the start of a block, given the previous block's configuration and requests."""
     problem = None if height % LAPSES_EVERY else "the request expired before enough members were ready"
     for request in requests if problem is None else ():
         config = config_with(config, request)
     evidence = None
     if height % EVIDENCE_EVERY == 0:
-        # An epoch of its own, since the same member is never accused twice in one.
+        # Start a new epoch, because a member is accused at most once per epoch.
         config = msgspec.structs.replace(config, epoch=config.epoch + 1)
         member = sorted_by_name(config.members)[height // EVIDENCE_EVERY % len(config.members)]
         evidence = Evidence(member.name, member.public_key, config.epoch, "prepare", 0, height)

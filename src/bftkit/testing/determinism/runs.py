@@ -46,22 +46,22 @@ class ApplicationRun(msgspec.Struct, kw_only=True):
     application: str
     """The class of the state machine, as "package.module:Class"."""
     arguments: EncodedArguments = msgspec.UNSET
-    """Those of its genesis."""
+    """The encoded genesis arguments."""
     state: bytes | None = None
-    """The snapshot from which it starts; None for a new state machine."""
+    """The snapshot to start from, or None to start from genesis."""
     height: int = 0
-    """The height of that snapshot."""
+    """The height of the starting snapshot."""
     config: EpochConfig = msgspec.field(default_factory=first_config)
-    """The group at that height."""
+    """The group's configuration at the starting height."""
     requests: tuple[RequestedChange, ...] = ()
-    """The changes of the group that the block of that height has requested."""
+    """The reconfigurations requested by the block at the starting height."""
     batches: list[list[bytes]]
     callers: list[bytes]
-    """The public key of the client of each command, through all batches."""
+    """The client's public key for each command, across all batches."""
     interruptions: dict[int, Interruption] = {}
     """Interruptions after some batches, by the index of the batch."""
     now: float
-    """Time of the clock during the whole run, in seconds since 1970."""
+    """The Unix timestamp at which the wall clock is frozen during the run."""
     time_zone: str = "UTC"
     random_seed: int
     queries: bool = False
@@ -69,29 +69,29 @@ class ApplicationRun(msgspec.Struct, kw_only=True):
 
 
 class BatchResult(msgspec.Struct, frozen=True):
-    """The result of one batch, including its interruption."""
+    """The result of one batch, after any snapshot or restore that follows it."""
 
     results: tuple[Result, ...] = ()
     root: bytes = b""
     error: str = ""
     """Type of the exception that ended the run, if any."""
     detail: str = ""
-    """Text of the exception, which may differ between runs."""
+    """The exception message, which may differ between runs."""
     events: tuple[BlockEvent, ...] = ()
     requests: tuple[RequestedChange, ...] = ()
-    """The changes of the group that it has requested."""
+    """The reconfigurations that the batch requested."""
 
 
 class Trace(msgspec.Struct):
     """The results of one run."""
 
     start: BatchResult | None = None
-    """The state before the first batch; None if there is none, because of an exception."""
+    """The state before the first batch, or None if the genesis raised an exception."""
     steps: list[BatchResult] = []
     state: bytes = b""
     """The snapshot at the end; empty after an exception."""
     config: EpochConfig | None = None
-    """The group at the end."""
+    """The group's configuration at the end of the run."""
     digests: dict[bytes, bytes] | None = None
     """Digests of the parts of the state at the end, if the state machine has `digests`."""
     large_fields: dict[str, int] = {}
@@ -137,7 +137,7 @@ def execute_run(run: ApplicationRun) -> Trace:
 
 
 def _digest(machine: StateMachine, height: int) -> bytes:
-    """Return a digest of the state. It covers the snapshot too if members transfer only snapshots with equal bytes."""
+    """Return a state digest, which includes the snapshot if state transfer requires byte-identical snapshots."""
     root = state_root_of(machine, height)
     needs_equal_bytes = hasattr(machine, "state_root") and not hasattr(machine, "__bftkit_rows__")
     return sha256(root + machine.snapshot()).digest() if needs_equal_bytes else root
@@ -146,7 +146,7 @@ def _digest(machine: StateMachine, height: int) -> bytes:
 def _block(
     height: int, commands: list[bytes], callers: Iterator[bytes], version: int, group: GroupView
 ) -> CommittedBatch:
-    """Return the block of a height, which is equal in all runs. Its time moves ever faster, so that timers fire."""
+    """Build the block for a height, identically in every run. Block time accelerates so that distant timers fire."""
     time_ms, parent = _FIRST_BLOCK_MS + 100 * height**3, sha256(b"%d" % height).digest()
     names = group.config.names() if group.config is not None else ("",)
     origin = names[height % len(names)]
@@ -174,14 +174,14 @@ def _make(application: str, trace: Trace) -> StateMachine:
 def _query(machine: Any, source: random.Random) -> None:
     """Execute a random query, if the state machine can make one."""
     if hasattr(machine, "make_query"):
-        with suppress(Exception):  # exceptions of queries are answers
+        with suppress(Exception):  # a query may legitimately raise
             machine.query(machine.make_query(source))
 
 
 def _interrupted(
     machine: StateMachine, run: ApplicationRun, interruption: Interruption | None, trace: Trace
 ) -> StateMachine:
-    """Return the state machine that continues: the same one, or a new one with its state."""
+    """Apply an interruption, and return the state machine to continue with: the original or a restored copy."""
     if interruption is None:
         return machine
     state = machine.snapshot()
@@ -193,12 +193,12 @@ def _interrupted(
 
 
 def read_message(stream: IO[bytes]) -> bytes:
-    """Read a message that follows its length in four bytes; empty at the end of the stream."""
+    """Read a message with a four-byte length prefix. Return empty bytes at the end of the stream."""
     return stream.read(int.from_bytes(stream.read(_LENGTH_BYTES), "big"))
 
 
 def write_message(stream: IO[bytes], message: bytes) -> None:
-    """Write a message after its length."""
+    """Write a message with a four-byte length prefix."""
     stream.write(len(message).to_bytes(_LENGTH_BYTES, "big") + message)
     stream.flush()
 

@@ -1,7 +1,7 @@
 """A group of bare engines: deterministic from a seed, and fast, without replicas, disks or encoded messages.
 
 `EngineGroup` does what replicas do for engines: it signs and verifies messages, makes records durable and executes
-batches at once, creates checkpoints, delivers batch bodies and decided positions, and checks the safety rules at each
+batches instantly, creates checkpoints, delivers batch bodies and decided positions, and checks the safety rules at each
 step. It knows an engine only through its `EngineSpec`.
 
 An *instance* is one running engine. Its *identity* is the member whose key it uses. Usually each member has one
@@ -53,21 +53,21 @@ from bftkit.testing.engines.signing import GroupSigning
 __all__ = ["START", "Deliverable", "EngineGroup", "GroupSettings", "Instance", "OnStep", "Rewrite"]
 
 Deliverable = Callable[[int, int, Any], bool]
-"""Called with the sending instance, the receiving instance, and what is sent; returns whether it may arrive.
+"""Takes the sending instance, the receiving instance and a payload; returns whether to deliver the payload.
 
-What is sent is a message of the engine; a `FetchBatches` or `ForwardBatches` for batch bodies and offers of them; a
-`CommitEntry` or `CheckpointCertificate` for decided positions and stable checkpoints.
+The payload is an engine message, a `FetchBatches` or `ForwardBatches` for batch bodies, a `CommitEntry` for decided
+positions, or a `CheckpointCertificate` for stable checkpoints.
 """
 
 Handler = Callable[[Instance, Any], None]
 OnStep = Callable[[Instance, EngineInput, list[EngineOutput]], None]
 
 _ANY_LIFE = -1
-"""In place of an incarnation: an event that survives a crash of its instance, such as a message in the network."""
+"""Sentinel incarnation for events that survive a crash of their instance, such as messages in flight."""
 
 
 def _reencoded(decoder: msgspec.msgpack.Decoder[Any], value: Any) -> Any:
-    """Encode a value and decode it again; None if it is not one of the decoder's types."""
+    """Encode and decode a value. Return None if the decoder does not accept its type."""
     try:
         return decoder.decode(canonical(value))
     except msgspec.ValidationError:
@@ -75,9 +75,16 @@ def _reencoded(decoder: msgspec.msgpack.Decoder[Any], value: Any) -> Any:
 
 
 class EngineGroup:
-    """Engines of one kind, with a virtual clock and a heap of events. The first broken rule raises `Violation`.
+    """Runs instances of one engine on a virtual clock, and raises `Violation` as soon as a rule is broken.
 
-    Set the hooks, then call `start` once, before anything else. A subclass may create other contexts.
+    Set any hooks, then call `start` once before using the group.
+
+    Args:
+        spec: The engine specification.
+        members: Number of members.
+        seed: Determines delays, losses and timer jitter.
+        identity: The member index for each instance. Repeat an index to create twins.
+        settings: Engine options, checkpoint interval and optional checks.
     """
 
     def __init__(
@@ -99,21 +106,21 @@ class EngineGroup:
         self.genesis: Genesis = genesis_of(spec, self.membership, self.options, self.settings.interval)
         self.now: int = self.settings.begin_ms
         self.steps: int = 0
-        """Inputs that engines have handled."""
+        """Number of inputs that the engines have handled."""
         self.sent: int = 0
-        """Messages given to the network, one for each receiver."""
+        """Number of messages sent, counted once per receiver."""
         self.refused: int = 0
-        """Messages of Byzantine members that failed the engine's `check`, or carried a forged signature."""
+        """Number of Byzantine messages that failed the engine's `check` or carried a forged signature."""
         self.loss: float = 0.0
-        """The fraction of everything sent between instances that is lost."""
+        """Probability that a transmission between instances is lost."""
         self.repeat: float = 0.0
         """The fraction of messages between instances that arrive twice."""
         self.delay_ms: tuple[int, int] = (1, 1)
-        """The shortest and the longest delay of anything sent."""
+        """Minimum and maximum network delay."""
         self.deliverable: Deliverable | None = None
-        """Decides at the time of sending what may pass between two instances; None lets everything pass."""
+        """Filters transmissions between instances at send time. None delivers everything."""
         self.on_step: OnStep | None = None
-        """Called after each step, once its outputs have been performed, or those before a crash."""
+        """Called after each step, once its outputs have been performed or a crash has interrupted them."""
         self.on_commit: Callable[[Instance, CommitEntry], None] | None = None
         """Called for each position that an engine decides, just before it is appended to the log."""
         self.traced: bool = self.settings.traced
@@ -125,7 +132,7 @@ class EngineGroup:
         self.behind: list[tuple[Instance, StartCatchUp]] = []
         self.reads: list[tuple[Instance, ReadIndexReady]] = []
         self.watch: EngineInvariants | None = load_invariants(spec.name, members) if self.settings.invariants else None
-        """The invariants of the engine's own package."""
+        """The invariant checker that the engine's package provides, if enabled."""
         self._remembering = self.watch if isinstance(self.watch, RemembersRecords) else None
         self._judging = self.watch if isinstance(self.watch, JudgesProofs) else None
         self.signing: GroupSigning = GroupSigning(spec, self.membership, self.watch)
@@ -138,7 +145,7 @@ class EngineGroup:
         self.of_identity: list[list[Instance]] = [
             [one for one in self.instances if one.identity == who] for who in range(members)
         ]
-        """For each member, its instances."""
+        """The instances of each member, by member index."""
         self._events: list[tuple[int, int, Handler, Instance, int, Any]] = []
         self._planned = 0
         self._messages = msgspec.msgpack.Decoder(spec.messages)
@@ -146,7 +153,15 @@ class EngineGroup:
         self._performers: dict[type, Handler] = self._make_performers()
 
     def make_context(self, number: int, identity: ReplicaIndex) -> EngineContext:
-        """Create the context with which an instance starts."""
+        """Create an instance's context. Subclasses may override this method.
+
+        Args:
+            number: Index of the instance.
+            identity: Index of the member whose key the instance uses.
+
+        Returns:
+            The context to build the engine with.
+        """
         leaders = self.settings.leaders or RoundRobin(self.members)
         genesis = self.genesis
         return EngineContext(
@@ -154,7 +169,11 @@ class EngineGroup:
         )
 
     def start(self) -> EngineGroup:
-        """Start every engine that is not down, and return the group."""
+        """Start every engine that is not down.
+
+        Returns:
+            The group, for chaining.
+        """
         period = self.settings.exchange_ms
         for instance in self.instances:
             if instance.alive:
@@ -167,12 +186,19 @@ class EngineGroup:
     # --- Time ---
 
     def after(self, delay: int, handler: Handler, instance: Instance, argument: Any = None) -> None:
-        """Schedule an event of an instance. A crash of the instance cancels it."""
+        """Schedule an event for an instance. The event is cancelled if the instance crashes."""
         self._planned += 1
         heapq.heappush(self._events, (self.now + delay, self._planned, handler, instance, instance.life, argument))
 
     def after_any_life(self, delay: int, handler: Handler, instance: Instance, argument: Any = None) -> None:
-        """Schedule an event of an instance that a crash does not cancel: it may arrive after the restart."""
+        """Schedule an event that survives a crash of its instance.
+
+        Args:
+            delay: Delay in virtual milliseconds.
+            handler: Called with `instance` and `argument`.
+            instance: The target of the event.
+            argument: The event's payload.
+        """
         self._planned += 1
         heapq.heappush(self._events, (self.now + delay, self._planned, handler, instance, _ANY_LIFE, argument))
 
@@ -182,14 +208,25 @@ class EngineGroup:
             handler(instance, argument)
 
     def has_plans(self, instance: Instance) -> bool:
-        """Return whether an instance will continue by itself: a timer runs, or one of its own events is pending."""
+        """Check whether an instance will take another step without input from its peers.
+
+        Args:
+            instance: The instance to check.
+
+        Returns:
+            Whether a timer or a local event is pending.
+        """
         return bool(instance.timers) or any(
             one is instance and life == one.life and handler not in (self.hosting.exchange, self._fire)
             for _, _, handler, one, life, _ in self._events
         )
 
     def run(self, duration: int) -> None:
-        """Advance the clock by `duration` milliseconds."""
+        """Advance the clock, processing events as they become due.
+
+        Args:
+            duration: Virtual milliseconds to advance by.
+        """
         end = self.now + duration
         events = self._events
         while events and events[0][0] <= end:
@@ -197,44 +234,77 @@ class EngineGroup:
         self.now = end
 
     def run_until(self, condition: Callable[[], bool], limit: int) -> int:
-        """Run until a condition holds, and return how long that took. Raises `Violation` after `limit` milliseconds."""
+        """Process events until a condition holds.
+
+        Args:
+            condition: Evaluated before each event.
+            limit: Timeout in virtual milliseconds.
+
+        Returns:
+            The elapsed virtual milliseconds.
+
+        Raises:
+            Violation: If the timeout expires.
+        """
         begun = self.now
         while not condition():
             if not self._events or self._events[0][0] > begun + limit:
-                raise Violation("\n".join([f"not within {limit} ms:", *self.states(), *self.trace[-30:]]))
+                raise Violation("\n".join([f"timed out after {limit} ms:", *self.states(), *self.trace[-30:]]))
             self._next()
         return self.now - begun
 
     def delay(self) -> int:
-        """Draw the delay of something that is sent."""
+        """Draw a random network delay, in milliseconds."""
         shortest, longest = self.delay_ms
         return shortest if shortest == longest else self.random.randint(shortest, longest)
 
     def is_lost(self) -> bool:
-        """Draw whether something that is sent gets lost."""
+        """Decide at random whether a transmission is lost."""
         return self.loss > 0.0 and self.random.random() < self.loss
 
     def passes(self, sender: Instance, receiver: Instance, what: Any) -> bool:
-        """Return whether something may pass from one instance to another."""
+        """Return whether the `deliverable` filter allows a transmission."""
         return self.deliverable is None or self.deliverable(sender.number, receiver.number, what)
 
     # --- Work ---
 
     def batch(self, name: str, origin: ReplicaIndex = 0) -> BatchRef:
-        """Return the reference of a batch. Batches with one name but two origins have different digests."""
+        """Create a batch without submitting it.
+
+        Args:
+            name: The batch's name in traces.
+            origin: Index of the originating member.
+
+        Returns:
+            A reference whose digest depends on both the name and the origin.
+        """
         ref = BatchRef(sha256(b"%d/" % origin + name.encode()).digest(), origin, 1, 10)
         self.names[ref.digest] = name
         return ref
 
     def submit(self, name: str, origin: ReplicaIndex = 0, to: Sequence[int] | None = None) -> BatchRef:
-        """Make a batch durable at some instances, by default at all."""
+        """Create a batch, and make it available to engines.
+
+        Args:
+            name: The batch's name in traces.
+            origin: Index of the originating member.
+            to: Indices of the instances that store the batch. Defaults to all.
+
+        Returns:
+            The batch reference.
+        """
         ref = self.batch(name, origin)
         for number in range(len(self.instances)) if to is None else to:
             self.hosting.add_bodies(self.instances[number], (ref,))
         return ref
 
     def step(self, instance: Instance, event: EngineInput) -> None:
-        """Give an engine an input, and perform its outputs."""
+        """Pass an input to an engine, and perform its outputs.
+
+        Args:
+            instance: The target instance. Nothing happens if it is down.
+            event: The input.
+        """
         if not instance.alive:
             return
         self.steps += 1
@@ -256,7 +326,11 @@ class EngineGroup:
     # --- Crashes ---
 
     def crash(self, number: int) -> None:
-        """Stop an instance, which loses everything that it has not persisted."""
+        """Stop an instance, which loses everything that it has not persisted.
+
+        Args:
+            number: Index of the instance.
+        """
         instance = self.instances[number]
         if self.traced:
             self.add_trace(f"{instance.name} crashes")
@@ -269,7 +343,12 @@ class EngineGroup:
             self.watch.restarted(instance.identity)
 
     def restart(self, number: int, *, memory: bool = True) -> None:
-        """Start an instance again from its records, as its replica would. With `memory=False` its disk is empty."""
+        """Restart a crashed instance from its records, as its replica would.
+
+        Args:
+            number: Index of the instance.
+            memory: If False, restart with an empty disk.
+        """
         instance = self.instances[number]
         if instance.alive:
             return
@@ -330,12 +409,12 @@ class EngineGroup:
         if self.settings.thorough:
             record = _reencoded(self._records, record)
             if record != output.record:
-                raise Violation(f"{instance.name} persists a record that does not decode to itself: {output.record}")
+                raise Violation(f"{instance.name} persists a record that does not round-trip: {output.record}")
         instance.records = [record] if output.replaces_earlier else [*instance.records, record]
 
     def _on_set_timer(self, instance: Instance, output: SetTimer) -> None:
         delay = output.delay_ms + (self.random.randint(0, output.jitter_ms) if output.jitter_ms else 0)
-        # The counter rises with each planned event, so this number identifies the present setting of the timer.
+        # The counter rises with each planned event, so this number identifies the current setting of the timer.
         number = instance.timers[output.timer] = self._planned
         self.after(delay, self._fire, instance, (output.timer, number))
 
@@ -385,7 +464,7 @@ class EngineGroup:
             self.add_trace(f"{instance.name} rejects n{output.sender}: {output.reason}")
         self.rejected.append((instance, output))
         if instance.honest and all(one.honest for one in self.of_identity[output.sender]):
-            raise Violation(f"{instance.name} rejects what n{output.sender} sent, who is honest: {output.reason}")
+            raise Violation(f"{instance.name} rejects a message from honest member n{output.sender}: {output.reason}")
 
     def _on_read_ready(self, instance: Instance, output: ReadIndexReady) -> None:
         if self.traced:
@@ -413,7 +492,7 @@ class EngineGroup:
         if problem is not None:
             raise Violation(f"{sender.name} sends a message with an invalid claim: {problem}: {message}")
         receivers = self.instances if to is None else self.of_identity[to]
-        # A message to the own member stays in this instance: a twin does not receive it.
+        # A self-addressed message stays in this instance: a twin does not receive it.
         if to == sender.identity:
             receivers = [sender]
         plain = self.deliverable is None and sender.rewrite is None and not self.loss and not self.repeat
@@ -427,7 +506,7 @@ class EngineGroup:
                 self._transmit(sender, receiver, message)
 
     def _transmit(self, sender: Instance, receiver: Instance, message: Any) -> None:
-        """Send a message through the faults of its sender and of the network."""
+        """Send a message, applying the sender's Byzantine behaviour and the network faults."""
         if sender.rewrite is not None:
             message = sender.rewrite(receiver.number, message)
             if message is None:
@@ -452,37 +531,66 @@ class EngineGroup:
             self.step(instance, Received(self.now, sender.identity, message))
         # An honest engine must never send what another one rejects; from a Byzantine member that is expected.
         elif sender.honest:
-            raise Violation(f"{sender.name} sent what {instance.name} refuses: {problem}: {message}")
+            raise Violation(f"{sender.name} sent a message that {instance.name} rejects: {problem}: {message}")
         else:
             self.refused += 1
 
     def _through_codec(self, sender: Instance, message: Any) -> Any:
         decoded = _reencoded(self._messages, message)
         if decoded != message:
-            raise Violation(f"{sender.name} sends a message that does not decode to itself: {message}")
+            raise Violation(f"{sender.name} sends a message that does not round-trip: {message}")
         tuple(self.spec.references(decoded))
         self.spec.routing_key(decoded)
         return decoded
 
     def decodes(self, message: Any) -> bool:
-        """Return whether a value is a message of the engine, which decodes to itself."""
+        """Check a value against the engine's message types.
+
+        Args:
+            message: The value to check.
+
+        Returns:
+            Whether the value survives an encoding round trip.
+        """
         return bool(_reencoded(self._messages, message) == message)
 
     def sign(self, identity: ReplicaIndex, message: Any) -> Any:
-        """Return a message with a member's signature, if its type has one."""
+        """Sign a message with a member's key.
+
+        Args:
+            identity: Index of the member.
+            message: The message to sign.
+
+        Returns:
+            A signed copy, or the original if its type has no signature.
+        """
         return self.signing.sign(identity, message) if isinstance(message, SignedMessage) else message
 
     def accepted(self, context: EngineContext, sender: ReplicaIndex, message: Any, *, sign: bool = True) -> Any:
-        """Return a message as an engine gets it, or None if a replica refuses it. With `sign`, the sender signs it."""
+        """Validate a message as a replica would.
+
+        Args:
+            context: The receiver's context.
+            sender: Index of the sending member.
+            message: The message to validate.
+            sign: Whether to sign the message with the sender's key.
+
+        Returns:
+            The message that the engine would receive, or None if it is rejected.
+        """
         if not self.decodes(message) or self.spec.check(context, sender, message) is not None:
             return None
         message = self.sign(sender, message) if sign else message
         return message if self.signing.claims_problem(sender, message) is None else None
 
-    # --- Words ---
+    # --- Tracing ---
 
     def add_trace(self, text: str) -> None:
-        """Add a line to the trace."""
+        """Append a timestamped line to the trace.
+
+        Args:
+            text: The line to append.
+        """
         self.trace.append(f"{self.now:5} {text}")
 
     def describe(self, value: Any) -> str:
@@ -494,10 +602,19 @@ class EngineGroup:
         return describe_batches(refs, self.names)
 
     def states(self) -> list[str]:
-        """Return the status of each instance, one line each."""
+        """Describe the status of all instances.
+
+        Returns:
+            One line per instance.
+        """
         return [f"{one.name} {one.engine.status() if one.alive else 'is down'}" for one in self.instances]
 
     def corrupt(self, number: int, rewrite: Rewrite) -> None:
-        """Make an instance Byzantine: `rewrite` changes each message that it sends to others."""
+        """Make an instance Byzantine.
+
+        Args:
+            number: Index of the instance.
+            rewrite: Transforms each message that the instance sends to a peer.
+        """
         self.instances[number].rewrite = rewrite
         self.instances[number].honest = False

@@ -39,11 +39,11 @@ class GroupHosting:
     # --- Decisions ---
 
     def check_commit(self, instance: Instance, output: Commit) -> CommitEntry | None:
-        """Check a decision of an engine. Return its log entry, or None if the position is in the log already."""
+        """Validate a commit. Return its log entry, or None if the position is already in the log."""
         position = output.position
         if position <= len(instance.log):
             if instance.log[position - 1].refs != output.refs:
-                raise Violation(f"{instance.name} decides position {position} twice, with other batches")
+                raise Violation(f"{instance.name} decides position {position} twice, with different batches")
             return None
         if position != len(instance.log) + 1:
             raise Violation(f"{instance.name} commits position {position} after {len(instance.log)}")
@@ -78,7 +78,7 @@ class GroupHosting:
             return problem
         if entry.proof.certificate is None:
             crash = self._group.spec.fault_model is FaultModel.CRASH
-            return None if crash else "a byzantine engine proves by certificates"
+            return None if crash else "a BFT engine must include a quorum certificate"
         claims = self._group.spec.proof_claims(entry)
         forged = next((claim for claim in claims if not self._group.signing.is_signed(claim)), None)
         return None if forged is None else f"n{forged.signer} has not signed it"
@@ -136,7 +136,12 @@ class GroupHosting:
     # --- Bodies ---
 
     def add_bodies(self, instance: Instance, refs: tuple[BatchRef, ...]) -> None:
-        """Make batch bodies durable at an instance, and notify its engine."""
+        """Store batch bodies at an instance, and notify its engine.
+
+        Args:
+            instance: The target instance.
+            refs: The batches to store.
+        """
         if instance.alive:
             for ref in refs:
                 instance.bodies[ref.digest] = ref
@@ -147,7 +152,7 @@ class GroupHosting:
                     self._group.step(instance, BatchesAvailable(self._group.now, some, decided))
 
     def fetch(self, instance: Instance, output: FetchBatches) -> None:
-        """Fetch batch bodies that an engine lacks, and repeat that until they are found."""
+        """Fetch the batch bodies that an engine lacks, retrying until they are found."""
         first = any(ref.digest not in instance.asked for ref in output.refs)
         instance.asked.update((ref.digest, ref) for ref in output.refs)
         # Two delays: one for the request, and one for the body.
@@ -159,7 +164,7 @@ class GroupHosting:
         found = self._find(instance, output, refs)
         if found:
             self.add_bodies(instance, found)
-        # Only the first request for a body repeats itself, or each further one would add another chain of retries.
+        # Only the first request for a body is retried; otherwise every request would start its own chain of retries.
         if repeat and instance.alive and any(ref.digest in instance.asked for ref in refs):
             from_all = FetchBatches(output.refs, tuple(range(self._group.members)))
             self._group.after(FETCH_AGAIN_MS, self._fetch, instance, (from_all, True))
@@ -187,7 +192,7 @@ class GroupHosting:
             self.add_bodies(instance, new)
 
     def _find(self, instance: Instance, output: FetchBatches, refs: tuple[BatchRef, ...]) -> tuple[BatchRef, ...]:
-        """Return the bodies held here, or at a source that can be reached in both directions."""
+        """Return the bodies stored locally, or at a source that is reachable in both directions."""
         group = self._group
         found = {ref.digest: ref for ref in refs if instance.bodies.get(ref.digest) == ref}
         for source in output.sources:
@@ -201,7 +206,7 @@ class GroupHosting:
     # --- Catching up ---
 
     def exchange(self, instance: Instance, _: Any = None) -> None:
-        """Compare an instance's log with the longest one that it can reach, now and periodically."""
+        """Catch up from the reachable peer with the longest log, and schedule the next attempt."""
         if instance.alive:
             self.catch_up(instance, self._group.instances)
         period = self._group.settings.exchange_ms

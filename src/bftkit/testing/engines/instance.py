@@ -1,4 +1,4 @@
-"""One engine of an `EngineGroup` with its state on disk, and the settings of a group."""
+"""The instances and settings of an `EngineGroup`."""
 
 from collections.abc import Callable, Sequence
 from hashlib import sha256
@@ -20,7 +20,7 @@ START = CheckpointCertificate(EMPTY_CHECKPOINT, None)
 """The stable checkpoint from which every engine starts."""
 
 NEVER = -1
-"""Value of `crash_after`: do not crash."""
+"""Value of `crash_after` when no crash is scheduled."""
 
 Rewrite = Callable[[int, Any], Any]
 """Returns what a Byzantine member sends to an instance in place of a message, or None for nothing.
@@ -30,7 +30,7 @@ The replacement needs a valid signature, from `EngineGroup.sign`.
 
 
 class Instance:
-    """One engine, its context, and what its replica would hold for it on disk."""
+    """An engine with its context and the durable state that its replica would keep."""
 
     def __init__(
         self, spec: EngineSpec, number: int, identity: ReplicaIndex, context: EngineContext, *, honest: bool
@@ -38,17 +38,17 @@ class Instance:
         self.spec: EngineSpec = spec
         self.number: int = number
         self.name: str = f"n{number}"
-        """Its name in traces and violations."""
+        """The instance's name in traces and violations."""
         self.identity: ReplicaIndex = identity
         self.context: EngineContext = context
         self.honest: bool = honest
-        """Whether its decisions are checked: it has no twin and follows the protocol. It may crash."""
+        """Whether the instance follows the protocol and has no twin. Only honest instances must agree."""
         self.engine: Any = None
         self.alive: bool = True
         self.life: int = 0
-        """How often it has crashed."""
+        """The incarnation number: how many times the instance has crashed."""
         self.crash_after: int = NEVER
-        """The number of outputs that are still performed before it crashes."""
+        """Number of outputs to perform before the instance crashes."""
         self.timers: dict[str, int] = {}
         self.asked: dict[bytes, BatchRef] = {}
         """Batch bodies that the engine is waiting for."""
@@ -56,7 +56,7 @@ class Instance:
         self.forget()
 
     def forget(self) -> None:
-        """Start with an empty disk."""
+        """Erase the instance's durable state."""
         self.records: Sequence[Any] = ()
         self.stable: CheckpointCertificate = START
         self.bodies: dict[bytes, BatchRef] = {}
@@ -73,7 +73,7 @@ class Instance:
         return len(self.log)
 
     def holds(self, refs: Sequence[BatchRef]) -> bool:
-        """Return whether all these batch bodies are durable here."""
+        """Return whether the instance stores all the given batch bodies."""
         bodies = self.bodies
         return all(bodies.get(ref.digest) == ref for ref in refs)
 
@@ -84,16 +84,15 @@ class GroupSettings(msgspec.Struct, frozen=True):
     options: Any = None
     """An instance of the engine's `options_type`; None for the defaults."""
     interval: int = 4
-    """Positions between two checkpoints."""
+    """Checkpoint interval, in positions."""
     leaders: LeaderSchedule | None = None
     """The leader of each view; None for round robin."""
     exchange_ms: int | None = 400
-    """How often an instance compares its log with the longest one in reach; None for never."""
+    """Interval at which instances catch up from reachable peers. None disables periodic catch-up."""
     begin_ms: int = 0
     """Time on the virtual clock when the group starts."""
     invariants: bool = False
-    """Whether to check the invariants of the engine's own package too, see `bftkit.testing.checks.engine_invariants`.
-    """
+    """Whether to also check the engine's own invariants; see `bftkit.testing.checks.engine_invariants`."""
     thorough: bool = False
     """Whether to encode and decode each message and record, and to call `references` and `routing_key` on messages.
     """
@@ -102,7 +101,7 @@ class GroupSettings(msgspec.Struct, frozen=True):
 
 
 def membership_of(spec: EngineSpec, members: int) -> Membership:
-    """Return a membership of so many members, named n00, n01, ..."""
+    """Return a membership of the given size, with members named n00, n01, ..."""
     names = [f"n{index:02}" for index in range(members)]
     return Membership(tuple(Member(name, sha256(name.encode()).digest()) for name in names), spec.fault_model)
 

@@ -1,4 +1,4 @@
-"""Golden text scenarios: commands for a group of engines, and the trace of every message that follows.
+"""Golden scenarios: scripts that drive a group of engines, together with the expected message traces.
 
 A scenario consists of blocks: comments and commands, a line `----`, and the trace up to the next empty line. When it is
 replayed, it must give the same trace, so a change of the protocol shows as a change of text. The commands:
@@ -8,20 +8,20 @@ replayed, it must give the same trace, so a change of the protocol shows as a ch
     cluster MEMBERS [twins=T] [interval=K] [seed=S] [OPTION=VALUE ...]    begin; options are the engine's own
     submit BATCH of ORIGIN [to MEMBER ...]        make a batch durable at some members, or at all
     read MEMBER | transfer MEMBER to MEMBER | seal MEMBER at POSITION
-    cut MEMBER ...                                part these members from the others
+    cut MEMBER ...                                partition these members from the others
     lose KIND of MEMBER to MEMBER ...             messages of a type do not reach these members
     loss PERCENT | repeat PERCENT | delay SHORTEST LONGEST
-    heal                                          end all that is wrong with the network
-    lie NAME MEMBER                               a member lies from now on, in a way that has a name
-    crash MEMBER [after OUTPUTS | for good]       now, or after so many more outputs
+    heal                                          clear all network faults
+    lie NAME MEMBER                               give a member the named Byzantine behaviour
+    crash MEMBER [after OUTPUTS | for good]       now, after OUTPUTS more outputs, or permanently
     restart MEMBER | restart all
     run MILLISECONDS
-    await MILLISECONDS                            wait until all is decided by all who are up, so long at most
+    await MILLISECONDS                            wait until all live members have decided everything
     settle MILLISECONDS                           heal, restart all, and wait likewise
     status
 
 The first T members have twins, which are numbered after the members. `leader` in place of a member's number means the
-leader according to the first live member. A member that has crashed for good is never restarted. `await` and `settle`
+leader according to the first live member. A member that crashed permanently is never restarted. `await` and `settle`
 raise `Violation` if not everything is decided in time.
 """
 
@@ -44,7 +44,7 @@ from bftkit.testing.engines.instance import NEVER, Instance
 BEGIN_OF_TRACE = "----"
 
 _HOSTED = (FetchBatches, ForwardBatches, CommitEntry, CheckpointCertificate)
-"""Outputs that replicas handle for their engines; `lose` accepts them besides the engine's messages."""
+"""Payloads that replicas exchange for their engines. The `lose` command accepts these as well as engine messages."""
 
 Lie = Callable[[int, EngineGroup], Rewrite]
 """Creates the behaviour of a Byzantine member, from its number and the group."""
@@ -107,7 +107,7 @@ class Scenario:
             raise ScenarioError(f"{line}: {error}") from error
 
     def _instances(self, words: str | None) -> list[int]:
-        """Return the numbers of the instances in a list of words; ScenarioError if one does not exist."""
+        """Parse a space-separated list of instances. Raises ScenarioError if an instance does not exist."""
         group = self.group
         numbers: list[int] = []
         for word in (words or "").split():
@@ -187,7 +187,7 @@ class Scenario:
 
     def _lie(self, name: str, member: str) -> None:
         if name not in self._lies:
-            raise ScenarioError(f"there is no behaviour {name!r}, only {', '.join(self._lies) or 'none'}")
+            raise ScenarioError(f"unknown behaviour {name!r}; available: {', '.join(self._lies) or 'none'}")
         (byzantine,) = self._instances(member)
         self.group.corrupt(byzantine, self._lies[name](byzantine, self.group))
 
@@ -236,12 +236,12 @@ class Scenario:
 
 def _below(bound: int, word: str) -> int:
     if int(word) >= bound:
-        raise ScenarioError(f"{word} is out of range: they are numbered 0 to {bound - 1}")
+        raise ScenarioError(f"{word} is out of range: expected 0 to {bound - 1}")
     return int(word)
 
 
 def all_decided(instances: Sequence[Instance]) -> bool:
-    """Return whether each of the instances has decided every batch that one of them holds."""
+    """Return whether every instance has decided every batch that any of the instances stores."""
     return all(digest in one.decided for holder in instances for digest in holder.bodies for one in instances)
 
 
@@ -279,11 +279,11 @@ _COMMANDS: dict[str, tuple[str, str, Callable[..., None]]] = {
     "settle": ("settle MILLISECONDS", _NUMBER, Scenario._settle),
     "status": ("status", "", Scenario._status),
 }
-"""For each command: its form, the pattern of its arguments, and the method that takes the pattern's groups."""
+"""Maps each command to its usage string, its argument pattern, and the method that receives the matched groups."""
 
 
 def replay_scenario(text: str, spec: EngineSpec, lies: Mapping[str, Lie] | None = None) -> str:
-    """Return a scenario with the traces that it gives now. Raises ScenarioError if a line cannot be executed."""
+    """Run a scenario, and return its text with updated traces. Raises ScenarioError if a line cannot be executed."""
     scenario = Scenario(spec, lies)
     out: list[str] = []
     in_trace = False

@@ -1,4 +1,4 @@
-"""Signatures in an `EngineGroup`: a registry that cannot be forged, behind the signing guard of each instance."""
+"""Simulated, unforgeable signatures for an `EngineGroup`, subject to each instance's signing guard."""
 
 from typing import Any
 
@@ -24,9 +24,9 @@ class GroupSigning:
         self._keys = [member.public_key for member in membership.members]
 
     def admit(self, instance: Instance, message: SignedMessage) -> bool:
-        """Return whether an instance may sign a message, by its signing guard.
+        """Return whether an instance's signing guard allows it to sign a message.
 
-        Raises `Violation` if an honest one may not.
+        Raises `Violation` if an honest instance requests a forbidden signature.
         """
         statement = message.statement()
         problem = instance.guard.admit(statement)
@@ -58,7 +58,7 @@ class GroupSigning:
         return self._registry.verify(self._keys[claim.signer], canonical(claim.statement), claim.signature)
 
     def claims_problem(self, sender: ReplicaIndex, message: Any) -> str | None:
-        """Return which signature inside a message is forged, or None."""
+        """Describe the first forged signature in a message, or return None."""
         for claim in self._spec.claims(sender, message):
             if not self.is_signed(claim):
                 return f"n{claim.signer} has not signed its {claim.statement.kind}"

@@ -24,19 +24,19 @@ from bftkit.testing.engines.twins_run import TwinsCase, TwinsTiming, run_twins_c
 from bftkit.testing.engines.twins_scenarios import ScenarioSpace, scenario_text
 
 CHUNK = 64
-"""Scenarios per task of an executor."""
+"""Number of scenarios per executor task."""
 
 
 class TwinsPlan(msgspec.Struct, frozen=True):
-    """Which scenarios to run on which engine; it can be sent to other processes."""
+    """A picklable description of which scenarios to run on which engine."""
 
     engine: str | EngineSpec
-    """Its name, or its specification if it is not installed."""
+    """Name of an installed engine, or an engine specification."""
     members: int = 4
     twins: int = 1
     views: int = 3
     losses: tuple[str, ...] = ("",)
-    """What may be lost in a view, from `twins_scenarios.LOSSES`."""
+    """The message kinds that a view may drop, from `twins_scenarios.LOSSES`."""
     aimed: bool = False
     """Whether messages may also be lost at a single instance."""
     restarts: bool = False
@@ -46,9 +46,9 @@ class TwinsPlan(msgspec.Struct, frozen=True):
     options: Any = None
     """An instance of the engine's `options_type`; None for its defaults."""
     timing: TwinsTiming = TwinsTiming()
-    """Times for groups of bare engines; unused with `change`."""
+    """Timing for groups of bare engines. Ignored if `change` is set."""
     change: bool = False
-    """Whether to use whole replicas, and to reconfigure the group during the scenario."""
+    """Whether to run full replicas and reconfigure the group during the scenario."""
 
     def space(self) -> ScenarioSpace:
         """Return all scenarios of the plan. Raises ValueError if there are none."""
@@ -85,38 +85,38 @@ class TwinsViolation(msgspec.Struct, frozen=True):
     """A scenario that violates a rule."""
 
     index: int
-    """Its number among all scenarios."""
+    """The scenario's index in the scenario space."""
     problem: str
     scenario: str
     """The scenario as text, which `parse_scenario` reads."""
 
 
 class TwinsResult(msgspec.Struct, frozen=True):
-    """Sums over a number of scenarios."""
+    """Totals over a set of Twins scenarios."""
 
     scenarios: int = 0
     violations: tuple[TwinsViolation, ...] = ()
-    """In the order in which the scenarios ran."""
+    """The violations found, in execution order."""
     events: int = 0
-    """Inputs that engines handled."""
+    """Number of inputs that the engines handled."""
     commits: int = 0
-    """Positions that honest instances decided, each counted once per scenario."""
+    """Number of positions that honest instances decided, each counted once per scenario."""
     views: int = 0
-    """Views of scenarios that were reached."""
+    """Total number of scenario views that were reached."""
 
     def __add__(self, other: "TwinsResult") -> "TwinsResult":
-        """Return the sums over both."""
+        """Return the combined totals of two results."""
         return TwinsResult(*map(add, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
 
 
 Progress = Callable[[TwinsResult, int], None]
-"""Called with the result so far and the number of all scenarios."""
+"""Called with the result so far and the total number of scenarios."""
 
 
 def twins_cases(plan: TwinsPlan, places: range) -> Iterator[tuple[int, TwinsCase]]:
-    """Run scenarios one by one, and yield the number and the outcome of each.
+    """Run scenarios sequentially, and yield the index and outcome of each.
 
-    `places` are places in the order of the plan: with a shuffling seed, they differ from the scenario's number.
+    `places` are positions in the plan's execution order. They differ from scenario indices if the plan is shuffled.
     """
     space, spec = plan.space(), plan.spec()
     for place in places:
@@ -129,7 +129,7 @@ def twins_cases(plan: TwinsPlan, places: range) -> Iterator[tuple[int, TwinsCase
 
 
 def run_slice(plan: TwinsPlan, places: range) -> TwinsResult:
-    """Run scenarios in this process; this is the task of an executor."""
+    """Run a range of scenarios in this process, and return their totals."""
     result = TwinsResult()
     for index, case in twins_cases(plan, places):
         found: tuple[TwinsViolation, ...] = ()
@@ -146,16 +146,27 @@ def run_twins(
     executor: Executor | None = None,
     progress: Progress | None = None,
 ) -> TwinsResult:
-    """Run all scenarios of a plan, or those at some places of its order.
+    """Run the Twins scenarios of a plan.
 
-    Without an executor they run in this process; the result is the same. Places are completed in order, so that a later
-    call can continue after the last one. Raises IndexError for a place beyond the last one, and CampaignError if a
-    worker dies.
+    Results are collected in order, so a later call can resume after the last completed scenario.
+
+    Args:
+        plan: The engine and the scenario space.
+        places: Positions in the plan's execution order. Defaults to all.
+        executor: Runs the scenarios; by default they run in this process. It does not affect the result.
+        progress: Called with the result so far and the total number of scenarios.
+
+    Returns:
+        The totals and violations.
+
+    Raises:
+        IndexError: If `places` is out of range.
+        CampaignError: If a worker dies.
     """
     size = plan.space().size
     chosen = range(size) if places is None else places
     if chosen and not 0 <= min(chosen[0], chosen[-1]) <= max(chosen[0], chosen[-1]) < size:
-        raise IndexError(f"there are {size} scenarios, numbered 0 to {size - 1}")
+        raise IndexError(f"{chosen} is out of bounds: there are {size} scenarios, numbered 0 to {size - 1}")
     total, result = len(chosen), TwinsResult()
     slices = (chosen[begin : begin + CHUNK] for begin in range(0, total, CHUNK))
     for part in in_turn(run_slice, plan, slices, executor):

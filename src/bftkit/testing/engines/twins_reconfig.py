@@ -1,4 +1,4 @@
-"""Run one Twins scenario with whole replicas while the group is reconfigured.
+"""Run one Twins scenario on full replicas during a reconfiguration.
 
 First all members prepare for the next epoch. The command that ends the current epoch is created when the first view of
 the scenario begins, so the scenario decides whether and where it is ordered, and which members receive it. Members are
@@ -30,22 +30,22 @@ LOAD = Profile(clients=2, envelopes=12, think_ms=60, checkpoint_interval=2, snap
 """Client load during the reconfiguration."""
 
 ASKED_US = 60_000
-"""When the operators request the change; all members are connected by then."""
+"""When the operators request the reconfiguration. All members are connected by then."""
 
 SLICE_US = 40_000
-"""How long the messages of a view's leader are delivered, from the first message that names the view."""
+"""How long a leader's messages are delivered, measured from the first message in its view."""
 
 WAIT_US = 900_000
-"""After this time the next view begins, even if no member has named it: those that could may be in the next epoch."""
+"""Timeout after which the next view begins even without a message, since members may have left the epoch."""
 
 PATIENCE_US = 4_000_000
-"""How long all members may take to prepare, and then the scenario to finish."""
+"""Timeout for all members to prepare for the next epoch, and separately for the scenario to finish."""
 
 BOUND_US = 30_000_000
 """How long all members may take to enter the next epoch after the network has healed."""
 
 LOOKING_AHEAD = 2
-"""Views ahead for which an engine may have requested the leader already."""
+"""How many views in advance an engine may look up the leader."""
 
 EXPIRES = 100_000
 
@@ -65,7 +65,7 @@ class DividedWorld(World):
         self.ready: list[tuple[int, int, Any]] = []
         """Ready votes held back until the scenario begins: sender, receiver and message."""
         self.entered_at: dict[int, int] = {}
-        """For each view of the scenario, when it was first named."""
+        """The start time of each scenario view, in virtual microseconds."""
 
     def begin(self) -> None:
         """Start the scenario with the next view whose leader no engine has requested yet."""
@@ -79,7 +79,7 @@ class DividedWorld(World):
         return 1 + LOOKING_AHEAD * self.settings.spec.view_for_each_position
 
     def send(self, sender: int, receiver: int, message: Any) -> None:
-        """Send a message if the receiver may get it in the scenario."""
+        """Send a message if the scenario allows its delivery."""
         if self.whole or self._passes(self.nodes[sender], receiver, message):
             self.network.send(sender, receiver, message)
 
@@ -126,7 +126,7 @@ class DividedWorld(World):
 
     @property
     def reached(self) -> int:
-        """Return the number of the scenario's views that have been named."""
+        """Return the number of scenario views that have started."""
         return min(1 + max(self.entered_at, default=0), len(self.scenario.views))
 
 

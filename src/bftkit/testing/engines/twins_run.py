@@ -27,20 +27,20 @@ from bftkit.testing.engines.instance import GroupSettings
 from bftkit.testing.engines.twins_scenarios import TwinsScenario, instance_name
 
 _LEARNT = (CommitEntry, CheckpointCertificate)
-"""What is delivered only after the network has healed."""
+"""Payload types that are withheld until the network heals."""
 
 
 class TwinsTiming(msgspec.Struct, frozen=True):
-    """Durations in virtual milliseconds."""
+    """The timing of a Twins scenario, in virtual milliseconds."""
 
     delay_ms: tuple[int, int] = (1, 3)
     """The shortest and the longest delay of a message."""
     slice_ms: int = 40
-    """How long the leader's messages are delivered, from the first one that names its view."""
+    """How long a leader's messages are delivered, measured from its first message in the view."""
     wait_ms: int = 600
-    """How long the others wait for the leader, from the first message that names its view."""
+    """How long the other members wait for the leader, measured from the first message in the view."""
     patience_ms: int = 30_000
-    """The scenario ends with a view that lasts longer than this."""
+    """The scenario ends early if a view lasts longer than this timeout."""
     bound_ms: int = 60_000
     """How long it may take to decide everything after the network has healed."""
     seed: int = 0
@@ -53,11 +53,11 @@ class TwinsCase(msgspec.Struct, frozen=True):
     problem: str | None
     """The broken rule, or None."""
     views: int
-    """Views of the scenario that were reached."""
+    """Number of scenario views that were reached."""
     events: int
-    """Inputs that engines handled."""
+    """Number of inputs that the engines handled."""
     commits: int
-    """Positions that honest instances decided, each counted once."""
+    """Number of distinct positions that honest instances decided."""
     trace: tuple[str, ...] = ()
     """The events of the run, if `traced` was set."""
 
@@ -87,7 +87,7 @@ def run_twins_case(
 
 
 class ScenarioLeaders:
-    """The leaders of a scenario's views; honest members in turn in all other views."""
+    """A leader schedule that follows the scenario, and rotates among honest members outside the scenario's views."""
 
     def __init__(self, scenario: TwinsScenario) -> None:
         self._views = scenario.views
@@ -96,7 +96,7 @@ class ScenarioLeaders:
         """The engine's number for the first view of the scenario, once it is known."""
 
     def leader(self, view: int) -> ReplicaIndex:
-        """Return the leader of a view, by the engine's number."""
+        """Return the leader of a view, given in the engine's numbering."""
         place = -1 if self.first is None else view - self.first
         return self._views[place].leader if 0 <= place < len(self._views) else self._others[view % len(self._others)]
 
@@ -106,12 +106,12 @@ _VIEWS = ("view", "term", "round")
 
 
 def named_view(what: Any) -> int | None:
-    """Return the view that a message names, by the engine's number, or None."""
+    """Return a message's view in the engine's numbering, or None if the message has no view."""
     return next((view for name in _VIEWS if (view := getattr(what, name, None)) is not None), None)
 
 
 class _Play:
-    """One scenario with its group of engines, and its progress."""
+    """Drives a group of engines through one Twins scenario."""
 
     def __init__(
         self, spec: EngineSpec, scenario: TwinsScenario, options: Any, timing: TwinsTiming, *, traced: bool
@@ -132,11 +132,11 @@ class _Play:
         self.group.delay_ms = timing.delay_ms
         self.group.deliverable = self._passes
         self.frontier = -1
-        """The highest view that a message has named."""
+        """The highest view seen in any message."""
         self._entered_at = 0
-        """When that view was first named."""
+        """When the `frontier` view was first seen."""
         self._named = [-1] * scenario.instances
-        """For each instance, the highest view that it has named."""
+        """The highest view in which each instance has sent a message."""
         self._ended = [False] * len(scenario.views)
         self._whole = False
         self._batches: list[bytes] = []
@@ -185,14 +185,14 @@ class _Play:
         return not is_silenced and rule.delivers(sender, receiver, sort_of(type(what)), has_ended=ended)
 
     def _view_of(self, what: Any) -> int | None:
-        """Return the view of the scenario that a message names, or None."""
+        """Return a message's view relative to the start of the scenario, or None."""
         named = named_view(what)
         return None if named is None else max(0, named - self._first)
 
     # -- events of a view ---------------------------------------------------------------------
 
     def _name(self, instance: int, view: int) -> None:
-        """Note that an instance has named a view for the first time."""
+        """Record an instance's first message in a view."""
         self._named[instance] = view
         if view > self.frontier:
             self._enter(view)
@@ -202,7 +202,7 @@ class _Play:
                 self._plan(self._timing.slice_ms, self._end, view)
 
     def _enter(self, view: int) -> None:
-        """Schedule the events of a view when it is first named, and end all views before it."""
+        """Schedule the events of a newly seen view, and mark any skipped views as ended."""
         for skipped in range(self.frontier + 1, min(view, len(self._views))):
             self._ended[skipped] = True
         self.frontier, self._entered_at = view, self.group.now

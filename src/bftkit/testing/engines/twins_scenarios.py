@@ -1,4 +1,4 @@
-"""Twins scenarios: for each view, the leader and which instances can communicate; all of them, numbered.
+"""Enumerate Twins scenarios, which specify a leader and a network partition for each view.
 
 Instances 0 to n - 1 are the members. The first `twins` members are faulty: each has a second instance with the same
 key, numbered n, n + 1, ... (Bano et al., "Twins: BFT Systems Made Robust", OPODIS 2021). The honest members are
@@ -18,10 +18,10 @@ from bftkit.core.ids import ReplicaIndex
 VOTES, PROPOSALS, VIEW_CHANGES = "votes", "proposals", "view changes"
 
 LOSSES = ("", VOTES, PROPOSALS, VIEW_CHANGES)
-"""What may be lost in a view: nothing, or all messages of one kind."""
+"""The message kinds that a view may drop. The empty string drops nothing."""
 
 MOST_HONEST = 6
-"""The most honest members for which scenarios can be numbered: each permutation of them is computed."""
+"""Maximum number of honest members. It is small because enumeration computes all their permutations."""
 
 _SHUFFLE_ROUNDS = 4
 
@@ -35,12 +35,12 @@ class View(msgspec.Struct, frozen=True):
     lost: str = ""
     """The kind of messages that are lost, from `LOSSES`."""
     at: int | None = None
-    """The only instance that does not receive them; None for all."""
+    """The instance at which the `lost` messages are dropped, or None for all instances."""
     restart: int | None = None
     """An instance that crashes and restarts in the middle of the view; a twin restarts without its state."""
 
     def delivers(self, sender: int, receiver: int, kind: str, *, has_ended: bool) -> bool:
-        """Return whether a message passes between two instances. After the end, view changes reach every instance."""
+        """Return whether a message is delivered. Once the view has ended, view changes reach every instance."""
         is_lost = kind == self.lost and self.at in (None, receiver)
         return (has_ended and kind == VIEW_CHANGES) or (not is_lost and self.blocks[sender] == self.blocks[receiver])
 
@@ -91,11 +91,11 @@ class _Branches(NamedTuple):
     """The possible next views of a canonical scenario."""
 
     choices: list[int]
-    """Numbers of views, ascending: the smallest of each orbit under the remaining permutations."""
+    """View indices in ascending order: the smallest of each orbit under the remaining permutations."""
     totals: list[int]
     """Cumulative counts: how many scenarios continue with this choice or an earlier one."""
     left: list[tuple[int, ...]]
-    """For each choice, the permutations that keep it."""
+    """For each choice, the permutations that leave it unchanged."""
 
 
 class ScenarioSpace:
@@ -171,7 +171,7 @@ class ScenarioSpace:
         return known
 
     def scenario(self, index: int) -> TwinsScenario:
-        """Return a scenario by its number, from 0. Raises IndexError beyond the last one."""
+        """Return the scenario with a zero-based index. Raises IndexError if the index is out of range."""
         if not 0 <= index < self.size:
             raise IndexError(f"there are {self.size} scenarios, numbered from 0: {index} is out of range")
         group, views = self._all, []
@@ -184,10 +184,7 @@ class ScenarioSpace:
         return TwinsScenario(self.members, self.twins, tuple(views))
 
     def shuffled(self, index: int, seed: int) -> int:
-        """Return the number of the scenario at a place of a shuffled order.
-
-        Each seed gives another order of all scenarios.
-        """
+        """Map a position to a scenario index, using a pseudorandom permutation determined by `seed`."""
         half = max(1, ((self.size - 1).bit_length() + 1) // 2)
         mask = (1 << half) - 1
         # A Feistel network permutes a range whose size is a power of four. Repeat it until the result is in our range.
@@ -215,7 +212,7 @@ def _renamed(view: View, to: tuple[int, ...]) -> View:
 
 
 def instance_name(scenario: TwinsScenario, instance: int) -> str:
-    """Return the name of an instance: that of its member, with a prime for the second one."""
+    """Return an instance's name: its member's name, followed by a prime for the second twin."""
     return f"n{instance}" if instance < scenario.members else f"n{instance - scenario.members}'"
 
 
@@ -278,5 +275,5 @@ def _parse_view(line: str, places: dict[str, int]) -> View:
 
 def _place(name: str, places: dict[str, int]) -> int:
     if name not in places:
-        raise ValueError(f"there is no instance {name!r}, only {', '.join(places)}")
+        raise ValueError(f"unknown instance {name!r}: choose from {', '.join(places)}")
     return places[name]

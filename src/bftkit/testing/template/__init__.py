@@ -1,4 +1,4 @@
-"""Write the package of a new engine from the templates in this folder."""
+"""Generate a new engine package from the templates in this directory. Start with `engine.py.in`."""
 
 import re
 import shutil
@@ -11,17 +11,17 @@ from bftkit.errors import ConfigurationError
 from bftkit.plugins import installed_engines
 
 LONGEST_NAME = 32
-"""Characters in the name of a new engine, at most."""
+"""Maximum length of a new engine's name."""
 
 # Valid for an engine, for a distribution and, with _ for -, for a module.
 _NAME = re.compile(r"[a-z][a-z0-9]*(?:[_-][a-z0-9]+)*")
 
 
 def write_engine_package(name: str, directory: Path) -> list[Path]:
-    """Write a package with an engine of this name into a new folder, and return its files.
+    """Write an engine package into a new directory, and return the paths of its files.
 
-    Raises ConfigurationError if the name is not valid or is taken, or if the folder exists; OSError if the files cannot
-    be written. Nothing is changed then.
+    Raises ConfigurationError if the name is invalid or taken, or if the directory exists. Raises OSError if the files
+    cannot be written. A failed call leaves nothing behind.
     """
     if not _NAME.fullmatch(name) or len(name) > LONGEST_NAME:
         raise ConfigurationError(
@@ -31,13 +31,13 @@ def write_engine_package(name: str, directory: Path) -> list[Path]:
     package = _package_of(name)
     for engine in installed_engines():
         if _package_of(engine) == package:
-            raise ConfigurationError(f"the engine {engine!r} is installed already: choose another name")
+            raise ConfigurationError(f"the engine {engine!r} is already installed: choose another name")
     if find_spec(package) is not None:
-        raise ConfigurationError(f"the package {package} exists already: choose another name")
+        raise ConfigurationError(f"the package {package} already exists: choose another name")
     try:
         directory.mkdir()
     except FileExistsError:
-        raise ConfigurationError(f"{directory} exists already: choose another name, or another place") from None
+        raise ConfigurationError(f"{directory} already exists: choose another name or location") from None
     places = ("pyproject.toml", "README.md", f"src/{package}/__init__.py", f"src/{package}/engine.py")
     written = [directory / place for place in (*places, "tests/test_engine.py")]
     try:
