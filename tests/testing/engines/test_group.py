@@ -134,7 +134,7 @@ def test_a_batch_is_known_by_its_name_and_its_origin():
     group = EngineGroup(PBFT, 4).start()
     assert group.batch("a", 1) == group.batch("a", 1)
     assert group.batch("a", 1).digest != group.batch("a", 2).digest
-    assert group.batches((group.batch("a", 1), group.batch("b"))) == "[a b]"
+    assert group.names[group.batch("a", 1).digest] == "a"
 
 
 # --- Crashes --------------------------------------------------------------------------------------------------------
@@ -178,7 +178,7 @@ def test_two_instances_share_a_key_and_all_receive_from_both():
     first, second = group.batch("first"), group.batch("second")
     for instance in group.instances:
         mine = (second, first) if instance.number == 4 else (first, second)
-        group.hosting.add_bodies(instance, mine)
+        group.add_bodies(instance, mine)
     group.run_until(lambda: all(len(one.decided) == 2 for one in group.instances[1:4]), 60_000)
     assert {accusation.evidence.signer for _, accusation in group.accused} == {0}
 
@@ -235,9 +235,9 @@ def decision(group: EngineGroup, position: int, *refs: Any) -> Commit:
     for number in range(position - 1):
         real.submit(f"before {number}")
         real.run(10)
-    real.hosting.add_bodies(real.instances[0], refs)
+    real.add_bodies(real.instances[0], refs)
     for instance in real.instances[1:]:
-        real.hosting.add_bodies(instance, refs)
+        real.add_bodies(instance, refs)
     real.run(10)
     certificate = real.instances[0].log[position - 1].proof.certificate
     assert certificate is not None

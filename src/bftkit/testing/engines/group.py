@@ -4,6 +4,9 @@
 batches instantly, creates checkpoints, delivers batch bodies and decided positions, and checks the safety rules at each
 step. It knows an engine only through its `EngineSpec`.
 
+Bodies, checkpoints and log entries are not sent as messages. An instance reads them directly from its peers, subject to
+`deliverable` and the network delay.
+
 An *instance* is one running engine. Its *identity* is the member whose key it uses. Usually each member has one
 instance; two instances with one identity are twins, and that member counts as Byzantine.
 """
@@ -19,12 +22,14 @@ from typing import Any
 import msgspec
 
 from bftkit.core.batch import BatchRef
+from bftkit.core.certificate import QuorumCertificate
+from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import Genesis
-from bftkit.core.ids import ReplicaIndex, canonical
-from bftkit.core.inputs import BatchesAvailable, CaughtUp, EngineInput, Received, TimerFired
+from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, canonical
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, EngineInput, Received, TimerFired
 from bftkit.core.leader_schedule import RoundRobin
-from bftkit.core.log import CommitEntry
+from bftkit.core.log import CommitEntry, extend_log_root
 from bftkit.core.membership import Membership
 from bftkit.core.outputs import (
     Broadcast,
@@ -41,12 +46,11 @@ from bftkit.core.outputs import (
     SetTimer,
     StartCatchUp,
 )
-from bftkit.core.quorum import Quorum
+from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import SignedMessage
 from bftkit.testing.byzantine.message_kinds import describe_batches, describe_message
 from bftkit.testing.checks.engine_invariants import EngineInvariants, JudgesProofs, RemembersRecords, load_invariants
 from bftkit.testing.checks.safety import Violation
-from bftkit.testing.engines.hosting import GroupHosting
 from bftkit.testing.engines.instance import NEVER, START, GroupSettings, Instance, Rewrite, genesis_of, membership_of
 from bftkit.testing.engines.signing import GroupSigning
 
@@ -62,6 +66,8 @@ positions, or a `CheckpointCertificate` for stable checkpoints.
 Handler = Callable[[Instance, Any], None]
 OnStep = Callable[[Instance, EngineInput, list[EngineOutput]], None]
 
+FETCH_AGAIN_MS = 100
+"""How long to wait before a missing batch body is requested again."""
 _ANY_LIFE = -1
 """Sentinel incarnation for events that survive a crash of their instance, such as messages in flight."""
 
@@ -128,15 +134,16 @@ class EngineGroup:
         self.names: dict[bytes, str] = {}
         """Names of batches in traces."""
         self.accused: list[tuple[Instance, ReportEquivocation]] = []
-        self.rejected: list[tuple[Instance, Reject]] = []
-        self.behind: list[tuple[Instance, StartCatchUp]] = []
         self.reads: list[tuple[Instance, ReadIndexReady]] = []
         self.watch: EngineInvariants | None = load_invariants(spec.name, members) if self.settings.invariants else None
         """The invariant checker that the engine's package provides, if enabled."""
         self._remembering = self.watch if isinstance(self.watch, RemembersRecords) else None
         self._judging = self.watch if isinstance(self.watch, JudgesProofs) else None
         self.signing: GroupSigning = GroupSigning(spec, self.membership, self.watch)
-        self.hosting: GroupHosting = GroupHosting(self)
+        self.decided: dict[int, tuple[BatchRef, ...]] = {}
+        """The batches that honest instances have decided, by position."""
+        self._votes: dict[int, dict[Checkpoint, list[ReplicaIndex]]] = {}
+        self._certificates: dict[int, CheckpointCertificate] = {}
         identities = tuple(range(members)) if identity is None else tuple(identity)
         self.instances: list[Instance] = [
             Instance(spec, number, who, self.make_context(number, who), honest=identities.count(who) == 1)
@@ -180,12 +187,12 @@ class EngineGroup:
                 self._build(instance)
             if instance.alive and period is not None:
                 first = 1 + instance.number * period // len(self.instances)
-                self.after(first, self.hosting.exchange, instance)
+                self._after(first, self._exchange, instance)
         return self
 
     # --- Time ---
 
-    def after(self, delay: int, handler: Handler, instance: Instance, argument: Any = None) -> None:
+    def _after(self, delay: int, handler: Handler, instance: Instance, argument: Any = None) -> None:
         """Schedule an event for an instance. The event is cancelled if the instance crashes."""
         self._planned += 1
         heapq.heappush(self._events, (self.now + delay, self._planned, handler, instance, instance.life, argument))
@@ -217,7 +224,7 @@ class EngineGroup:
             Whether a timer or a local event is pending.
         """
         return bool(instance.timers) or any(
-            one is instance and life == one.life and handler not in (self.hosting.exchange, self._fire)
+            one is instance and life == one.life and handler not in (self._exchange, self._fire)
             for _, _, handler, one, life, _ in self._events
         )
 
@@ -253,16 +260,16 @@ class EngineGroup:
             self._next()
         return self.now - begun
 
-    def delay(self) -> int:
+    def _delay(self) -> int:
         """Draw a random network delay, in milliseconds."""
         shortest, longest = self.delay_ms
         return shortest if shortest == longest else self.random.randint(shortest, longest)
 
-    def is_lost(self) -> bool:
+    def _is_lost(self) -> bool:
         """Decide at random whether a transmission is lost."""
         return self.loss > 0.0 and self.random.random() < self.loss
 
-    def passes(self, sender: Instance, receiver: Instance, what: Any) -> bool:
+    def _passes(self, sender: Instance, receiver: Instance, what: Any) -> bool:
         """Return whether the `deliverable` filter allows a transmission."""
         return self.deliverable is None or self.deliverable(sender.number, receiver.number, what)
 
@@ -295,7 +302,7 @@ class EngineGroup:
         """
         ref = self.batch(name, origin)
         for number in range(len(self.instances)) if to is None else to:
-            self.hosting.add_bodies(self.instances[number], (ref,))
+            self.add_bodies(self.instances[number], (ref,))
         return ref
 
     def step(self, instance: Instance, event: EngineInput) -> None:
@@ -367,7 +374,7 @@ class EngineGroup:
         if waiting and instance.life == life:
             self.step(instance, BatchesAvailable(self.now, waiting))
         if instance.life == life:
-            self.hosting.exchange(instance)
+            self._exchange(instance)
 
     def _build(self, instance: Instance) -> None:
         engine = self.spec.build(instance.context, self.genesis, instance.stable, tuple(instance.records))
@@ -384,8 +391,8 @@ class EngineGroup:
             SetTimer: self._on_set_timer,
             CancelTimer: self._on_cancel_timer,
             Commit: self._on_commit,
-            FetchBatches: self.hosting.fetch,
-            ForwardBatches: self.hosting.forward,
+            FetchBatches: self._fetch,
+            ForwardBatches: self._forward,
             StartCatchUp: self._on_start_catch_up,
             ReportEquivocation: self._on_report_equivocation,
             Reject: self._on_reject,
@@ -416,7 +423,7 @@ class EngineGroup:
         delay = output.delay_ms + (self.random.randint(0, output.jitter_ms) if output.jitter_ms else 0)
         # The counter rises with each planned event, so this number identifies the current setting of the timer.
         number = instance.timers[output.timer] = self._planned
-        self.after(delay, self._fire, instance, (output.timer, number))
+        self._after(delay, self._fire, instance, (output.timer, number))
 
     def _fire(self, instance: Instance, timer: tuple[str, int]) -> None:
         name, number = timer
@@ -430,7 +437,7 @@ class EngineGroup:
         instance.timers.pop(output.timer, None)
 
     def _on_commit(self, instance: Instance, output: Commit) -> None:
-        entry = self.hosting.check_commit(instance, output)
+        entry = self._check_commit(instance, output)
         if entry is not None:
             certificate = entry.proof.certificate
             if self.watch is not None and instance.honest and certificate is not None:
@@ -438,14 +445,13 @@ class EngineGroup:
             if self._judging is not None and instance.honest:
                 self._expect_none(instance, self._judging.proved(instance.identity, instance.engine, entry))
             if self.traced:
-                self.add_trace(f"{instance.name} COMMITS {entry.position} {self.batches(entry.refs)}")
+                self.add_trace(f"{instance.name} COMMITS {entry.position} {describe_batches(entry.refs, self.names)}")
             if self.on_commit is not None:
                 self.on_commit(instance, entry)
-            self.hosting.append(instance, entry)
+            self._append(instance, entry)
 
     def _on_start_catch_up(self, instance: Instance, output: StartCatchUp) -> None:
-        self.behind.append((instance, output))
-        self.after(2 * self.delay(), self.hosting.catch_up_from, instance, output.sources)
+        self._after(2 * self._delay(), self._catch_up_from, instance, output.sources)
 
     def _on_report_equivocation(self, instance: Instance, output: ReportEquivocation) -> None:
         evidence = output.evidence
@@ -462,7 +468,6 @@ class EngineGroup:
     def _on_reject(self, instance: Instance, output: Reject) -> None:
         if self.traced:
             self.add_trace(f"{instance.name} rejects n{output.sender}: {output.reason}")
-        self.rejected.append((instance, output))
         if instance.honest and all(one.honest for one in self.of_identity[output.sender]):
             raise Violation(f"{instance.name} rejects a message from honest member n{output.sender}: {output.reason}")
 
@@ -485,7 +490,9 @@ class EngineGroup:
                 return
             message = self.signing.sign(sender.identity, message)
         if self.traced:
-            self.add_trace(f"{sender.name} {self.describe(message)} -> {'all' if to is None else f'n{to}'}")
+            self.add_trace(
+                f"{sender.name} {describe_message(message, self.names)} -> {'all' if to is None else f'n{to}'}"
+            )
         if self.settings.thorough:
             message = self._through_codec(sender, message)
         problem = self.signing.claims_problem(sender.identity, message)
@@ -499,9 +506,9 @@ class EngineGroup:
         for receiver in receivers:
             self.sent += 1
             if receiver is sender:
-                self.after(self.delay(), self._receive, receiver, (sender, message))
+                self._after(self._delay(), self._receive, receiver, (sender, message))
             elif plain:
-                self.after_any_life(self.delay(), self._receive, receiver, (sender, message))
+                self.after_any_life(self._delay(), self._receive, receiver, (sender, message))
             else:
                 self._transmit(sender, receiver, message)
 
@@ -514,13 +521,13 @@ class EngineGroup:
             if self.signing.claims_problem(sender.identity, message) is not None:
                 self.refused += 1
                 return
-        if not self.passes(sender, receiver, message):
+        if not self._passes(sender, receiver, message):
             return
-        if self.is_lost():
+        if self._is_lost():
             return
-        self.after_any_life(self.delay(), self._receive, receiver, (sender, message))
+        self.after_any_life(self._delay(), self._receive, receiver, (sender, message))
         if self.repeat and self.random.random() < self.repeat:
-            self.after_any_life(self.delay(), self._receive, receiver, (sender, message))
+            self.after_any_life(self._delay(), self._receive, receiver, (sender, message))
 
     def _receive(self, instance: Instance, sent: tuple[Instance, Any]) -> None:
         if not instance.alive:
@@ -583,6 +590,209 @@ class EngineGroup:
         message = self.sign(sender, message) if sign else message
         return message if self.signing.claims_problem(sender, message) is None else None
 
+    # --- Decisions ---
+
+    def _check_commit(self, instance: Instance, output: Commit) -> CommitEntry | None:
+        """Validate a commit. Return its log entry, or None if the position is already in the log."""
+        position = output.position
+        if position <= len(instance.log):
+            if instance.log[position - 1].refs != output.refs:
+                raise Violation(f"{instance.name} decides position {position} twice, with different batches")
+            return None
+        if position != len(instance.log) + 1:
+            raise Violation(f"{instance.name} commits position {position} after {len(instance.log)}")
+        entry = CommitEntry(position, output.refs, output.proof)
+        problem = self._proof_problem(instance, entry)
+        if problem is not None:
+            raise Violation(f"{instance.name} commits position {position} with a bad proof: {problem}")
+        if instance.honest:
+            self._compare(instance, entry)
+        return entry
+
+    def _compare(self, instance: Instance, entry: CommitEntry) -> None:
+        first = self.decided.get(entry.position)
+        if first is None:
+            self.decided[entry.position] = entry.refs
+            # A decided batch must survive f failures, so a quorum has to hold its body at the time of the decision.
+            holders = sum(self._may_hold(who, entry.refs) for who in self.of_identity)
+            if holders < self.quorum.quorum:
+                raise Violation(
+                    f"position {entry.position} is decided, but only {holders} members hold its batch bodies"
+                )
+        elif first != entry.refs:
+            mine, theirs = describe_batches(entry.refs, self.names), describe_batches(first, self.names)
+            raise Violation(f"{instance.name} decides {mine} at position {entry.position}, another instance {theirs}")
+
+    def _may_hold(self, instances: list[Instance], refs: tuple[BatchRef, ...]) -> bool:
+        return any(not one.honest or one.holds(refs) for one in instances)
+
+    def _proof_problem(self, instance: Instance, entry: CommitEntry) -> str | None:
+        problem = self.spec.commit_problem(instance.context, entry)
+        if problem is not None:
+            return problem
+        if entry.proof.certificate is None:
+            crash = self.spec.fault_model is FaultModel.CRASH
+            return None if crash else "a BFT engine must include a quorum certificate"
+        claims = self.spec.proof_claims(entry)
+        forged = next((claim for claim in claims if not self.signing.is_signed(claim)), None)
+        return None if forged is None else f"n{forged.signer} has not signed it"
+
+    def _append(self, instance: Instance, entry: CommitEntry) -> None:
+        """Append a decided position with its bodies to an instance's log, and vote for a checkpoint if one is due."""
+        instance.log.append(entry)
+        for ref in entry.refs:
+            instance.height += 1
+            instance.log_root = extend_log_root(instance.log_root, instance.height, ref.digest)
+            instance.bodies[ref.digest] = ref
+            instance.decided[ref.digest] = entry.position
+        if entry.position % instance.context.limits.checkpoint_interval == 0:
+            self._vote(instance, entry.position)
+
+    # --- Checkpoints ---
+
+    def _vote(self, instance: Instance, position: int) -> None:
+        checkpoint = Checkpoint(position, instance.height, instance.log_root, ZERO_DIGEST, ZERO_DIGEST)
+        certificate = self._certificates.get(position)
+        if certificate is None:
+            votes = self._votes.setdefault(position, {}).setdefault(checkpoint, [])
+            if instance.identity not in votes:
+                votes.append(instance.identity)
+            if len(votes) < self.quorum.quorum:
+                return
+            certificate = self._certificates[position] = self._certify(checkpoint, votes)
+            del self._votes[position]
+            for one in self.instances:
+                if one is not instance and len(one.log) >= position:
+                    self._send_certificate(one, certificate)
+        self._send_certificate(instance, certificate)
+
+    def _certify(self, checkpoint: Checkpoint, signers: list[ReplicaIndex]) -> CheckpointCertificate:
+        """Create a checkpoint certificate signed by these members."""
+        statement = checkpoint.statement()
+        signatures = {who: self.signing.signature(who, canonical(statement)) for who in signers}
+        return CheckpointCertificate(checkpoint, QuorumCertificate.of(statement, signatures, self.members))
+
+    def _send_certificate(self, instance: Instance, certificate: CheckpointCertificate) -> None:
+        signers = certificate.certificate.signers if certificate.certificate is not None else ()
+        voters = [one for who in signers for one in self.of_identity[who]]
+        if any(one is instance or self._passes(one, instance, certificate) for one in voters):
+            self._after(self._delay(), self._set_stable, instance, certificate)
+
+    def _set_stable(self, instance: Instance, certificate: CheckpointCertificate) -> None:
+        if instance.alive and instance.stable.position < certificate.position <= len(instance.log):
+            instance.stable = certificate
+            instance.guard.stable(certificate.position)
+            if self.traced:
+                self.add_trace(f"{instance.name} stable {certificate.position}")
+            self.step(instance, CheckpointStable(self.now, certificate))
+
+    # --- Bodies ---
+
+    def add_bodies(self, instance: Instance, refs: tuple[BatchRef, ...]) -> None:
+        """Store batch bodies at an instance, and notify its engine.
+
+        Args:
+            instance: The target instance.
+            refs: The batches to store.
+        """
+        if instance.alive:
+            for ref in refs:
+                instance.bodies[ref.digest] = ref
+                instance.asked.pop(ref.digest, None)
+            for decided in (False, True):
+                some = tuple(ref for ref in refs if (ref.digest in instance.decided) is decided)
+                if some:
+                    self.step(instance, BatchesAvailable(self.now, some, decided))
+
+    def _fetch(self, instance: Instance, output: FetchBatches) -> None:
+        """Fetch the batch bodies that an engine lacks, retrying until they are found."""
+        first = any(ref.digest not in instance.asked for ref in output.refs)
+        instance.asked.update((ref.digest, ref) for ref in output.refs)
+        # Two delays: one for the request, and one for the body.
+        self._after(2 * self._delay(), self._try_fetch, instance, (output, first))
+
+    def _try_fetch(self, instance: Instance, wanted: tuple[FetchBatches, bool]) -> None:
+        output, repeat = wanted
+        refs = tuple(ref for ref in output.refs if ref.digest in instance.asked)
+        found = self._find(instance, output, refs)
+        if found:
+            self.add_bodies(instance, found)
+        # Only the first request for a body is retried; otherwise every request would start its own chain of retries.
+        if repeat and instance.alive and any(ref.digest in instance.asked for ref in refs):
+            from_all = FetchBatches(output.refs, tuple(range(self.members)))
+            self._after(FETCH_AGAIN_MS, self._try_fetch, instance, (from_all, True))
+
+    def _forward(self, instance: Instance, output: ForwardBatches) -> None:
+        """Offer batch bodies to a member, which fetches those that it lacks and has not seen decided."""
+        for receiver in self.of_identity[output.to]:
+            if receiver is not instance and self._passes(instance, receiver, output) and not self._is_lost():
+                self.after_any_life(self._delay(), self._offered, receiver, (instance, output))
+
+    def _offered(self, instance: Instance, offered: tuple[Instance, ForwardBatches]) -> None:
+        sender, output = offered
+        new = tuple(ref for ref in output.refs if ref.digest not in instance.bodies)
+        if new and instance.alive:
+            if self.traced:
+                self.add_trace(f"{sender.name} offers {describe_batches(new, self.names)} -> {instance.name}")
+            self._after(2 * self._delay(), self._fetch_offered, instance, FetchBatches(new, (sender.identity,)))
+
+    def _fetch_offered(self, instance: Instance, output: FetchBatches) -> None:
+        found = self._find(instance, output, output.refs)
+        new = tuple(ref for ref in found if ref.digest not in instance.decided)
+        if new:
+            self.add_bodies(instance, new)
+
+    def _find(self, instance: Instance, output: FetchBatches, refs: tuple[BatchRef, ...]) -> tuple[BatchRef, ...]:
+        """Return the bodies stored locally, or at a source that is reachable in both directions."""
+        found = {ref.digest: ref for ref in refs if instance.bodies.get(ref.digest) == ref}
+        for source in output.sources:
+            for one in self.of_identity[source]:
+                if len(found) == len(refs):
+                    break
+                if one.alive and self._passes(one, instance, output) and self._passes(instance, one, output):
+                    found.update((ref.digest, one.bodies[ref.digest]) for ref in refs if ref.digest in one.bodies)
+        return tuple(found.values())
+
+    # --- Catching up ---
+
+    def _exchange(self, instance: Instance, _: Any = None) -> None:
+        """Catch up from the reachable peer with the longest log, and schedule the next attempt."""
+        if instance.alive:
+            self._catch_up(instance, self.instances)
+        period = self.settings.exchange_ms
+        if instance.alive and period is not None:
+            self._after(period, self._exchange, instance)
+
+    def _catch_up_from(self, instance: Instance, sources: tuple[ReplicaIndex, ...]) -> None:
+        """Let an instance catch up from `sources`, at its engine's request."""
+        if instance.alive:
+            self._catch_up(instance, [one for who in sources for one in self.of_identity[who]])
+
+    def _catch_up(self, instance: Instance, peers: list[Instance]) -> None:
+        """Copy decided positions with their proofs, and the stable checkpoint, from the peer with the longest log."""
+        best: Instance | None = None
+        for peer in peers:
+            longest = max(len(instance.log), len(best.log) if best is not None else 0)
+            ahead = len(peer.log) > longest or (best is None and peer.stable.position > instance.stable.position)
+            if ahead and peer.alive and self._passes(peer, instance, peer.log[-1]):
+                best = peer
+        if best is None or self._is_lost():
+            return
+        before = len(instance.log)
+        for entry in best.log[before:]:
+            # Peers verify what a Byzantine member sends, and keep what was valid before the first bad proof.
+            if not best.honest and self._proof_problem(instance, entry) is not None:
+                break
+            if instance.honest:
+                self._compare(instance, entry)
+            self._append(instance, entry)
+        if len(instance.log) > before:
+            refs = tuple(ref for entry in instance.log[before:] for ref in entry.refs)
+            if self.traced:
+                self.add_trace(f"{instance.name} synced {len(instance.log)}")
+            self.step(instance, CaughtUp(self.now, len(instance.log), refs, instance.log[-1].proof))
+        self._set_stable(instance, best.stable)
+
     # --- Tracing ---
 
     def add_trace(self, text: str) -> None:
@@ -592,14 +802,6 @@ class EngineGroup:
             text: The line to append.
         """
         self.trace.append(f"{self.now:5} {text}")
-
-    def describe(self, value: Any) -> str:
-        """Describe a message in a few words."""
-        return describe_message(value, self.names)
-
-    def batches(self, refs: Sequence[BatchRef]) -> str:
-        """Return the names of batches."""
-        return describe_batches(refs, self.names)
 
     def states(self) -> list[str]:
         """Describe the status of all instances.

@@ -83,7 +83,7 @@ def run_twins_case(
         problem = f"{type(error).__name__}: {error} ({place.name}, {place.filename}:{place.lineno})"
     group = play.group
     reached = min(play.frontier + 1, len(scenario.views))
-    return TwinsCase(problem, reached, group.steps, len(group.hosting.decided), tuple(group.trace))
+    return TwinsCase(problem, reached, group.steps, len(group.decided), tuple(group.trace))
 
 
 class ScenarioLeaders:
@@ -219,7 +219,7 @@ class _Play:
         first, second = self._batch(f"a{view}"), self._batch(f"b{view}")
         for instance in self.group.instances:
             is_second = instance.number >= self._scenario.members
-            self.group.hosting.add_bodies(instance, (second, first) if is_second else (first, second))
+            self.group.add_bodies(instance, (second, first) if is_second else (first, second))
 
     def _end(self, view: int) -> None:
         """End a view: drop the leader's messages, restart an instance if planned, and submit a batch to all."""
@@ -242,4 +242,4 @@ class _Play:
 
     def _hand_out(self, ref: BatchRef) -> None:
         for instance in self.group.instances:
-            self.group.hosting.add_bodies(instance, (ref,))
+            self.group.add_bodies(instance, (ref,))
