@@ -9,7 +9,8 @@ import pytest
 from bftkit.core.inputs import SuspectLeader, TransferLeadership
 from bftkit.replication.replica.outputs import Execute, InstallSnapshot
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulation import seeded_world, settle
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import settle
 
 DURATION_MS = 120_000
 
@@ -40,7 +41,7 @@ def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapsh
     profile = Profile(
         clients=3, envelopes=380, think_ms=think_ms, duration_ms=DURATION_MS, snapshot_positions=snapshot_positions
     )
-    world = seeded_world(1, engine=engine, profile=profile)
+    world = World(1, profile, engine=engine)
     world.start()
     peer, hanging = world.nodes[0], world.nodes[3]
 
@@ -79,7 +80,7 @@ def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapsh
 @pytest.mark.quick("changing-pbft")
 def test_a_member_that_always_lags_trims_its_log(engine, leaders):
     profile = Profile(clients=3, envelopes=200, think_ms=200, duration_ms=DURATION_MS, snapshot_positions=24)
-    world = seeded_world(1, engine=engine, profile=profile)
+    world = World(1, profile, engine=engine)
     world.start()
     peer, slow = world.nodes[0], world.nodes[3]
     jobs, work = slow.application._jobs, slow.application._work_if_idle

@@ -17,7 +17,8 @@ from bftkit.replication.replica.outputs import Append
 from bftkit.testing import simulation
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Sum
-from bftkit.testing.simulation import finish, make_world, run, run_schedule, simulate
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish, run, run_schedule, simulate
 from bftkit.testing.solo import SoloEngine, solo_spec
 
 
@@ -32,7 +33,7 @@ def test_one_seed_is_one_run(engine, replicas):
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
 def test_a_finished_run_is_freed(engine):
-    world = make_world(3, load_engine(engine), 4, Profile(clients=1, envelopes=2))
+    world = World(3, Profile(clients=1, envelopes=2), engine=load_engine(engine))
     run(world)
     reference = weakref.ref(world)
     del world
@@ -163,7 +164,7 @@ def test_a_forgotten_vote_is_detected(monkeypatch):
 
 
 def test_a_group_without_progress_is_detected():
-    world = make_world(1, solo_spec(), 1, Profile(clients=1, envelopes=1))
+    world = World(1, Profile(clients=1, envelopes=1), engine=solo_spec(), replicas=1)
     world.nodes[0].honest = False
     world.nodes[0].rewrite = lambda outputs: []
     with pytest.raises(simulation.Violation, match="no progress"):
@@ -174,7 +175,7 @@ def test_a_group_without_progress_is_detected():
     ("byzantine", "stopped", "too_many"), [(0, 1, False), (0, 2, True), (1, 0, False), (1, 1, True)]
 )
 def test_more_stopped_members_than_may_be_faulty_are_detected(byzantine, stopped, too_many):
-    world = make_world(1, load_engine("pbft"), 4, Profile(clients=1, envelopes=2, byzantine=byzantine, twins=True))
+    world = World(1, Profile(clients=1, envelopes=2, byzantine=byzantine, twins=True), engine=load_engine("pbft"))
     assert finish(world).ok
     for node in [node for node in world.nodes if node.honest][:stopped]:
         node.stopped = "its log is damaged"

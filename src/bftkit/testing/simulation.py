@@ -147,15 +147,7 @@ def run_schedule(
         ConfigurationError: If the arguments do not describe a valid simulation.
         EngineError: If the engine is not installed.
     """
-    world = seeded_world(seed, engine=engine, replicas=replicas, profile=profile, **extra)
-    return finish(world)
-
-
-def seeded_world(
-    seed: int, *, engine: str | EngineSpec = "pbft", replicas: int = 4, profile: str | Profile = "all", **extra: Any
-) -> World:
-    """Create the world that `run_schedule` would run, so that the caller can inspect or modify it."""
-    return World(seed, profile, engine=engine, replicas=replicas, **extra)
+    return finish(World(seed, profile, engine=engine, replicas=replicas, **extra))
 
 
 def finish(world: World) -> Outcome:
@@ -267,11 +259,6 @@ def simulate(  # noqa: PLR0913  # all but the first are optional keywords
     if make_command is None and outcome.ok and not outcome.changed_state:
         return msgspec.structs.replace(outcome, violations=(UNKNOWN_COMMANDS,))
     return outcome
-
-
-def make_world(seed: int, spec: EngineSpec, replicas: int, profile: Profile, **extra: Any) -> World:
-    """Return the world of one seed, with positional arguments; `extra` is passed to `World`."""
-    return World(seed, profile, engine=spec, replicas=replicas, **extra)
 
 
 def size_problem(engine: str | EngineSpec, size: int, settings: Settings = ()) -> str | None:

@@ -25,7 +25,7 @@ from bftkit.testing.engine_specs import spec_of, usual_options
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.workload import Sum
 from bftkit.testing.sim.world import World
-from bftkit.testing.simulation import finish, seeded_world
+from bftkit.testing.simulation import finish
 from tests.mutants.library.schedules import CHANGING
 from tests.mutants.runner import (
     ArrangedSchedules,
@@ -54,7 +54,7 @@ def _asked_for(world: World, genesis: Genesis, change: Change) -> ChangeRequest:
 
 def _look_at_another_configuration() -> str | None:
     """What members have signed for one configuration proves nothing of another that the operators asked for, too."""
-    world = seeded_world(1, profile=ONCE)
+    world = World(1, ONCE)
     violations, links = finish(world).violations, world.nodes[0].replica.transitions
     if violations or not links:
         return violations[0] if violations else "nothing has changed"
@@ -70,7 +70,7 @@ def _look_at_another_configuration() -> str | None:
 
 def _look_at_a_learner_that_votes() -> str | None:
     """Nobody is heard as a member whom the operators have only let learn."""
-    settings = seeded_world(0, replicas=5, profile=ONCE).settings
+    settings = World(0, ONCE, replicas=5).settings
     config = settings.genesis.config
     learning = msgspec.structs.replace(config, members=config.members[:-1], learners=config.members[-1:])
     genesis = msgspec.structs.replace(settings.genesis, config=learning)
@@ -90,7 +90,7 @@ def _with_an_uninvited_change(seed: int) -> World:
         number, signer = message.ref.number + 1, world.nodes[0].batch_signer()
         return [(to, message), (to, make_batch(0, 0, [command], 1, control=True, number=number, signer=signer))]
 
-    world = seeded_world(seed, profile=msgspec.structs.replace(CHANGING, swaps=0), byzantine={0: speak})
+    world = World(seed, msgspec.structs.replace(CHANGING, swaps=0), byzantine={0: speak})
     genesis = world.settings.genesis
     change = Change(_next_config(genesis.config, "hotstuff"), expires=1_000)
     request = ChangeRequest(change, QuorumCertificate.of(change.statement(), {}, 1))
@@ -100,7 +100,7 @@ def _with_an_uninvited_change(seed: int) -> World:
 
 def _look_at_downgrades() -> str | None:
     """Nobody gives up surviving liars without saying so."""
-    genesis = seeded_world(1, profile=ONCE).settings.genesis
+    genesis = World(1, ONCE).settings.genesis
     change = Change(_next_config(genesis.config, "raft"), expires=1_000)
     return None if change_problem(genesis, change) else "the request did not say so, and is taken"
 
@@ -118,7 +118,7 @@ def _lacking(node: SimulatedNode) -> Callable[[list[Any]], list[Any]]:
 
 def _with_missing_engines(seed: int) -> World:
     """Half of the members lack the engine of the next epoch."""
-    world = seeded_world(seed, profile=ONCE)
+    world = World(seed, ONCE)
     for node in world.nodes[:2]:
         node.rewrite = _lacking(node)
     return world
@@ -126,7 +126,7 @@ def _with_missing_engines(seed: int) -> World:
 
 def _look_at_the_root() -> str | None:
     """A state with another change under way, or other sessions, has another root."""
-    world = seeded_world(0, profile=ONCE)
+    world = World(0, ONCE)
     genesis = world.settings.genesis
     executor = Executor(Sum(), genesis, world.signatures.verify)
     roots = [executor.roots()]
@@ -140,7 +140,7 @@ def _look_at_the_root() -> str | None:
 
 def _look_at_a_state_of_its_own() -> str | None:
     """A member whose state differs from the one that was handed over stops for good."""
-    world = seeded_world(1, profile=msgspec.structs.replace(ONCE, checkpoint_interval=500))
+    world = World(1, msgspec.structs.replace(ONCE, checkpoint_interval=500))
     node = world.nodes[0]
     world.members.distrust(0, "a state of its own")
     world.start()
@@ -154,7 +154,7 @@ def _look_at_a_state_of_its_own() -> str | None:
 
 def _look_at_a_past_before_the_first_epoch() -> str | None:
     """Nobody outside believes a first epoch that names a past: no member has signed for that."""
-    genesis = seeded_world(0, profile=ONCE).settings.genesis
+    genesis = World(0, ONCE).settings.genesis
     start = msgspec.structs.replace(genesis.start, height=1, log_root=b"r" * 32)
     verdict = verify_chain_file(ChainFile(msgspec.structs.replace(genesis, start=start), ()), None)
     return "the log before the first epoch is believed" if verdict.ok else None
@@ -162,7 +162,7 @@ def _look_at_a_past_before_the_first_epoch() -> str | None:
 
 def _with_false_commits(seed: int) -> World:
     """A member misses the end of a crash-tolerant epoch, and then one member sends it false commits."""
-    world = seeded_world(seed, engine="raft", profile=msgspec.structs.replace(ONCE, swaps=0, duration_ms=8_000))
+    world = World(seed, msgspec.structs.replace(ONCE, swaps=0, duration_ms=8_000), engine="raft")
     liar, *_, late = world.nodes
 
     def change_without_it() -> None:

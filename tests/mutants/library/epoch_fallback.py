@@ -3,7 +3,7 @@
 import msgspec
 
 from bftkit.core.epoch import Genesis, fallback_config
-from bftkit.testing.simulation import seeded_world
+from bftkit.testing.sim.world import World
 from tests.mutants.library.schedules import CHANGING
 from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing
 from tests.testing.faults.mute_engine import FOR_EVER_MS, mute
@@ -21,7 +21,7 @@ WATCHED_MS = 8_000
 def test_a_member_that_has_voted_in_an_epoch_does_not_sign_that_nothing_was_committed_in_it() -> None:
     looked = 0
     for seed in range(6):
-        world = seeded_world(seed, engine=mute("pbft", votes=True), profile=CALM)
+        world = World(seed, CALM, engine=mute("pbft", votes=True))
         world.start()
         world.events.run(WATCHED_MS * 1_000, lambda: False, 200_000)
         for node in world.nodes:

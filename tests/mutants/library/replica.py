@@ -25,7 +25,8 @@ from bftkit.replication.replica.outputs import Append, InstallSnapshot, SaveSnap
 from bftkit.replication.replica.records import RecordKind
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Sum
-from bftkit.testing.simulation import finish, seeded_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, SPLIT
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.replication.replica import test_recovery
@@ -88,7 +89,7 @@ def _trimmed_too_early(original: Any) -> Any:
 
 def _look_at_what_is_saved() -> str | None:
     """A snapshot is saved behind every record that its turn makes."""
-    world = seeded_world(1, profile=Profile(clients=2, envelopes=20, checkpoint_interval=2, snapshot_positions=2))
+    world = World(1, Profile(clients=2, envelopes=20, checkpoint_interval=2, snapshot_positions=2))
     early: list[int] = []
 
     def watch(outputs: list[Any]) -> list[Any]:
@@ -103,7 +104,7 @@ def _look_at_what_is_saved() -> str | None:
 
 def _look_at_who_makes_room() -> str | None:
     """A client whose request is evicted gets a refusal."""
-    mempool, flood = Mempool(seeded_world(1).settings), 0
+    mempool, flood = Mempool(World(1, "all").settings), 0
     while mempool.admit(Submission(flood, b"%d" % flood, bytes(1_000), 1, b"flood")) is None:
         flood += 1
     mempool.admit(Submission(flood, b"%d" % flood, bytes(1_000), 1, b"calm"))
@@ -124,7 +125,7 @@ def _any_state(original: Any) -> Any:
 
 def _look_at_another_state() -> str | None:
     """A state that is not the certified one is not taken over."""
-    genesis = seeded_world(0).nodes[0].first.genesis
+    genesis = World(0, "all").nodes[0].first.genesis
     given, snapshots = Executor(Sum(), genesis, verify), SnapshotStore(MemoryStorage(), "")
     given.height = 8
     data = b"".join(given.snapshot())

@@ -14,7 +14,7 @@ from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.protocol.wire.auth import SigningKey
-from bftkit.testing.simulation import seeded_world
+from bftkit.testing.sim.world import World
 from tests.app.execution import test_executor, test_sessions
 from tests.app.typed import test_limits
 from tests.client import test_deferred_commands, test_eviction
@@ -104,9 +104,7 @@ def _look_at_answers_of_two_epochs() -> str | None:
 
 def _look_at_a_crowd() -> str | None:
     """More clients than there are sessions are all served within ten seconds."""
-    world = seeded_world(
-        1, engine="solo", replicas=1, profile=msgspec.structs.replace(CROWDED, clients=16, envelopes=2)
-    )
+    world = World(1, msgspec.structs.replace(CROWDED, clients=16, envelopes=2), engine="solo", replicas=1)
     world.start()
     world.events.run(10_000_000)
     waiting = sum(not client.done for client in world.clients)

@@ -16,7 +16,7 @@ from bftkit.node.state import in_database
 from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
-from bftkit.testing.simulation import WIDE_LIMITS, seeded_world
+from bftkit.testing.simulation import WIDE_LIMITS
 from tests.app.typed import test_row_proof
 from tests.app.typed.registry import Registry
 from tests.integration import test_tables_upgrade
@@ -30,7 +30,7 @@ _WORKLOAD = Workload(Registry, interface_of(Registry).make_command, replace(WIDE
 
 def _power_cuts(seed: int) -> World:
     """Tables, and power cuts that take all that was not synced."""
-    return seeded_world(seed, profile=replace(POWER_CUTS, crash_modes=(CrashMode.NOTHING,)), workload=_WORKLOAD)
+    return World(seed, replace(POWER_CUTS, crash_modes=(CrashMode.NOTHING,)), workload=_WORKLOAD)
 
 
 def _in_cluster(test: Callable[..., Any], **arguments: Any) -> GroupTest:

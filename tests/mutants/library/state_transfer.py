@@ -18,7 +18,8 @@ from bftkit.replication.replica.outputs import Execute
 from bftkit.replication.replica.recovery import recover
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulation import finish, seeded_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish
 from tests.mutants.library.schedules import AWAY, BUSY, CHANGING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.replication.replica import test_message_validation
@@ -51,7 +52,7 @@ def _dripping(to: int, message: Any) -> list[tuple[int, Any]]:
 
 def _look_at_a_second_chance() -> str | None:
     """A source that was abandoned is not asked again before the others have had their turn."""
-    world = seeded_world(0)
+    world = World(0, "all")
     world.start()
     replica = world.nodes[0].replica
     _offer(replica, {2: 100, 3: 100})
@@ -77,7 +78,7 @@ def _offer(replica: Any, sizes: dict[int, int]) -> None:
 
 def _look_at_withheld_chunks() -> str | None:
     """A member that withheld the chunks of one snapshot gets no request for those of the next."""
-    world = seeded_world(0)
+    world = World(0, "all")
     world.start()
     replica = world.nodes[0].replica
     replica.state_transfer.late[1] = 1
@@ -92,11 +93,11 @@ def _look_at_withheld_chunks() -> str | None:
 
 def _look_at_a_foreign_snapshot() -> str | None:
     """A member does not start with the snapshot of another group."""
-    other = seeded_world(0, profile=CHANGING)
+    other = World(0, CHANGING)
     violations = finish(other).violations
     if violations:
         return violations[0]
-    world = seeded_world(0, engine="hotstuff")
+    world = World(0, "all", engine="hotstuff")
     disk = world.nodes[0].disk
     disk.make_directory(SNAPSHOT_DIRECTORY)
     for path, content in other.nodes[0].disk.contents().items():
@@ -155,7 +156,7 @@ def _waiting_on(original: Any) -> Any:
 
 def _look_at_work_behind_a_leap() -> str | None:
     """A replica that skipped epochs and then executed up to there by itself continues with the commits behind it."""
-    settings = seeded_world(0, engine="raft", replicas=3, profile=Profile()).settings
+    settings = World(0, Profile(), engine="raft", replicas=3).settings
     replica = recover(settings, None, (), 0)
     replica.start(0, lambda settings, statement: b"")
     replica.commits.skip_to_checkpoint(Checkpoint(4, 0, *[ZERO_DIGEST] * 3))
@@ -170,7 +171,7 @@ def _look_at_work_behind_a_leap() -> str | None:
 
 def _check_a_batch_of_a_removed_member() -> str | None:
     """A committed batch of a removed member is taken from a peer."""
-    settings = seeded_world(0, engine="raft", replicas=3, profile=Profile()).settings
+    settings = World(0, Profile(), engine="raft", replicas=3).settings
     replica = recover(settings, None, (), 0)
     replica.start(0, lambda settings, statement: b"")
     body = make_batch(0, 3, [b"x"], 1)

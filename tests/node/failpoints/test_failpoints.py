@@ -27,7 +27,8 @@ from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.faults.plan import FAILPOINTS, NOT_SIMULATED, Fault
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulation import finish, make_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish
 from tests.integration.process_cluster import ProcessCluster
 from tests.portions import one_in
 
@@ -153,7 +154,7 @@ def test_a_member_killed_at_a_failpoint_recovers_without_loss(name):
     profile = AWAY if name.endswith("_install") else BUSY
     fault = Fault(0, "failpoints", (0,), 1, 50_000, CrashMode.TORN, 0)
     for seed in range(8):
-        world = make_world(seed, load_engine("pbft"), 4, profile)
+        world = World(seed, profile, engine=load_engine("pbft"))
         for node in world.nodes:
             node.arm(name, 1, fault)
             if name.startswith("node.") or name.endswith(("_install", "_read")):

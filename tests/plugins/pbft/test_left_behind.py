@@ -9,7 +9,7 @@ import pytest
 from bftkit.core.inputs import EpochEnded
 from bftkit.core.outputs import Broadcast, Send, StartCatchUp
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulation import seeded_world
+from bftkit.testing.sim.world import World
 from bftkit_pbft.messages import CompactedState, FetchNewView, FetchViewChange, NewViewCopy, ViewChangeCopy
 from bftkit_pbft.request_timers import RETRANSMIT, WATCH
 from tests.plugins.pbft.lone import Lone, prepared_at, sent, view_change
@@ -69,7 +69,7 @@ def test_it_asks_once_for_later_views_as_soon_as_it_is_within_a_window():
 @pytest.mark.full
 def test_a_primary_enters_the_newest_view_of_an_idle_group_once_it_has_caught_up():
     profile = Profile(clients=3, envelopes=30, think_ms=20, duration_ms=MINUTE_MS, snapshot_positions=2_048)
-    world = seeded_world(1, engine="pbft", profile=profile)
+    world = World(1, profile, engine="pbft")
     world.start()
     peer, primary, *others = world.nodes
     assert world.events.run(10 * SECOND_US, lambda: peer.replica.commits.position >= 20)

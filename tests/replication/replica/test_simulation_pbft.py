@@ -10,7 +10,7 @@ from bftkit.core.quorum import Quorum
 from bftkit.plugins import load_engine
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.world import World
-from bftkit.testing.simulation import make_world, run, run_schedule
+from bftkit.testing.simulation import run, run_schedule
 from tests.portions import one_in
 from tests.replication.replica.schedules import run_range, total, unchanged
 
@@ -72,7 +72,7 @@ def test_a_member_that_was_away_for_long_takes_over_a_state():
 
 
 def world_of(seed: int, members: int = 4, faulty=None, **profile) -> World:
-    return make_world(seed, load_engine("pbft"), members, Profile(**profile), byzantine=faulty)
+    return World(seed, Profile(**profile), engine=load_engine("pbft"), replicas=members, byzantine=faulty)
 
 
 @pytest.mark.full

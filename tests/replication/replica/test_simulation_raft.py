@@ -9,7 +9,8 @@ import pytest
 
 from bftkit.plugins import load_engine
 from bftkit.testing.faults.profile import Profile, draw_profile
-from bftkit.testing.simulation import liveness_bound_ms, make_world, run, run_schedule
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import liveness_bound_ms, run, run_schedule
 from tests.portions import one_in
 from tests.replication.replica.schedules import run_range, total, unchanged
 
@@ -91,7 +92,7 @@ def test_leases_change_nothing_about_what_is_decided(first):
     spec = load_engine("raft")
     for seed in range(first, first + 2):
         options = spec.options_type(election_timeout_ms=200, heartbeat_ms=20, lease_reads=True)
-        world = make_world(seed, spec, 3, Profile(crashes=4, partitions=2, loss=0.05), options=options)
+        world = World(seed, Profile(crashes=4, partitions=2, loss=0.05), engine=spec, replicas=3, options=options)
         run(world)
         assert world.checkers.commits > 0
 
@@ -99,13 +100,13 @@ def test_leases_change_nothing_about_what_is_decided(first):
 def test_only_crashes_are_injected_where_only_crashes_are_tolerated():
     for seed in range(60):
         profile = draw_profile("byzantine", Random(seed))
-        world = make_world(seed, load_engine("raft"), 5, profile)
+        world = World(seed, profile, engine=load_engine("raft"), replicas=5)
         assert world.checkers.suspects == {}
         assert world.tolerated == 0
 
 
 def test_it_heals_within_ten_elections():
-    world = make_world(1, load_engine("raft"), 3, Profile())
+    world = World(1, Profile(), engine=load_engine("raft"), replicas=3)
     assert liveness_bound_ms(world) == 10 * 2 * 200
 
 

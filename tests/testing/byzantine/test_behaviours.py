@@ -42,7 +42,7 @@ from bftkit.testing.byzantine.unsolicited import FLOOD_OF_BODIES, FLOOD_OF_CHECK
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim import frontend
 from bftkit.testing.sim.world import World
-from bftkit.testing.simulation import finish, make_world
+from bftkit.testing.simulation import finish
 from bftkit_pbft.messages import (
     CommitVote,
     NewView,
@@ -79,7 +79,7 @@ OF_A_VIEW_CHANGE = (Suspect, ViewChange, NewView, OfferBodies, StableCheckpoint)
 
 def world_of(seed: int, members: int, profile: Profile, **behaviours: str | Behaviour) -> World:
     named = {int(index.removeprefix("n")): how for index, how in behaviours.items()}
-    return make_world(seed, SPEC, members, profile, byzantine=named)
+    return World(seed, profile, engine=SPEC, replicas=members, byzantine=named)
 
 
 def test_there_are_many_behaviours():
@@ -121,14 +121,14 @@ def test_two_byzantine_members_of_seven_are_tolerated(seed):
 
 
 def test_no_more_byzantine_members_are_drawn_than_tolerated():
-    world = make_world(1, SPEC, 7, Profile(byzantine=31))
+    world = World(1, Profile(byzantine=31), engine=SPEC, replicas=7)
     assert sum(not node.honest for node in world.nodes) == Quorum.of(SPEC.fault_model, 7).faults
 
 
 def test_a_crash_tolerant_engine_gets_no_byzantine_member():
     from bftkit.testing.solo import solo_spec
 
-    assert all(node.honest for node in make_world(1, solo_spec(), 1, Profile(byzantine=3)).nodes)
+    assert all(node.honest for node in World(1, Profile(byzantine=3), engine=solo_spec(), replicas=1).nodes)
 
 
 def test_a_behaviour_follows_from_its_seed():

@@ -23,7 +23,8 @@ from bftkit.plugins import load_engine
 from bftkit.replication.member.requests import request_id
 from bftkit.testing.byzantine.client_replies import false_replies
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulation import finish, make_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish
 
 SESSION, NONCE, KEY = (7, 1), b"n" * 16, b"k" * 32
 BUSY = Profile(clients=3, envelopes=12, think_ms=20, reads=0.5)
@@ -60,7 +61,7 @@ def test_a_busy_reply_has_no_false_variants():
 
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
 def test_clients_accept_no_false_reply(engine):
-    world = make_world(3, load_engine(engine), 4, BUSY, byzantine={3: lambda receiver, message: [(receiver, message)]})
+    world = World(3, BUSY, engine=load_engine(engine), byzantine={3: lambda receiver, message: [(receiver, message)]})
     outcome = finish(world)
     assert outcome.ok, outcome.violations
     assert outcome.faults_hit["invented answers"] > 20

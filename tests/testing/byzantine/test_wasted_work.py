@@ -16,7 +16,7 @@ from bftkit.plugins import load_engine
 from bftkit.replication.replica.batching import dissemination
 from bftkit.testing.byzantine import unsolicited
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulation import make_world
+from bftkit.testing.sim.world import World
 from tests.replication.replica.parts import CLIENT
 
 BUSY = Profile(clients=3, envelopes=10, think_ms=1)
@@ -24,7 +24,7 @@ BUSY = Profile(clients=3, envelopes=10, think_ms=1)
 
 def served_after_ms(engine: str, behaviour: str) -> int:
     """Return when all clients have their answers, in virtual time."""
-    world = make_world(1, load_engine(engine), 4, BUSY, byzantine={2: behaviour})
+    world = World(1, BUSY, engine=load_engine(engine), byzantine={2: behaviour})
     world.start()
     assert world.events.run(20_000_000, lambda: all(client.done for client in world.clients))
     return world.events.now_us // 1_000
@@ -62,7 +62,7 @@ def test_clients_whose_requests_a_member_puts_into_invalid_batches_are_served_by
     monkeypatch.setattr(dissemination, "make_batch", spoil)
     honest: Any = {2: lambda to, message: [(to, message)]}
     for seed in range(3):  # not in each of them has a client chosen that member
-        serve_clients(make_world(seed, load_engine(engine), 4, Profile(clients=12, envelopes=4), byzantine=honest))
+        serve_clients(World(seed, Profile(clients=12, envelopes=4), engine=load_engine(engine), byzantine=honest))
     assert spoiled
 
 
@@ -78,12 +78,12 @@ def test_commands_forged_for_future_sessions_are_not_executed(engine):
     profile, byzantine = Profile(clients=12, envelopes=1), {2: lambda to, message: [(to, message)]}
     with patch.object(dissemination, "make_batch", spoil):
         for seed in range(3):  # the simulator raises if a command is executed that no client has submitted
-            serve_clients(make_world(seed, load_engine(engine), 4, profile, byzantine=byzantine))
+            serve_clients(World(seed, profile, engine=load_engine(engine), byzantine=byzantine))
 
 
 @pytest.mark.parametrize(("engine", "verifies"), [("raft", False), ("pbft", True)])
 def test_only_distrusting_members_verify_again(engine, verifies):
-    world = make_world(1, load_engine(engine), 4, BUSY)
+    world = World(1, BUSY, engine=load_engine(engine))
     with patch.object(Executor, "execute", autospec=True, side_effect=Executor.execute) as execute:
         world.start()
         assert world.events.run(20_000_000, lambda: all(client.done for client in world.clients))

@@ -12,7 +12,8 @@ import bftkit.testing.campaign
 from bftkit.testing.campaign.chart import chart_page, instance_names, write_chart
 from bftkit.testing.campaign.journal import Journal, JournalEntry
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulation import finish, seeded_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish
 
 TEMPLATE = Path(bftkit.testing.campaign.__file__).with_name("chart.html").read_text(encoding="utf-8")
 
@@ -30,7 +31,7 @@ def journal_of(*entries: JournalEntry) -> Journal:
 
 def test_a_run_becomes_one_page_with_all_its_events(tmp_path):
     journal = Journal()
-    world = seeded_world(3, engine="pbft", journal=journal)
+    world = World(3, "all", engine="pbft", journal=journal)
     outcome = finish(world)
     write_chart(tmp_path / "chart.html", journal, title="seed 3", violation="none")
     page = (tmp_path / "chart.html").read_text(encoding="utf-8")
@@ -46,7 +47,7 @@ def test_a_run_becomes_one_page_with_all_its_events(tmp_path):
 @pytest.mark.slow
 def test_a_schedule_of_five_thousand_events_stays_below_two_megabytes():
     journal = Journal()
-    outcome = finish(seeded_world(0, engine="pbft", replicas=7, journal=journal))
+    outcome = finish(World(0, "all", engine="pbft", replicas=7, journal=journal))
     assert outcome.events > 5_000
     assert len(journal.entries) > 5_000
     journal.entries = journal.entries[:5_000]
@@ -81,7 +82,7 @@ def test_without_a_violation_none_is_shown():
 
 
 def test_byzantine_members_and_twins_are_labelled():
-    world = seeded_world(1, engine="pbft", profile=Profile(byzantine=1, twins=True))
+    world = World(1, Profile(byzantine=1, twins=True), engine="pbft")
     names = instance_names(world)
     (twin,) = [index for index, places in enumerate(world.instances) if len(places) == 2]
     assert names[twin] == f"n{twin}: twins"
@@ -92,7 +93,7 @@ def test_byzantine_members_and_twins_are_labelled():
 def test_the_page_speaks_of_every_kind_of_event_by_its_name():
     """Kinds that the script treats in a way of their own are those that journals know."""
     journal = Journal()
-    finish(seeded_world(1, engine="pbft", profile=Profile(crashes=4, loss=0.1, byzantine=1), journal=journal))
+    finish(World(1, Profile(crashes=4, loss=0.1, byzantine=1), engine="pbft", journal=journal))
     kinds = {entry.kind for entry in journal.entries}
     assert kinds == {"message", "lost", "starts", "crashes", "timer", "executes", "reports", "answered", "fault"}
     for kind in kinds | {"stops for good"}:

@@ -8,7 +8,8 @@ import pytest
 from bftkit.core.batch import make_batch
 from bftkit.testing.campaign.journal import LONGEST_TEXT, Journal, JournalEntry
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulation import finish, seeded_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish
 
 
 class Vote(msgspec.Struct):
@@ -92,8 +93,8 @@ def test_each_line_of_the_file_is_one_event(tmp_path):
 
 def test_keeping_a_journal_changes_nothing():
     journal = Journal()
-    watched = finish(seeded_world(5, engine="pbft", journal=journal))
-    assert watched == finish(seeded_world(5, engine="pbft"))
+    watched = finish(World(5, "all", engine="pbft", journal=journal))
+    assert watched == finish(World(5, "all", engine="pbft"))
     assert [entry.at_us for entry in journal.entries] == sorted(entry.at_us for entry in journal.entries)
 
 
@@ -101,14 +102,14 @@ def test_encoded_messages_are_told_like_others():
     told = []
     for encoded in (False, True):
         journal = Journal()
-        finish(seeded_world(1, engine="pbft", profile=Profile(clients=1, encoded=encoded, loss=0.1), journal=journal))
+        finish(World(1, Profile(clients=1, encoded=encoded, loss=0.1), engine="pbft", journal=journal))
         told.append(journal.entries)
     assert told[0] == told[1]
 
 
 def test_a_spoilt_frame_is_told_as_one():
     journal = Journal()
-    finish(seeded_world(2, engine="pbft", profile=Profile(encoded=True, corruption=0.05), journal=journal))
+    finish(World(2, Profile(encoded=True, corruption=0.05), engine="pbft", journal=journal))
     spoilt = [entry for entry in journal.entries if entry.what == "CorruptedFrame"]
     assert spoilt
     assert all(entry.text.endswith(" bytes") for entry in spoilt)

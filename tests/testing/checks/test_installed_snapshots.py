@@ -3,12 +3,13 @@
 import pytest
 
 from bftkit.testing.checks.safety import Violation
-from bftkit.testing.simulation import finish, run_schedule, seeded_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish, run_schedule
 
 
 @pytest.mark.parametrize("then", ["executes on", "is reported"])
 def test_only_the_height_of_an_unreported_snapshot_is_excused(monkeypatch, then):
-    world = seeded_world(1, profile="calm")
+    world = World(1, "calm")
     assert finish(world).ok
     node = world.nodes[0]
     checkers, height = node.context.checkers, node.replica.commits.height + 8

@@ -18,7 +18,8 @@ from bftkit.replication.replica.sync.timers import PROGRESS_TIMER, SYNC_TIMER
 from bftkit.testing.checks.liveness import PendingWorkCheck
 from bftkit.testing.checks.safety import LIVENESS_CHECK_STEPS, Violation
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulation import finish, make_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish
 
 REF = BatchRef(b"r" * 32, 1, 1, 10, number=1)
 
@@ -26,7 +27,7 @@ REF = BatchRef(b"r" * 32, 1, 1, 10, number=1)
 @pytest.fixture
 def node():
     """A member with nothing to do, and no timer."""
-    world = make_world(1, load_engine("pbft"), 4, Profile(clients=1, envelopes=2, duration_ms=500))
+    world = World(1, Profile(clients=1, envelopes=2, duration_ms=500), engine=load_engine("pbft"))
     assert finish(world).ok
     node = world.nodes[0]
     timers = node.member.context.timers

@@ -23,7 +23,7 @@ from bftkit.testing.faults.profile import Profile, draw_profile
 from bftkit.testing.sim.client import MAX_COMMANDS, longest
 from bftkit.testing.sim.workload import LIMITS
 from bftkit.testing.sim.world import World
-from bftkit.testing.simulation import finish, make_world, run_schedule
+from bftkit.testing.simulation import finish, run_schedule
 
 PBFT = load_engine("pbft")
 SMALL = Profile(
@@ -42,7 +42,7 @@ SMALL = Profile(
 
 def world_of(seed: int = 1) -> World:
     """Return a world that has run without a fault, and whose members may be tampered with."""
-    world = make_world(seed, PBFT, 4, SMALL)
+    world = World(seed, SMALL, engine=PBFT)
     assert finish(world).ok
     return world
 
@@ -245,7 +245,7 @@ def test_hotstuff_piles_up_no_commits_behind_a_stalled_disk(seed):
 
 
 def test_limits_follow_the_settings():
-    small, large = world_of(), make_world(1, PBFT, 4, msgspec.structs.replace(SMALL, checkpoint_interval=16))
+    small, large = world_of(), World(1, msgspec.structs.replace(SMALL, checkpoint_interval=16), engine=PBFT)
     assert finish(large).ok
     for world, found in ((small, True), (large, False)):
         node = world.nodes[0]
@@ -264,16 +264,16 @@ def test_bounds_are_small_in_a_share_of_the_schedules():
 
 
 def test_small_bounds_are_those_of_the_group():
-    world = make_world(1, PBFT, 4, SMALL)
+    world = World(1, SMALL, engine=PBFT)
     limits, tuning = world.settings.limits, world.settings.tuning
     assert (limits.max_sessions, limits.session_window, limits.session_reply_bytes) == (2, 5, 40)
     assert (limits.open_batches, tuning.collect_bytes) == (2, longest(limits))
-    usual = make_world(1, PBFT, 4, Profile())
+    usual = World(1, Profile(), engine=PBFT)
     assert usual.settings.limits == msgspec.structs.replace(LIMITS, checkpoint_interval=8)
 
 
 def test_a_request_is_never_longer_than_what_may_wait():
-    world = make_world(1, PBFT, 4, Profile(clients=3, envelopes=20, think_ms=1, two_faced=0.3))
+    world = World(1, Profile(clients=3, envelopes=20, think_ms=1, two_faced=0.3), engine=PBFT)
     lengths: list[int] = []
     carry = world.links.request
 

@@ -14,7 +14,8 @@ from bftkit.testing.checks import reconfig_model as change_model
 from bftkit.testing.checks.reconfig_model import Command, Group, ModelStep, read_log, refusal
 from bftkit.testing.checks.reconfig_trace import MODEL_CHECK_INTERVAL, TracingCheckers
 from bftkit.testing.checks.safety import Checkers, Violation
-from bftkit.testing.simulation import run, run_schedule, seeded_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import run, run_schedule
 from tests.mutants.library.schedules import CHANGING
 from tests.mutants.runner import applied, load_mutants
 from tests.testing.faults.mute_engine import mute
@@ -155,7 +156,7 @@ def test_the_model_imports_no_code_under_test():
 
 @pytest.mark.parametrize(("seed", "judged"), [(100, True), (101, False)])
 def test_one_schedule_of_a_hundred_is_judged(seed, judged):
-    world = seeded_world(seed, profile=CHANGING)
+    world = World(seed, CHANGING)
     run(world)
     assert isinstance(world.checkers, TracingCheckers) is judged
     if judged:
@@ -185,7 +186,7 @@ def test_the_model_finds_by_itself_what_checkers_find(broken, reason, monkeypatc
     with applied(mutant), pytest.raises(Violation, match=f"reference model.*{reason}"):
         for seed in range(0, 4_000, MODEL_CHECK_INTERVAL):
             try:
-                run(seeded_world(seed, profile=mutant.hunts[0].profile))
+                run(World(seed, mutant.hunts[0].profile))
             except Violation as violation:
                 if "reference model" in str(violation):  # else an engine's own rules were quicker
                     raise
@@ -194,7 +195,7 @@ def test_the_model_finds_by_itself_what_checkers_find(broken, reason, monkeypatc
 @pytest.mark.parametrize(("engine", "seed"), [("pbft", 100), ("raft", 200), ("hotstuff", 300)])
 @pytest.mark.quick("pbft-*")
 def test_an_epoch_without_decisions_may_be_abandoned(engine, seed):
-    world = seeded_world(seed, engine=mute(engine), profile=replace(CHANGING, swaps=3))
+    world = World(seed, replace(CHANGING, swaps=3), engine=mute(engine))
     run(world)
     assert isinstance(world.checkers, TracingCheckers)
     assert {"gives up", "hands over"} <= {step.what for step in world.checkers.trace.steps}

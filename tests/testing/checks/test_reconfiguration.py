@@ -12,7 +12,8 @@ from bftkit.protocol.reconfig.change import Change, ChangeRequest
 from bftkit.protocol.reconfig.commands import CancelChange, ChangeState, ChangeStateMachine, OpenChange, ProposeChange
 from bftkit.testing.checks.reconfiguration import ChangeWatch, stray_batch, transition_problem
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulation import finish, seeded_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish
 
 replace = msgspec.structs.replace
 
@@ -20,7 +21,7 @@ replace = msgspec.structs.replace
 @pytest.fixture(scope="module")
 def changed():
     """A simulated group after an epoch transition."""
-    world = seeded_world(1, profile=Profile(swaps=1, duration_ms=1_500, clients=2, envelopes=12, think_ms=30))
+    world = World(1, Profile(swaps=1, duration_ms=1_500, clients=2, envelopes=12, think_ms=30))
     outcome = finish(world)
     assert outcome.ok
     assert outcome.swaps == 1

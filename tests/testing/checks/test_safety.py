@@ -40,7 +40,8 @@ from bftkit.testing.checks.safety import Checkers, Violation
 from bftkit.testing.checks.tagged_machine import tagged
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Sum
-from bftkit.testing.simulation import finish, make_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish
 
 SESSION = (1, 0)
 
@@ -312,7 +313,7 @@ def test_what_a_client_was_told_is_what_was_executed(versions, results, found):
 
 
 def settings() -> ReplicaSettings:
-    return make_world(1, load_engine("pbft"), 4, Profile()).settings
+    return World(1, Profile(), engine=load_engine("pbft")).settings
 
 
 def test_what_was_acknowledged_must_be_on_the_disks_of_a_quorum():
@@ -339,7 +340,7 @@ def test_what_was_acknowledged_must_be_on_the_disks_of_a_quorum():
 
 
 def test_a_decision_needs_the_votes_of_a_quorum_truly_given():
-    world = make_world(1, load_engine("pbft"), 4, Profile())
+    world = World(1, Profile(), engine=load_engine("pbft"))
     statement = Statement("commit", 0, 1, b"d" * 32)
     signed = statement_bytes(world.settings.domain, statement)
     votes = {index: world.signatures.sign(world.settings.membership.public_key(index), signed) for index in range(3)}
@@ -366,7 +367,7 @@ def test_a_decision_needs_the_votes_of_a_quorum_truly_given():
 
 
 def test_a_checkpoint_needs_the_votes_of_a_quorum_and_the_roots_of_the_log():
-    world = make_world(1, load_engine("pbft"), 4, Profile())
+    world = World(1, Profile(), engine=load_engine("pbft"))
     root = extend_log_root(bytes(32), 1, ref(1).digest)
     right = Checkpoint(1, 1, root, b"s" * 32, b"c" * 32)
 
@@ -404,7 +405,7 @@ def test_a_checkpoint_needs_the_votes_of_a_quorum_and_the_roots_of_the_log():
 
 def begun_again(position: int, stable: int, *, rotten: bool = False) -> None:
     """Let a member record the end of a schedule, and let it start once more at other marks."""
-    world = make_world(1, load_engine("pbft"), 4, Profile(clients=1, envelopes=4, checkpoint_interval=2))
+    world = World(1, Profile(clients=1, envelopes=4, checkpoint_interval=2), engine=load_engine("pbft"))
     assert finish(world).ok
     node, checkers = world.nodes[2], world.checkers
     node.disk_damaged = rotten

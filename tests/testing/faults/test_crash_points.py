@@ -11,7 +11,8 @@ from bftkit.testing.faults.crash_points import CrashPlan
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
 from bftkit.testing.faults.plan import Fault
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulation import finish, make_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish
 from bftkit.testing.solo import solo_spec
 
 FAULT = Fault(5, "crashes_at_output", (0,), 1, 40_000, CrashMode.TORN, 3)
@@ -97,7 +98,7 @@ def test_clearing_ends_everything():
 
 
 def test_a_planned_crash_leaves_and_lasts_what_its_fault_says():
-    world = make_world(1, solo_spec(), 1, Profile(clients=1))
+    world = World(1, Profile(clients=1), engine=solo_spec(), replicas=1)
     (node,) = world.nodes
     world.start()
     world.events.run(10_000)
@@ -113,7 +114,7 @@ def test_a_planned_crash_leaves_and_lasts_what_its_fault_says():
 
 
 def test_crashes_in_recovery_repeat_until_a_start_succeeds():
-    world = make_world(1, solo_spec(), 1, Profile(clients=1, envelopes=2))
+    world = World(1, Profile(clients=1, envelopes=2), engine=solo_spec(), replicas=1)
     (node,) = world.nodes
     node.crash_plan.during_recovery([3, 2, 1], FAULT)
     world.start()
@@ -124,7 +125,7 @@ def test_crashes_in_recovery_repeat_until_a_start_succeeds():
 
 
 def test_a_failpoint_may_be_armed_without_a_fault_to_say_what_its_crash_leaves():
-    world = make_world(1, solo_spec(), 1, Profile(clients=1))
+    world = World(1, Profile(clients=1), engine=solo_spec(), replicas=1)
     world.nodes[0].arm("shard.before_sync")
     assert finish(world).ok
     assert world.hits["failpoint: shard.before_sync"] == world.counters["crashes"] == 1
@@ -132,7 +133,7 @@ def test_a_failpoint_may_be_armed_without_a_fault_to_say_what_its_crash_leaves()
 
 @pytest.mark.parametrize("name", ["node.after_recovery", "node.before_listen", "node.after_listen"])
 def test_a_failpoint_waits_for_the_next_start(name):
-    world = make_world(2, solo_spec(), 1, Profile(clients=1, envelopes=3, crashes=1))
+    world = World(2, Profile(clients=1, envelopes=3, crashes=1), engine=solo_spec(), replicas=1)
     world.nodes[0].arm(name, 2, FAULT)
     outcome = finish(world)
     assert outcome.violations == ()

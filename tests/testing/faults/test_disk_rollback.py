@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.testing.faults.damage_map import Spare
-from bftkit.testing.simulation import finish, run_schedule, seeded_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish, run_schedule
 from tests.mutants.library.rollback import SET_BACK, WIPED
 
 PROMISED = "set back, to be recognised"
@@ -15,7 +16,7 @@ PROMISED = "set back, to be recognised"
 @pytest.mark.parametrize(("engine", "replicas", "seed"), [("raft", 3, 0), ("pbft", 4, 0), ("hotstuff", 4, 3)])
 @pytest.mark.quick("pbft-*")
 def test_a_rollback_is_detected_if_enough_peers_hold_a_mark(engine, replicas, seed):
-    world = seeded_world(seed, engine=engine, replicas=replicas, profile=SET_BACK)
+    world = World(seed, SET_BACK, engine=engine, replicas=replicas)
     outcome = finish(world)
     assert outcome.violations == ()
     assert outcome.faults_hit["set_backs"] == outcome.counters[PROMISED] == outcome.counters["forgot"] == 1
@@ -34,7 +35,7 @@ def test_a_rollback_is_detected_if_enough_peers_hold_a_mark(engine, replicas, se
 @pytest.mark.quick("raft-3")
 def test_a_member_with_an_empty_disk_never_votes_again(engine, replicas):
     for seed in range(20):
-        world = seeded_world(seed, engine=engine, replicas=replicas, profile=WIPED)
+        world = World(seed, WIPED, engine=engine, replicas=replicas)
         outcome = finish(world)
         assert outcome.violations == ()
         if "wipes" in outcome.faults_hit:
@@ -47,13 +48,13 @@ def test_a_member_with_an_empty_disk_never_votes_again(engine, replicas):
 def test_no_disk_is_rolled_back_if_the_group_could_not_tolerate_it():
     """Of two, none may be lost; and where every disk may rot, more than the faulty ones forget already."""
     for replicas, profile in ((2, SET_BACK), (4, replace(SET_BACK, spare=Spare.NOTHING))):
-        outcome = finish(seeded_world(0, engine="raft", replicas=replicas, profile=profile))
+        outcome = finish(World(0, profile, engine="raft", replicas=replicas))
         assert outcome.violations == ()
         assert "set_backs" not in outcome.faults_hit
 
 
 def test_a_rollback_can_be_left_out_of_a_recorded_run():
-    outcome = finish(seeded_world(0, engine="pbft", profile=SET_BACK, decisions={}))
+    outcome = finish(World(0, SET_BACK, engine="pbft", decisions={}))
     assert outcome.violations == ()
     assert "set_backs" not in outcome.faults_hit
 

@@ -6,7 +6,8 @@ import msgspec
 import pytest
 
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulation import finish, run_schedule, seeded_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish, run_schedule
 from tests.portions import one_in
 
 EAGER = Profile(hand_overs=6, duration_ms=2_000, crashes=2, cuts=3, partitions=1, reads=0.5, envelopes=20)
@@ -34,6 +35,6 @@ def test_engines_without_transfers_get_no_request():
 
 
 def test_a_transfer_can_be_left_out_of_a_recorded_run():
-    outcome = finish(seeded_world(1, engine="raft", replicas=3, profile=EAGER, decisions={}))
+    outcome = finish(World(1, EAGER, engine="raft", replicas=3, decisions={}))
     assert outcome.violations == ()
     assert "hand_overs" not in outcome.faults_hit

@@ -10,7 +10,8 @@ import pytest
 from bftkit.plugins import load_engine
 from bftkit.testing.faults.plan import draw_faults
 from bftkit.testing.faults.profile import PLANNED, Profile
-from bftkit.testing.simulation import make_world, run, run_schedule
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import run, run_schedule
 from bftkit.testing.solo import solo_spec
 from tests.portions import one_in
 
@@ -37,7 +38,7 @@ def test_every_planned_fault_happens(kind):
     }.get(kind, (kind,))
     hits: Counter[str] = Counter()
     for seed in range(12):
-        world = make_world(seed, load_engine("pbft"), 4, Profile(**{kind: 4}, clients=2, envelopes=20, think_ms=50))
+        world = World(seed, Profile(**{kind: 4}, clients=2, envelopes=20, think_ms=50), engine=load_engine("pbft"))
         run(world)
         hits.update(world.hits)
         hits["at failpoints"] += sum(name.startswith("failpoint: ") for name in world.hits)
@@ -52,10 +53,10 @@ def test_a_single_member_survives_all_faults(kind):
 
 
 def test_leaving_faults_out_leaves_the_others_as_they_are():
-    world = make_world(1, solo_spec(), 1, STORM, record=True)
+    world = World(1, STORM, engine=solo_spec(), replicas=1, record=True)
     plan = world.faults
     decisions = {name: answer for name, answer in (world.choices.recorded or {}).items() if name[2] not in (1, 3)}
-    fewer = make_world(1, solo_spec(), 1, STORM, decisions=decisions).faults
+    fewer = World(1, STORM, engine=solo_spec(), replicas=1, decisions=decisions).faults
     assert fewer == tuple(fault for number, fault in enumerate(plan) if number not in (1, 3))
 
 
@@ -65,7 +66,7 @@ def test_no_fault_strikes_a_healed_world(kind):
     """Neither planned faults nor later steps of earlier ones; only bits that were flipped before are still read."""
     for seed, healed_us in enumerate((1, 300_000, 800_000)):
         profile = Profile(**{kind: 5}, duration_ms=1_000, clients=2, envelopes=30, think_ms=50)
-        world = make_world(seed, load_engine("pbft"), 4, profile)
+        world = World(seed, profile, engine=load_engine("pbft"))
         world.start()
         world.events.run(healed_us)
         world.heal()
@@ -79,7 +80,7 @@ def test_no_fault_strikes_a_healed_world(kind):
 
 
 def test_a_crashed_member_comes_back_after_the_time_that_was_drawn():
-    world = make_world(1, solo_spec(), 1, Profile(crashes=1, down_ms=(100, 0), duration_ms=1_000))
+    world = World(1, Profile(crashes=1, down_ms=(100, 0), duration_ms=1_000), engine=solo_spec(), replicas=1)
     (fault,) = world.faults
     world.start()
     world.events.run(fault.at_us + 99_000)

@@ -15,7 +15,8 @@ from bftkit.testing.faults.profile import Profile
 from bftkit.testing.faults.random_choices import Choices
 from bftkit.testing.faults.scheduler import LONGEST_WAIT_US, MAX_CHANGES, AdversarialHeap
 from bftkit.testing.sim.network import Network
-from bftkit.testing.simulation import finish, make_world, run_schedule, seeded_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish, run_schedule
 from bftkit.testing.solo import solo_spec
 from tests.portions import one_in
 
@@ -111,7 +112,7 @@ def test_a_priority_change_delays_all_events_of_the_current_source():
 def test_priorities_change_a_handful_of_times_in_a_run():
     changes = []
     for seed in range(30):
-        world = make_world(seed, solo_spec(), 1, ADVERSARIAL)
+        world = World(seed, ADVERSARIAL, engine=solo_spec(), replicas=1)
         assert finish(world).ok
         changes.append(world.events.changes)
     assert set(changes) <= set(range(MAX_CHANGES + 1))
@@ -141,7 +142,7 @@ class Overtaken:
     """A world in which it is noted what happens before what was due earlier, by kind."""
 
     def __init__(self, seed: int, engine: str) -> None:
-        self.world = seeded_world(seed, engine=engine, replicas=4, profile=ADVERSARIAL, journal=Journal())
+        self.world = World(seed, ADVERSARIAL, engine=engine, replicas=4, journal=Journal())
         self.pairs: Counter[tuple[str, str]] = Counter()
         self._latest: dict[str, int] = {}
         heap, due = self.world.events, self.world.events.due
@@ -198,7 +199,7 @@ def test_a_message_may_arrive_several_views_later(engine):
     outlived = 0
     for seed in range(12):
         journal = Journal()
-        world = seeded_world(seed, engine=engine, replicas=4, profile=ADVERSARIAL, journal=journal)
+        world = World(seed, ADVERSARIAL, engine=engine, replicas=4, journal=journal)
         assert finish(world).ok
         timers = [(entry.who, entry.at_us) for entry in journal.entries if entry.kind == "timer"]
         late = [each for each in arrivals(journal) if each[1] - each[0] > VIEW_US]
@@ -212,7 +213,7 @@ def test_a_message_may_arrive_several_views_later(engine):
 def test_after_healing_no_message_is_later_than_a_calm_network_makes_it():
     for seed in range(6):
         journal = Journal()
-        world = seeded_world(seed, engine="pbft", replicas=4, profile=ADVERSARIAL, journal=journal)
+        world = World(seed, ADVERSARIAL, engine="pbft", replicas=4, journal=journal)
         assert finish(world).ok
         healed_us = 1_000 * ADVERSARIAL.duration_ms
         least, spread = ADVERSARIAL.link_us

@@ -26,7 +26,7 @@ from bftkit.replication.member.requests import LAGGING_RETRY_MS
 from bftkit.testing import World
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.client import MAX_COMMANDS, MAX_IN_FLIGHT, POLICY
-from bftkit.testing.simulation import finish, make_world, seeded_world
+from bftkit.testing.simulation import finish
 from tests.mutants.library.schedules import CROWDED
 
 PBFT = load_engine("pbft")
@@ -39,7 +39,7 @@ class Watched:
     """A client in a world where only the test answers."""
 
     def __init__(self, seed: int = 1, envelopes: int = 12, **profile: object) -> None:
-        self.world = make_world(seed, PBFT, 4, Profile(clients=0, think_ms=5, **profile))
+        self.world = World(seed, Profile(clients=0, think_ms=5, **profile), engine=PBFT)
         self.sent: list[tuple[int, OpenSession | SignedCommands]] = []
         self.believed: list[tuple[object, tuple[tuple[bytes, ...], ...]]] = []
         self.world.links.is_up = lambda member: True
@@ -146,7 +146,7 @@ def test_a_session_unknown_to_a_quorum_is_replaced():
 @pytest.mark.quick("raft")
 def test_commands_move_between_sessions_and_are_executed_once(engine):
     profile = Profile(clients=4, envelopes=6, think_ms=20, max_sessions=2, repeat=0.5, loss=0.05)
-    world = seeded_world(1, engine=engine, replicas=4, profile=profile)
+    world = World(1, profile, engine=engine, replicas=4)
     assert finish(world).ok
     assert world.counters["runs moved"]
 
@@ -285,12 +285,12 @@ def test_a_client_that_left_sends_nothing_and_waits_for_nothing():
 
 
 def test_more_clients_than_sessions_leave_when_everything_heals():
-    world = make_world(1, PBFT, 4, Profile(clients=4, max_sessions=3))
+    world = World(1, Profile(clients=4, max_sessions=3), engine=PBFT)
     world.start()
     world.events.run(1_000_000)
     world.heal()
     assert [client.done for client in world.clients[2:]] == [True, True]
-    assert finish(make_world(1, PBFT, 4, Profile(clients=4, max_sessions=2))).ok
+    assert finish(World(1, Profile(clients=4, max_sessions=2), engine=PBFT)).ok
 
 
 def test_a_client_is_done_when_all_requests_are_answered():
@@ -349,7 +349,7 @@ def test_one_seed_is_one_client():
 @pytest.mark.slow
 def test_more_clients_than_sessions_are_all_served_in_the_end():
     for seed in range(3):
-        world = seeded_world(seed, profile=CROWDED)
+        world = World(seed, CROWDED)
         world.start()
         world.events.run(30_000_000)
         assert all(client.done for client in world.clients)

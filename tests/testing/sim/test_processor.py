@@ -9,7 +9,7 @@ from bftkit.replication.replica.messages import PeerStatus
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.network import EpochMessage
 from bftkit.testing.sim.processor import TURN_US, SimulatedProcessor
-from bftkit.testing.simulation import make_world
+from bftkit.testing.sim.world import World
 
 
 def processor() -> SimulatedProcessor:
@@ -55,7 +55,7 @@ def test_bytes_cost_time_in_frames_and_by_reference():
 
 
 def test_messages_wait_while_a_member_works_and_are_then_taken_in_one_turn():
-    world = make_world(1, load_engine("pbft"), 4, Profile(clients=0))
+    world = World(1, Profile(clients=0), engine=load_engine("pbft"))
     world.start()
     world.events.run(100_000)
     node, free_at_us = world.nodes[0], 100_000 + 1_000 * SIGNATURE_US

@@ -31,7 +31,8 @@ from bftkit.testing.sim import reader
 from bftkit.testing.sim.reader import MAX_IN_FLIGHT, RETRY_MS, SimulatedReader
 from bftkit.testing.sim.signing import SimulatedKey
 from bftkit.testing.sim.workload import RequestSource, Workload
-from bftkit.testing.simulation import finish, make_world, run_schedule
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish, run_schedule
 from bftkit.testing.solo import solo_spec
 from tests.portions import one_in
 
@@ -42,7 +43,7 @@ class Watched:
     def __init__(self, engine: str = "pbft") -> None:
         spec = solo_spec() if engine == "solo" else load_engine(engine)
         spec = msgspec.structs.replace(spec, voted_position=None)  # so that every read of PBFT is ordered
-        self.world = make_world(1, spec, 1 if engine == "solo" else 4, Profile(clients=0))
+        self.world = World(1, Profile(clients=0), engine=spec, replicas=1 if engine == "solo" else 4)
         self.key = self.world.signatures.public_key("reader")
         self.sent: list[tuple[int, bytes]] = []
         self.asked: list[tuple[int, bytes]] = []
@@ -166,7 +167,7 @@ class Member:
     """A member of one, whose engine's read indices are lost."""
 
     def __init__(self) -> None:
-        self.world = make_world(1, solo_spec(), 1, Profile(clients=0))
+        self.world = World(1, Profile(clients=0), engine=solo_spec(), replicas=1)
         self.client = self.world.add_client("reader", 0)
         self.answers: list[AdminResponse] = []
         self.questions: list[int] = []
@@ -234,7 +235,7 @@ def test_each_incarnation_uses_other_read_tokens():
 
 
 def test_a_machine_that_raises_on_a_query_is_a_violation():
-    world = make_world(1, solo_spec(), 1, READS)
+    world = World(1, READS, engine=solo_spec(), replicas=1)
     for node in world.nodes:
         node.start = Failing(node)
     (violation,) = finish(world).violations
@@ -258,7 +259,7 @@ class Failing:
 def test_false_read_replies_of_a_byzantine_member_are_not_accepted():
     in_all_but_reads = {3: lambda receiver, message: [(receiver, message)]}
     profile = msgspec.structs.replace(READS, clients=3)
-    world = make_world(2, load_engine("pbft"), 4, profile, byzantine=in_all_but_reads)
+    world = World(2, profile, engine=load_engine("pbft"), byzantine=in_all_but_reads)
     outcome = finish(world)
     assert outcome.ok, outcome.violations
     assert outcome.faults_hit["invented answers"] > 0
@@ -274,7 +275,7 @@ def test_ordered_reads_alone_let_the_log_be_trimmed_and_members_catch_up(monkeyp
     )
     transfers = 0
     for seed in range(3):
-        world = make_world(seed, load_engine(engine), 4, profile)
+        world = World(seed, profile, engine=load_engine(engine))
         client = world.add_client("reader", 1)
         for ms in range(200, 4_000, 20):
             world.events.after(1_000 * ms, client.reader.read)

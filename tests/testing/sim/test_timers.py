@@ -10,7 +10,8 @@ from bftkit.plugins import load_engine
 from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.node import MAX_LATENESS
-from bftkit.testing.simulation import finish, make_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish
 from bftkit.testing.solo import solo_spec
 
 MS = 1_000
@@ -21,7 +22,7 @@ class Watched:
 
     def __init__(self, seed: int = 1, late: float = 0.0, rate: int = 1_000, **choices: object) -> None:
         profile = Profile(clients=0, clock_rates=(rate,), late_timers=late)
-        self.world = make_world(seed, solo_spec(), 1, profile, **choices)
+        self.world = World(seed, profile, engine=solo_spec(), replicas=1, **choices)
         self.world.start()
         (self.node,) = self.world.nodes
         self.fired: list[tuple[str, int]] = []
@@ -107,7 +108,7 @@ def test_jitter_is_drawn_and_stays_within_its_bound():
 @pytest.mark.parametrize("members", [2, 3, 5])
 def test_elections_end_with_default_jitter(members):
     """Or all that is left of a group that makes no progress, once that was made small, is members in step."""
-    world = make_world(1, load_engine("raft"), members, Profile(), decisions={})
+    world = World(1, Profile(), engine=load_engine("raft"), replicas=members, decisions={})
     assert finish(world).violations == ()
 
 

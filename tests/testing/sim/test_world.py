@@ -14,7 +14,7 @@ from bftkit.testing.faults.damage_map import Spare
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Sum
 from bftkit.testing.sim.world import World
-from bftkit.testing.simulation import finish, make_world, run_schedule, simulate
+from bftkit.testing.simulation import finish, run_schedule, simulate
 from bftkit.testing.solo import solo_spec
 from tests.machines import KeyValue, add
 
@@ -26,16 +26,16 @@ BRIEF = Profile(clients=1, envelopes=2, duration_ms=500)
 @pytest.mark.parametrize("members", [4, 5, 6, 7, 10, 13, 16, 22, 31])
 @pytest.mark.quick("?", "10")
 def test_groups_of_all_sizes_work(members):
-    outcome = finish(make_world(1, PBFT, members, BRIEF))
+    outcome = finish(World(1, BRIEF, engine=PBFT, replicas=members))
     assert outcome.violations == ()
     assert outcome.commits
     assert outcome.acknowledged
 
 
 def test_one_member_works_and_too_many_are_rejected():
-    assert finish(make_world(1, solo_spec(), 1, BRIEF)).ok
+    assert finish(World(1, BRIEF, engine=solo_spec(), replicas=1)).ok
     with pytest.raises(ConfigurationError, match="to 31 replicas, not 32"):
-        make_world(1, PBFT, 32, BRIEF)
+        World(1, BRIEF, engine=PBFT, replicas=32)
 
 
 def test_a_seed_and_a_profile_make_a_world():
@@ -72,7 +72,7 @@ def test_an_impossible_world_is_rejected(arguments, error, says):
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.quick("0")
 def test_twins_share_a_key_and_do_not_split_the_group(seed):
-    world = make_world(seed, PBFT, 4, Profile(byzantine=1, twins=True, partitions=2, loss=0.05, clients=2))
+    world = World(seed, Profile(byzantine=1, twins=True, partitions=2, loss=0.05, clients=2), engine=PBFT)
     (twin,) = [index for index, places in enumerate(world.instances) if len(places) == 2]
     first, second = (world.nodes[place] for place in world.instances[twin])
     assert first.index == second.index == twin
@@ -143,7 +143,7 @@ def test_only_members_with_a_damaged_disk_stop():
 def rotten_worlds(count: int, **profile):
     for seed in range(count):
         usual = {"clients": 3, "envelopes": 20, "snapshot_positions": 4}
-        world = make_world(seed, PBFT, 4, Profile(**{**usual, **profile}))
+        world = World(seed, Profile(**{**usual, **profile}), engine=PBFT)
         outcome = finish(world)
         assert outcome.violations == (), f"seed {seed}"
         yield world, outcome
@@ -193,7 +193,7 @@ def test_a_stalled_disk_delays_its_member():
 
 
 def test_a_byzantine_behaviour_counts_when_it_changes_a_message():
-    world = make_world(1, PBFT, 7, BRIEF, byzantine={3: "wrong bodies", 2: "silent"})
+    world = World(1, BRIEF, engine=PBFT, replicas=7, byzantine={3: "wrong bodies", 2: "silent"})
     assert world.hits["byzantine: wrong bodies"] == 0
     world.start()
     world.events.run(400_000)
@@ -210,7 +210,7 @@ def test_a_byzantine_behaviour_counts_when_it_changes_a_message():
     ],
 )
 def test_a_member_is_restarted_after_an_injected_disk_error(fault):
-    world = make_world(1, PBFT, 4, Profile(clients=2, envelopes=20))
+    world = World(1, Profile(clients=2, envelopes=20), engine=PBFT)
     world.events.after(300_000, fault, world.nodes[2].disk, lambda: world.hits.update(["asked for"]))
     outcome = finish(world)
     assert outcome.violations == ()
@@ -219,7 +219,7 @@ def test_a_member_is_restarted_after_an_injected_disk_error(fault):
 
 
 def test_a_disk_error_that_was_not_injected_is_a_violation():
-    world = make_world(1, PBFT, 4, Profile(clients=2, envelopes=20))
+    world = World(1, Profile(clients=2, envelopes=20), engine=PBFT)
 
     def wear_out(operation, path):
         if world.events.now_us > 300_000 and operation == "sync":
@@ -241,7 +241,7 @@ KEPT = Profile(clients=3, envelopes=30, think_ms=20, checkpoint_interval=2, snap
 def test_a_victim_can_be_damaged_on_request_and_may_stop(folder):
     met = 0
     for seed in range(6):
-        world = make_world(seed, PBFT, 4, KEPT)
+        world = World(seed, KEPT, engine=PBFT)
         (victim,) = world.atlas.victims
         node = world.nodes[victim]
 
@@ -260,7 +260,7 @@ def test_a_victim_can_be_damaged_on_request_and_may_stop(folder):
 
 
 def test_damage_beyond_the_atlas_is_rejected():
-    world = make_world(1, PBFT, 4, KEPT)
+    world = World(1, KEPT, engine=PBFT)
     others = [node.index for node in world.nodes if node.index not in world.atlas.victims]
     world.start()
     world.events.run(2_000_000)
@@ -268,14 +268,14 @@ def test_damage_beyond_the_atlas_is_rejected():
         with pytest.raises(ConfigurationError, match=f"of n{member} may not be damaged"):
             world.damage(member, next(iter(world.nodes[member].disk.contents())))
     assert not any(node.disk_damaged for node in world.nodes)
-    alone = make_world(1, PBFT, 4, KEPT, byzantine={0: "silent"})
+    alone = World(1, KEPT, engine=PBFT, byzantine={0: "silent"})
     with pytest.raises(ConfigurationError, match="members that may lose any file: none"):
         alone.damage(1, "log/1")
 
 
 @pytest.mark.parametrize("twins", [False, True])
 def test_faulty_members_are_counted_once(twins):
-    world = make_world(1, PBFT, 4, Profile(clients=1, envelopes=2, byzantine=twins, twins=twins))
+    world = World(1, Profile(clients=1, envelopes=2, byzantine=twins, twins=twins), engine=PBFT)
     honest = [node for node in world.nodes if node.honest]
     assert world.faulty == twins
     honest[0].stopped = "worn out"
@@ -288,8 +288,8 @@ def test_faulty_members_are_counted_once(twins):
 
 
 def test_only_inexact_clocks_are_counted():
-    assert make_world(1, PBFT, 4, Profile(clock_rates=(1_000,))).hits["clock_rates"] == 0
-    assert make_world(1, PBFT, 4, Profile(clock_rates=(900, 1_100))).hits["clock_rates"] == 4
+    assert World(1, Profile(clock_rates=(1_000,)), engine=PBFT).hits["clock_rates"] == 0
+    assert World(1, Profile(clock_rates=(900, 1_100)), engine=PBFT).hits["clock_rates"] == 4
 
 
 # --- State machines of users ------------------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from bftkit.plugins import load_engine
 from bftkit.testing.byzantine.mutation import mutations
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.world import World
-from bftkit.testing.simulation import Outcome, finish, seeded_world
+from bftkit.testing.simulation import Outcome, finish
 
 SWEPT = Profile(
     name="swept",
@@ -87,7 +87,7 @@ Change = Callable[[Any, Any], list[Any]]
 
 
 def _world(engine: str, replicas: int, byzantine: ReplicaIndex, seed: int, change: Change) -> World:
-    world = seeded_world(seed, engine=engine, replicas=replicas, profile=SWEPT)
+    world = World(seed, SWEPT, engine=engine, replicas=replicas)
     last: dict[type, Any] = {}
     before: dict[type, Any] = {}
 

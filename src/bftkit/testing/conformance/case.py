@@ -103,8 +103,6 @@ class Trial:
         self.random: Random = Random(f"{tried.name}/{members}/{seed}")
         """The random source for the property's test."""
         self.traced = False
-        self.steps: int = 0
-        """Inputs that engines have handled."""
         self.group: EngineGroup | None = None
         """The group that ran the most recent scenario."""
         self.lines: Sequence[str] = tuple(tried.plan(self))
@@ -128,7 +126,6 @@ class Trial:
         scenario = Scenario(self.spec, LIES, settings=settings, prepare=prepare)
         for line in self.lines:
             scenario.carry_out(line)
-        self.steps += scenario.group.steps
         return scenario.group
 
     def problem(self) -> str | None:

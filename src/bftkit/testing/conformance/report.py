@@ -11,16 +11,16 @@ from bftkit.core.engine import EngineSpec
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engine
 from bftkit.testing.conformance import (
-    agreement as order,
-    bounded_state as bounds,
+    agreement,
+    bounded_state,
     declarations,
     determinism,
-    fault_tolerance as faults,
+    fault_tolerance,
     inputs,
     liveness,
     messages,
-    recovery as records,
-    robustness as totality,
+    recovery,
+    robustness,
 )
 from bftkit.testing.conformance.case import BOUND_MS, Case, Failure, NotConforming, Property, Settings
 from bftkit.testing.engines.group import EngineGroup
@@ -32,13 +32,13 @@ PROPERTIES: tuple[Property, ...] = (
     *declarations.PROPERTIES,
     *messages.PROPERTIES,
     *determinism.PROPERTIES,
-    *totality.PROPERTIES,
-    *order.PROPERTIES,
-    *bounds.PROPERTIES,
+    *robustness.PROPERTIES,
+    *agreement.PROPERTIES,
+    *bounded_state.PROPERTIES,
     *liveness.PROPERTIES,
-    *records.PROPERTIES,
+    *recovery.PROPERTIES,
     *inputs.PROPERTIES,
-    *faults.PROPERTIES,
+    *fault_tolerance.PROPERTIES,
 )
 """All properties, in the order in which they are tested."""
 

@@ -21,7 +21,8 @@ from bftkit.replication.replica.messages import (
 )
 from bftkit.replication.replica.settings import ReplicaTuning
 from bftkit.replication.replica.sync.state_transfer import MAX_IDLE_TICKS
-from bftkit.testing.simulation import finish, seeded_world
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish
 from tests.mutants.library.schedules import AWAY
 from tests.mutants.library.state_transfer import FETCHING
 from tests.replication.replica.parts import Host, certified, settings_of
@@ -152,7 +153,7 @@ ASKING_MEMBER_0 = {"pbft": (0, 4, 32, 36, 40), "hotstuff": (5, 10, 15, 18, 26)}
 @pytest.mark.quick("dripping*-pbft-0", "enormous*-pbft-0", "withholding*-hotstuff-5")
 def test_a_simulated_member_gets_its_snapshot_although_it_asks_a_byzantine_member_first(name, engine, seed):
     profile = msgspec.structs.replace(FETCHING, crashes=0)
-    world = seeded_world(seed, engine=engine, profile=profile, byzantine={0: name})
+    world = World(seed, profile, engine=engine, byzantine={0: name})
     # A crash that the seed draws may come so late that the member needs no snapshot.
     world.events.after(10_000, world.members.switch_off, world.nodes[1 + seed % 3])
     outcome = finish(world)
@@ -172,5 +173,5 @@ def test_a_source_that_sends_truncated_chunks_now_and_then_does_not_block_a_repl
         asked += 1
         return [] if asked % 2 else [(to, msgspec.structs.replace(message, data=message.data[:1]))]
 
-    assert finish(seeded_world(1, profile=AWAY, byzantine={1: drip})).violations == ()
+    assert finish(World(1, AWAY, byzantine={1: drip})).violations == ()
     assert asked
