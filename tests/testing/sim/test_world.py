@@ -330,3 +330,8 @@ def test_a_machine_that_depends_on_more_than_the_log_is_detected(machine):
 @pytest.mark.slow
 def test_a_byzantine_member_may_flood_and_then_propose_an_invented_batch():
     assert not run_schedule(1_606_720, engine="pbft", replicas=4, profile="all").violations
+
+
+def test_options_and_settings_are_mutually_exclusive() -> None:
+    with pytest.raises(ConfigurationError, match="either `options` or `settings`"):
+        World(0, Profile(), options=PBFT.options_type(), settings=(("view_timeout_ms", "500"),))

@@ -123,7 +123,7 @@ class World:
             engine: Name of an installed engine, or an engine specification.
             replicas: Number of members.
             options: Engine options. The default has timeouts that are short compared with the faults.
-            settings: Overrides for individual engine options; used only if `options` is None.
+            settings: Overrides for individual engine options. Cannot be combined with `options`.
             workload: The state machine and its commands. The default adds numbers.
             journal: Receives a human-readable trace.
             record: Whether to record every random decision in `choices.recorded`.
@@ -134,8 +134,11 @@ class World:
 
         Raises:
             EngineError: If the engine is not installed.
-            ConfigurationError: If the engine rejects the options or does not tolerate the faults.
+            ConfigurationError: If the engine rejects the options or does not tolerate the faults, or if both `options`
+                and `settings` are given.
         """
+        if options is not None and settings:
+            raise ConfigurationError(f"pass either `options` or `settings`: move {dict(settings)} into `options`")
         spec = spec_of(engine)
         expect_possible(spec, replicas, self.most_members)
         arguments = (seed, engine, replicas, profile, settings, workload, options)
