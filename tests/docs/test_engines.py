@@ -19,9 +19,9 @@ pytestmark = pytest.mark.processes
 
 ONE_SIGNATURE = """
 from bftkit.testing import Profile, finish
-from bftkit.testing.simulation import seeded_world
+from bftkit.testing import World
 from bls_hotstuff import SPEC
-world = seeded_world(1, engine=SPEC, profile=Profile(envelopes=4))
+world = World(1, Profile(envelopes=4), engine=SPEC)
 judge, found = world.checkers.executing, set()
 def executing(member, execute):
     found.add((len(execute.certificate.signers), *map(len, execute.certificate.signatures)))

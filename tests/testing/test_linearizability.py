@@ -223,7 +223,7 @@ def test_an_abandoned_search_does_not_count_as_success():
 
 @pytest.mark.parametrize("model", [REGISTER, COUNTER])
 def test_a_model_refuses_what_it_does_not_know(model):
-    with pytest.raises(ValueError, match="unknown .* command"):
+    with pytest.raises(ValueError, match=r"unknown .* command"):
         model.step(model.initial, ("launch",))
 
 

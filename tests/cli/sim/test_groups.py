@@ -66,7 +66,7 @@ def test_a_violation_exits_with_4_and_names_the_replay_command(capsys, broken, m
         (["sim", "replay", "1", "--profile", "stormy"], "unknown profile"),
         (["sim", "replay", "1", "--replicas", "32"], "32"),
         (["sim", "replay", "1", "--engine", "solo", "--replicas", "4"], "solo refuses a group of 4"),
-        (["sim", "replay", "1", "--engine", "pbft", "--replicas", "3"], "has 4 to 31 replicas, not 3"),
+        (["sim", "replay", "1", "--engine", "pbft", "--replicas", "3"], "must have 4 to 31 replicas, not 3"),
         (["sim", "shrink", "1", "--engine", "solo", "--profile", "calm"], "does not reproduce"),
     ],
 )

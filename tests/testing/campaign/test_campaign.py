@@ -193,8 +193,8 @@ def test_only_the_first_findings_are_kept_and_all_are_counted():
         ({"seeds": range(0, 10, 2)}, "consecutive"),
         ({"seeds": range(-1, 10)}, "non-negative"),
         ({"seeds": range(5, 5)}, "part 1 of 1 of the seeds 5:5 is empty"),
-        ({"shard": (3, 2)}, "no part 3 of 2"),
-        ({"shard": (0, 2)}, "no part 0 of 2"),
+        ({"shard": (3, 2)}, "invalid shard 3/2"),
+        ({"shard": (0, 2)}, "invalid shard 0/2"),
         ({"shard": (1, 9)}, "part 1 of 9 of the seeds 0:4 is empty"),
     ],
 )

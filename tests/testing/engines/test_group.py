@@ -100,7 +100,7 @@ def test_a_run_that_takes_too_long_reports_the_status_of_all():
     group = EngineGroup(PBFT, 4, settings=GroupSettings(traced=True)).start()
     group.deliverable = lambda sender, receiver, what: False
     group.submit("a")
-    with pytest.raises(Violation, match="not within 500 ms:\nn0 EngineStatus"):
+    with pytest.raises(Violation, match="timed out after 500 ms:\nn0 EngineStatus"):
         group.run_until(lambda: lengths(group) == [1] * 4, 500)
 
 
@@ -262,7 +262,7 @@ BREAKS: list[tuple[str, str, Any]] = [
     ("no proof", "no votes", lambda group: [Commit(1, (group.batch("a"),), CommitProof())]),
     ("wrong proof", "other batches", lambda group: [about_nothing(decision(group, 1, group.batch("a")))]),
     ("accusation", "without proof", lambda group: [groundless(1)]),
-    ("rejection", "who is honest", lambda group: [Reject(1, "just so")]),
+    ("rejection", "from honest member", lambda group: [Reject(1, "just so")]),
     ("out of bounds", "does not round-trip", lambda group: [Broadcast(vote(0))]),
     ("malformed", "refuses: a pre-prepare contains no batch", lambda group: [Broadcast(PrePrepare(0, 1, ()))]),
     ("record", "does not round-trip", lambda group: [Persist(group.batch("a"))]),

@@ -128,9 +128,9 @@ def test_settle_raises_unless_everything_is_decided():
     begun = ["cluster 4", "cut 0", "crash 1 after 3", "crash 3", "submit a of 2 to 2", "run 2000"]
     group = played(*begun, "settle 20000")
     assert all(one.alive and len(one.decided) == 1 for one in group.instances)
-    with pytest.raises(Violation, match="not within 20000 ms"):
+    with pytest.raises(Violation, match="timed out after 20000 ms"):
         played(*begun, "await 20000")
-    with pytest.raises(Violation, match="not within 20000 ms"):
+    with pytest.raises(Violation, match="timed out after 20000 ms"):
         played(*begun, "crash 0 for good", "crash 1 for good", "settle 20000")
 
 

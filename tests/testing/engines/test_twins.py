@@ -272,7 +272,7 @@ def test_progress_is_reported_after_each_chunk():
 @pytest.mark.usefixtures("small_chunks")
 @pytest.mark.parametrize(
     ("fault", "raised", "says"),
-    [(MemoryError("full"), MemoryError, "full"), (BrokenExecutor(), CampaignError, "missing result is that of 3")],
+    [(MemoryError("full"), MemoryError, "full"), (BrokenExecutor(), CampaignError, "missing from task 3")],
 )
 def test_an_exception_in_a_task_is_raised(fault, raised, says):
     class Failing(Backwards):

@@ -152,7 +152,6 @@ class EngineGroup:
         self.of_identity: list[list[Instance]] = [
             [one for one in self.instances if one.identity == who] for who in range(members)
         ]
-        """The instances of each member, by member index."""
         self._events: list[tuple[int, int, Handler, Instance, int, Any]] = []
         self._planned = 0
         self._messages = msgspec.msgpack.Decoder(spec.messages)
@@ -377,16 +376,15 @@ class EngineGroup:
             self._exchange(instance)
 
     def _build(self, instance: Instance) -> None:
-        engine = self.spec.build(instance.context, self.genesis, instance.stable, tuple(instance.records))
-        instance.engine = engine
-        self._perform(instance, engine.start(self.now))
+        instance.engine = self.spec.build(instance.context, self.genesis, instance.stable, tuple(instance.records))
+        self._perform(instance, instance.engine.start(self.now))
 
     # --- Outputs ---
 
     def _make_performers(self) -> dict[type, Handler]:
         return {
-            Send: self._on_send,
-            Broadcast: self._on_broadcast,
+            Send: lambda instance, output: self._send(instance, output.message, output.to),
+            Broadcast: lambda instance, output: self._send(instance, output.message, None),
             Persist: self._on_persist,
             SetTimer: self._on_set_timer,
             CancelTimer: self._on_cancel_timer,
@@ -451,7 +449,8 @@ class EngineGroup:
             self._append(instance, entry)
 
     def _on_start_catch_up(self, instance: Instance, output: StartCatchUp) -> None:
-        self._after(2 * self._delay(), self._catch_up_from, instance, output.sources)
+        peers = [one for who in output.sources for one in self.of_identity[who]]
+        self._after(2 * self._delay(), self._catch_up, instance, peers)
 
     def _on_report_equivocation(self, instance: Instance, output: ReportEquivocation) -> None:
         evidence = output.evidence
@@ -478,12 +477,6 @@ class EngineGroup:
 
     # --- Messages ---
 
-    def _on_send(self, instance: Instance, output: Send) -> None:
-        self._send(instance, output.message, output.to)
-
-    def _on_broadcast(self, instance: Instance, output: Broadcast) -> None:
-        self._send(instance, output.message, None)
-
     def _send(self, sender: Instance, message: Any, to: ReplicaIndex | None) -> None:
         if isinstance(message, SignedMessage) and not getattr(message, "signature", b""):
             if not self.signing.admit(sender, message):
@@ -494,7 +487,11 @@ class EngineGroup:
                 f"{sender.name} {describe_message(message, self.names)} -> {'all' if to is None else f'n{to}'}"
             )
         if self.settings.thorough:
-            message = self._through_codec(sender, message)
+            original, message = message, _reencoded(self._messages, message)
+            if message != original:
+                raise Violation(f"{sender.name} sends a message that does not round-trip: {original}")
+            tuple(self.spec.references(message))
+            self.spec.routing_key(message)
         problem = self.signing.claims_problem(sender.identity, message)
         if problem is not None:
             raise Violation(f"{sender.name} sends a message with an invalid claim: {problem}: {message}")
@@ -521,9 +518,7 @@ class EngineGroup:
             if self.signing.claims_problem(sender.identity, message) is not None:
                 self.refused += 1
                 return
-        if not self._passes(sender, receiver, message):
-            return
-        if self._is_lost():
+        if not self._passes(sender, receiver, message) or self._is_lost():
             return
         self.after_any_life(self._delay(), self._receive, receiver, (sender, message))
         if self.repeat and self.random.random() < self.repeat:
@@ -541,14 +536,6 @@ class EngineGroup:
             raise Violation(f"{sender.name} sent a message that {instance.name} rejects: {problem}: {message}")
         else:
             self.refused += 1
-
-    def _through_codec(self, sender: Instance, message: Any) -> Any:
-        decoded = _reencoded(self._messages, message)
-        if decoded != message:
-            raise Violation(f"{sender.name} sends a message that does not round-trip: {message}")
-        tuple(self.spec.references(decoded))
-        self.spec.routing_key(decoded)
-        return decoded
 
     def decodes(self, message: Any) -> bool:
         """Check a value against the engine's message types.
@@ -614,17 +601,12 @@ class EngineGroup:
         if first is None:
             self.decided[entry.position] = entry.refs
             # A decided batch must survive f failures, so a quorum has to hold its body at the time of the decision.
-            holders = sum(self._may_hold(who, entry.refs) for who in self.of_identity)
+            holders = len({one.identity for one in self.instances if not one.honest or one.holds(entry.refs)})
             if holders < self.quorum.quorum:
-                raise Violation(
-                    f"position {entry.position} is decided, but only {holders} members hold its batch bodies"
-                )
+                raise Violation(f"position {entry.position} is decided, but only {holders} members hold its batches")
         elif first != entry.refs:
             mine, theirs = describe_batches(entry.refs, self.names), describe_batches(first, self.names)
             raise Violation(f"{instance.name} decides {mine} at position {entry.position}, another instance {theirs}")
-
-    def _may_hold(self, instances: list[Instance], refs: tuple[BatchRef, ...]) -> bool:
-        return any(not one.honest or one.holds(refs) for one in instances)
 
     def _proof_problem(self, instance: Instance, entry: CommitEntry) -> str | None:
         problem = self.spec.commit_problem(instance.context, entry)
@@ -659,18 +641,15 @@ class EngineGroup:
                 votes.append(instance.identity)
             if len(votes) < self.quorum.quorum:
                 return
-            certificate = self._certificates[position] = self._certify(checkpoint, votes)
+            statement = checkpoint.statement()
+            signatures = {who: self.signing.signature(who, canonical(statement)) for who in votes}
+            signed = QuorumCertificate.of(statement, signatures, self.members)
+            certificate = self._certificates[position] = CheckpointCertificate(checkpoint, signed)
             del self._votes[position]
             for one in self.instances:
                 if one is not instance and len(one.log) >= position:
                     self._send_certificate(one, certificate)
         self._send_certificate(instance, certificate)
-
-    def _certify(self, checkpoint: Checkpoint, signers: list[ReplicaIndex]) -> CheckpointCertificate:
-        """Create a checkpoint certificate signed by these members."""
-        statement = checkpoint.statement()
-        signatures = {who: self.signing.signature(who, canonical(statement)) for who in signers}
-        return CheckpointCertificate(checkpoint, QuorumCertificate.of(statement, signatures, self.members))
 
     def _send_certificate(self, instance: Instance, certificate: CheckpointCertificate) -> None:
         signers = certificate.certificate.signers if certificate.certificate is not None else ()
@@ -714,8 +693,7 @@ class EngineGroup:
     def _try_fetch(self, instance: Instance, wanted: tuple[FetchBatches, bool]) -> None:
         output, repeat = wanted
         refs = tuple(ref for ref in output.refs if ref.digest in instance.asked)
-        found = self._find(instance, output, refs)
-        if found:
+        if found := self._find(instance, output, refs):
             self.add_bodies(instance, found)
         # Only the first request for a body is retried; otherwise every request would start its own chain of retries.
         if repeat and instance.alive and any(ref.digest in instance.asked for ref in refs):
@@ -757,16 +735,10 @@ class EngineGroup:
 
     def _exchange(self, instance: Instance, _: Any = None) -> None:
         """Catch up from the reachable peer with the longest log, and schedule the next attempt."""
-        if instance.alive:
-            self._catch_up(instance, self.instances)
+        self._catch_up(instance, self.instances)
         period = self.settings.exchange_ms
         if instance.alive and period is not None:
             self._after(period, self._exchange, instance)
-
-    def _catch_up_from(self, instance: Instance, sources: tuple[ReplicaIndex, ...]) -> None:
-        """Let an instance catch up from `sources`, at its engine's request."""
-        if instance.alive:
-            self._catch_up(instance, [one for who in sources for one in self.of_identity[who]])
 
     def _catch_up(self, instance: Instance, peers: list[Instance]) -> None:
         """Copy decided positions with their proofs, and the stable checkpoint, from the peer with the longest log."""
@@ -776,7 +748,7 @@ class EngineGroup:
             ahead = len(peer.log) > longest or (best is None and peer.stable.position > instance.stable.position)
             if ahead and peer.alive and self._passes(peer, instance, peer.log[-1]):
                 best = peer
-        if best is None or self._is_lost():
+        if best is None or not instance.alive or self._is_lost():
             return
         before = len(instance.log)
         for entry in best.log[before:]:
