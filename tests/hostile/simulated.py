@@ -54,7 +54,7 @@ from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.signing import SignatureRegistry
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
-from bftkit.testing.simulation import CALLS_OF_A_RUN, WIDE_LIMITS, liveness_bound_ms, settle
+from bftkit.testing.simulation import RUN_STACK_DEPTH, WIDE_LIMITS, liveness_bound_ms, settle
 from tests.hostile.corpus import Corpus, type_info
 from tests.hostile.moves import Move
 from tests.hostile.record import Record
@@ -451,4 +451,4 @@ class Attack:
 def attack(scenario: Scenario, moves: Sequence[Move], record: Record) -> None:
     """Play moves against a new cluster; raise Violation, or the exception of a victim."""
     with record.watching():
-        near_fixed_depth(Attack(scenario, record).run, moves, CALLS_OF_A_RUN)
+        near_fixed_depth(Attack(scenario, record).run, moves, RUN_STACK_DEPTH)

@@ -41,7 +41,7 @@ def public_callables() -> Iterator[tuple[Any, str]]:
 def problems(node: ast.FunctionDef | ast.AsyncFunctionDef, docstring: str) -> Iterator[str]:
     """Yield what the docstring of a function lacks."""
     sections = dict(re.findall(r"^(\w+):\n((?:    .*\n?)+)", docstring, re.MULTILINE))
-    parameters = {each.arg for each in ast.walk(node.args) if isinstance(each, ast.arg)} - {"self", "cls"}
+    parameters = {each.arg for each in ast.iter_child_nodes(node.args) if isinstance(each, ast.arg)} - {"self", "cls"}
     if wrong := parameters ^ set(re.findall(r"^    \**(\w+):", sections.get("Args", ""), re.MULTILINE)):
         yield f"`Args` does not match the signature: {', '.join(sorted(wrong))}"
     has_result = node.returns is not None and ast.unparse(node.returns) not in ("None", "NoReturn")

@@ -15,7 +15,7 @@ import pytest
 
 from bftkit import Client, NotReady, OutcomeUnknown, Overloaded
 from bftkit.batteries.dictionary import Dict
-from bftkit.testing.linearizability import MOST_UNKNOWN_SHARE, Model, Operation, check_history
+from bftkit.testing.linearizability import MAX_UNKNOWN_SHARE, Model, Operation, check_history
 from tests.integration.process_cluster import ProcessCluster
 
 GROUPS, CALLERS, PATIENCE_S = 4, 12, 180
@@ -127,6 +127,6 @@ async def test_the_history_is_linearizable_and_no_acknowledged_write_is_lost(tmp
                 await load.call(CALLERS, key, "get")
     unknown = sum(operation.returned is None for operation in load.history)
     (tmp_path / "summary.txt").write_text(f"{len(load.history)} operations, {unknown} without an outcome\n")
-    assert unknown <= MOST_UNKNOWN_SHARE * len(load.history)
+    assert unknown <= MAX_UNKNOWN_SHARE * len(load.history)
     verdict = check_history(load.history, Model(None, step, lambda call, _: call == ("get",)))
     assert verdict.ok, (verdict.key, verdict.reason, verdict.stuck)

@@ -216,7 +216,7 @@ def test_each_key_is_an_object_of_its_own():
 
 def test_an_abandoned_search_does_not_count_as_success():
     rows = [(client, 0, None, add(1 << client), None) for client in range(24)]
-    verdict = check_history(history(*rows, (99, 1, 2, GET, -1)), COUNTER, most_states=1_000)
+    verdict = check_history(history(*rows, (99, 1, 2, GET, -1)), COUNTER, max_states=1_000)
     assert verdict.linearizable is None
     assert not verdict.ok
 
@@ -395,7 +395,7 @@ def test_a_busy_key_is_searched_in_reasonable_work(seed):
         state += number
         returned = None if chance.random() < 0.05 else clock + chance.randrange(60)
         operations.append(Operation(0, clock - chance.randrange(60), returned, add(number), state))
-    assert check_history(operations, COUNTER, most_states=50_000).ok
+    assert check_history(operations, COUNTER, max_states=50_000).ok
 
 
 @pytest.mark.slow
@@ -405,7 +405,7 @@ def test_calls_without_return_do_not_double_the_search(good):
     effect = [(99, 100 + 2 * step, 101 + 2 * step, add(1), 11 + step) for step in range(40)]
     wrong = (99, 500, 501, GET, 7)
     rows = [*lost, *effect, *([] if good else [wrong])]
-    assert check_history(history(*rows), COUNTER, most_states=100_000).linearizable is good
+    assert check_history(history(*rows), COUNTER, max_states=100_000).linearizable is good
 
 
 @pytest.mark.parametrize("good", [True, False])
@@ -413,4 +413,4 @@ def test_unobserved_writes_without_return_do_not_slow_the_search(good):
     lost = [(client, client, None, put(client), None) for client in range(24)]
     seen = [(99, 100 + 2 * step, 101 + 2 * step, put(100 + step), None) for step in range(40)]
     rows = [*lost, *seen, (99, 500, 501, GET, 139 if good else 138)]
-    assert check_history(history(*rows), REGISTER, most_states=10_000).linearizable is good
+    assert check_history(history(*rows), REGISTER, max_states=10_000).linearizable is good

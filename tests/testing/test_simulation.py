@@ -202,7 +202,7 @@ def test_too_many_steps_for_one_commit_are_detected():
 
 
 def test_an_endless_run_is_detected(monkeypatch):
-    monkeypatch.setattr(simulation, "MOST_EVENTS", 50)
+    monkeypatch.setattr(simulation, "MAX_EVENTS", 50)
     outcome = run_schedule(1, engine="solo", replicas=1, profile="calm")
     assert any("50 events" in text for text in outcome.violations)
 

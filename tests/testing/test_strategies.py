@@ -61,7 +61,7 @@ def test_profiles_and_commands_can_be_restricted(schedule):
 
 @pytest.mark.parametrize("profiles", [["rain"], []])
 def test_unknown_profiles_are_rejected(profiles):
-    with pytest.raises(ConfigurationError, match="there is no profile"):
+    with pytest.raises(ConfigurationError, match="invalid profiles"):
         schedules(profiles=profiles)
 
 

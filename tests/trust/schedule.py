@@ -46,13 +46,13 @@ from bftkit.protocol.wire.auth import SigningKey
 from bftkit.replication.replica.sync import peers
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.checks.tagged_machine import tagged
-from bftkit.testing.engine_specs import usual_options
+from bftkit.testing.engine_specs import default_options
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim import cluster_settings
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
-from bftkit.testing.simulation import CALLS_OF_A_RUN
+from bftkit.testing.simulation import RUN_STACK_DEPTH
 from tests.batteries.schedules.histories import History
 from tests.batteries.schedules.virtual_loop import VirtualLoop
 from tests.trust.attacker import Attacker, HostileConnection
@@ -101,7 +101,7 @@ def run_seed(seed: int) -> tuple[str | None, Counter[str]]:
             (peers, "LEASE_MS", LEASE_MS),
         ):
             stack.enter_context(patch.object(owner, name, value))
-        return near_fixed_depth(Schedule.run, schedule, CALLS_OF_A_RUN), schedule.reference.counts
+        return near_fixed_depth(Schedule.run, schedule, RUN_STACK_DEPTH), schedule.reference.counts
 
 
 class Schedule:
@@ -195,7 +195,7 @@ class Schedule:
         for number, step in enumerate(steps, 1):
             genesis, replicas = self._genesis, self._genesis.config.membership().replicas
             spec = load_engine(step if isinstance(step, str) else genesis.config.engine)
-            config = config_after(genesis.config, spec, usual_options(spec), None)
+            config = config_after(genesis.config, spec, default_options(spec), None)
             if isinstance(step, int):
                 config = replace(config, members=replicas[:step], learners=config.learners[1:])
             if number == len(steps) and random.random() < 0.8:

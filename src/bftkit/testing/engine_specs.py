@@ -12,7 +12,7 @@ from bftkit.errors import ConfigurationError
 from bftkit.plugins import installed_engines, load_engine
 from bftkit.replication.replica.settings import ReplicaSettings
 
-MOST_MEMBERS = 31
+MAX_SIMULATED_MEMBERS = 31
 """Maximum number of members in a simulated group."""
 
 SHORT_TIMEOUTS_MS = {"view_timeout_ms": 400, "election_timeout_ms": 200, "heartbeat_ms": 20}
@@ -67,7 +67,7 @@ def clear_engine_cache() -> None:
     library_specs.cache_clear()
 
 
-def usual_options(spec: EngineSpec, settings: Settings = ()) -> Any:
+def default_options(spec: EngineSpec, settings: Settings = ()) -> Any:
     """Return a simulated engine's options: the defaults with short timeouts, overridden by `settings`.
 
     Raises ConfigurationError for unknown options.
@@ -95,7 +95,7 @@ def options_of(spec: EngineSpec, settings: Settings) -> Any:
         raise ConfigurationError(f"invalid options for {spec.name}: {error}") from error
 
 
-def expect_possible(spec: EngineSpec, members: int, most: int = MOST_MEMBERS) -> None:
+def expect_possible(spec: EngineSpec, members: int, most: int = MAX_SIMULATED_MEMBERS) -> None:
     """Raise ConfigurationError if a group of this size cannot be simulated, or is too small for the engine."""
     if not spec.min_members <= members <= most:
         raise ConfigurationError(

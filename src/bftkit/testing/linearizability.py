@@ -15,13 +15,13 @@ from typing import Any
 
 import msgspec
 
-MOST_STATES = 2_000_000
+MAX_STATES = 2_000_000
 """Maximum number of configurations to visit per key before the search gives up as inconclusive."""
 
 NEVER = 1 << 100
 """A timestamp that is later than every real timestamp."""
 
-MOST_UNKNOWN_SHARE = 0.2
+MAX_UNKNOWN_SHARE = 0.2
 """Maximum fraction of operations with an unknown outcome in a conclusive run."""
 
 
@@ -88,7 +88,7 @@ def partition(operations: Iterable[Operation]) -> dict[Hashable, list[Operation]
     return parts
 
 
-def check_history(operations: Iterable[Operation], model: Model, *, most_states: int = MOST_STATES) -> HistoryVerdict:
+def check_history(operations: Iterable[Operation], model: Model, *, max_states: int = MAX_STATES) -> HistoryVerdict:
     """Check whether a history is linearizable, one key at a time.
 
     A history is invalid if an operation returned before it was called.
@@ -96,26 +96,26 @@ def check_history(operations: Iterable[Operation], model: Model, *, most_states:
     Args:
         operations: The history, in any order.
         model: The sequential specification that every object must follow.
-        most_states: Maximum number of configurations to visit per key.
+        max_states: Maximum number of configurations to visit per key.
 
     Returns:
         The verdict for the first key that fails or is inconclusive, or a passing verdict if there is no such key.
     """
     for key, part in partition(operations).items():
-        verdict = _Search(key, part, model, most_states).run()
+        verdict = _Search(key, part, model, max_states).run()
         if not verdict.ok:
             return verdict
     return GOOD
 
 
-class _Place(msgspec.Struct, gc=False):
+class _Configuration(msgspec.Struct, gc=False):
     """A node in the search tree: the operations ordered so far and the resulting state."""
 
     done: int
     """The operations ordered so far, as a bit mask."""
     state: Any
     last: int = -1
-    before: "_Place | None" = None
+    before: "_Configuration | None" = None
 
     def order(self) -> list[int]:
         """Return the indices of the operations that led to this configuration, in order."""
@@ -134,7 +134,7 @@ class _Seen:
         self._spent: dict[tuple[int, Any], list[int]] = {}
         self.count = 0
 
-    def is_new(self, place: _Place) -> bool:
+    def is_new(self, place: _Configuration) -> bool:
         """Record a configuration, or return False if a visited configuration subsumes it.
 
         A subsumes B if both have the same state and completed operations, and A used only a subset of the operations
@@ -161,10 +161,10 @@ class _Search:
     earlier.
     """
 
-    def __init__(self, key: Hashable, operations: Sequence[Operation], model: Model, most_states: int) -> None:
+    def __init__(self, key: Hashable, operations: Sequence[Operation], model: Model, max_states: int) -> None:
         self._key = key
         self._model = model
-        self._most_states = most_states
+        self._max_states = max_states
         # An unanswered read has no effect and no output to explain.
         told = [one for one in operations if one.returned is not None or not model.reads(one.input, None)]
         self._operations = sorted(told, key=lambda one: one.called)
@@ -182,7 +182,7 @@ class _Search:
             if one.returned is not None and one.returned < one.called:
                 return HistoryVerdict(False, self._key, "an operation returned before it was called", (), (one,))
         seen = _Seen(self._needed)
-        start = _Place(0, self._model.initial)
+        start = _Configuration(0, self._model.initial)
         seen.is_new(start)
         # One stack for each number of used operations with unknown outcome; configurations with the fewest come first.
         stacks = [[start]]
@@ -199,21 +199,21 @@ class _Search:
                     stacks[spent + more].append(after)
                 if not later:
                     self._remember(place)
-                if seen.count > self._most_states:
+                if seen.count > self._max_states:
                     return HistoryVerdict(
-                        None, self._key, f"the search gave up after {self._most_states} configurations"
+                        None, self._key, f"the search gave up after {self._max_states} configurations"
                     )
         order = tuple(self._operations[index] for index in self._best)
         stuck = tuple(self._operations[index] for index in self._stuck)
         return HistoryVerdict(False, self._key, "no order of the operations is possible", order, stuck)
 
-    def _after(self, place: _Place) -> Iterator[_Place]:
+    def _after(self, place: _Configuration) -> Iterator[_Configuration]:
         """Yield the successors of a configuration, the most promising last."""
         for index in self._candidates(place.done, place.state):
             operation = self._operations[index]
             state, output = self._model.step(place.state, operation.input)
             if operation.returned is None or output == operation.output:
-                yield _Place(place.done | 1 << index, state, index, place)
+                yield _Configuration(place.done | 1 << index, state, index, place)
 
     def _find_twins(self) -> list[int]:
         """Map each operation of unknown outcome to the previous such operation with the same input, as a bit mask."""
@@ -263,7 +263,7 @@ class _Search:
                 (reads if is_read[index] else writes).append(index)
         return writes, reads
 
-    def _remember(self, place: _Place) -> None:
+    def _remember(self, place: _Configuration) -> None:
         order = place.order()
         if len(order) > len(self._best) or not self._stuck:
             self._best = order
@@ -282,7 +282,7 @@ def check_by_index(operations: Iterable[Operation], model: Model) -> HistoryVerd
     problem = _order_problem(known)
     if problem is not None:
         return problem
-    moments = _Moments(known)
+    moments = _LogicalTime(known)
     for key, part in partition(history).items():
         verdict = check_history([moments.timed(one) for one in part], model)
         if not verdict.ok:
@@ -290,7 +290,7 @@ def check_by_index(operations: Iterable[Operation], model: Model) -> HistoryVerd
     return GOOD
 
 
-class _Moments:
+class _LogicalTime:
     """Maps log positions to logical time, in which operations are instantaneous and a batch is simultaneous."""
 
     def __init__(self, known: Sequence[Operation]) -> None:
@@ -348,7 +348,7 @@ def history_problem(operations: Sequence[Operation], *, seconds: float, least_pe
     if known < least_per_second * seconds:
         return f"{known} operations in {seconds:.0f} s are fewer than {least_per_second:g} a second"
     unknown = len(operations) - known
-    if unknown > MOST_UNKNOWN_SHARE * len(operations):
+    if unknown > MAX_UNKNOWN_SHARE * len(operations):
         return f"{unknown} of {len(operations)} operations have no known outcome"
     return None
 

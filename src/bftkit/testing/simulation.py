@@ -30,7 +30,7 @@ from bftkit.testing.sim.world import World
 WIDE_LIMITS = Limits(max_command_bytes=4_096, max_batch_bytes=32_768, max_sessions=64)
 """Limits for state machines whose commands are longer than a counter's."""
 
-CALLS_OF_A_RUN = 32
+RUN_STACK_DEPTH = 32
 """Upper bound on the stack frames between the start of a run and the execution of a command."""
 
 CHECK_EVERY = 8
@@ -45,10 +45,10 @@ This is four times what any known run needs.
 HEALING_COMMITS = 20
 """Additional allowance for catching up during recovery, expressed as a number of commits."""
 
-VIEWS_FOR_EACH_FAULT = 2
+VIEWS_PER_FAULT = 2
 """Number of views allowed during recovery for each faulty member."""
 
-VIEWS_FOR_EACH_COMMIT = 3
+VIEWS_PER_COMMIT = 3
 """Number of views allowed per commit in a fault-free group."""
 
 SPARE_VIEWS = 4
@@ -75,7 +75,7 @@ TIMERS_MS = 1_500
 HEARTBEATS_PER_S = 50
 """Maximum number of messages per second between two idle members, for protocols with heartbeats."""
 
-MOST_EVENTS = 2_000_000
+MAX_EVENTS = 2_000_000
 """Maximum number of events before a run is reported as non-terminating."""
 
 UNKNOWN_COMMANDS = (
@@ -162,7 +162,7 @@ def finish(world: World) -> Outcome:
     violations: list[str] = []
     heal_ms = None
     try:
-        heal_ms = near_fixed_depth(run, world, CALLS_OF_A_RUN)
+        heal_ms = near_fixed_depth(run, world, RUN_STACK_DEPTH)
     except Violation as violation:
         violations.append(str(violation))
     return Outcome(
@@ -312,7 +312,7 @@ def settle(world: World) -> int:
         alive = _advance(world, present_ms, live)
     # After this much damage the group may stop, but members must still agree on what they have.
     if world.may_halt:
-        _advance(world, SYNC_MS, (lambda: _has_come_to_rest(world)) if alive else None)
+        _advance(world, SYNC_MS, (lambda: _is_quiescent(world)) if alive else None)
         _read_back(world)
         return (world.events.now_us - healed_us) // 1_000
     if not alive:
@@ -323,12 +323,12 @@ def settle(world: World) -> int:
     # A group may answer in time and still send far too many messages, for example in a storm of retries.
     if world.steps - steps > HEALING_STEPS * took * len(world.nodes) ** 2:
         raise Violation(f"{world.steps - steps} steps after everything healed, before anything new was executed")
-    if _views(world) - views > most_views(world, _position(world) - position):
+    if _views(world) - views > max_views(world, _position(world) - position):
         raise Violation(f"{_views(world) - views} views after everything healed, before anything new was executed")
     views, commits = _views(world), world.checkers.commits
     if not _advance(world, SYNC_MS, lambda: _have_converged(world)):
         raise Violation("members do not converge after everything healed: " + _describe(world))
-    if _views(world) - views > VIEWS_FOR_EACH_COMMIT * (1 + world.checkers.commits - commits):
+    if _views(world) - views > VIEWS_PER_COMMIT * (1 + world.checkers.commits - commits):
         raise Violation(
             f"{_views(world) - views} views for {world.checkers.commits - commits} commits in a healed group"
         )
@@ -369,15 +369,15 @@ def _position(world: World) -> int:
     return max((node.replica.commits.position for node in _correct_members(world)), default=0)
 
 
-def most_views(world: World, positions: int = 0) -> int:
+def max_views(world: World, positions: int = 0) -> int:
     """Return the maximum number of views that a healed group may need to make progress.
 
     Each faulty member may lead a view without progress, and healing cuts the first view short. If the leader rotates
     with every position, a faulty member leads repeatedly, so the bound grows with `positions`.
     """
     changing = any(node.replica.settings.spec.view_for_each_position for node in _correct_members(world) if node.alive)
-    again = (VIEWS_FOR_EACH_COMMIT - 1) * positions if changing else 0
-    return VIEWS_FOR_EACH_FAULT * _newest_settings(world).membership.quorum.faults + SPARE_VIEWS + again
+    again = (VIEWS_PER_COMMIT - 1) * positions if changing else 0
+    return VIEWS_PER_FAULT * _newest_settings(world).membership.quorum.faults + SPARE_VIEWS + again
 
 
 def _newest_settings(world: World) -> ReplicaSettings:
@@ -392,7 +392,7 @@ def liveness_bound_ms(world: World) -> int:
     if hasattr(options, "election_timeout_ms"):
         return int(ELECTIONS_TO_HEAL * 2 * options.election_timeout_ms)
     cap = getattr(options, "view_timeout_ms", VIEW_CAP_MS) * getattr(options, "timeout_cap_factor", 1)
-    return int(most_views(world) * cap)
+    return int(max_views(world) * cap)
 
 
 def _advance(world: World, duration_ms: int, stop: Any = None) -> bool:
@@ -400,8 +400,8 @@ def _advance(world: World, duration_ms: int, stop: Any = None) -> bool:
     end = world.events.now_us + duration_ms * 1_000
 
     def enough() -> bool:
-        if world.events.taken > MOST_EVENTS:
-            raise Violation(f"the schedule did not end within {MOST_EVENTS} events: " + _describe(world))
+        if world.events.taken > MAX_EVENTS:
+            raise Violation(f"the schedule did not end within {MAX_EVENTS} events: " + _describe(world))
         return stop is not None and bool(stop())
 
     return enough() or world.events.run(end, enough, CHECK_EVERY) or (stop is not None and bool(stop()))
@@ -413,7 +413,7 @@ def _have_converged(world: World) -> bool:
     return len(heights) == 1 and all(decided == executed for decided, executed in heights)
 
 
-def _has_come_to_rest(world: World) -> bool:
+def _is_quiescent(world: World) -> bool:
     """Return whether all correct members have converged and no reconfiguration is in progress."""
     return _have_converged(world) and not any(node.replica.changes.open for node in _correct_members(world))
 

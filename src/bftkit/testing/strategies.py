@@ -14,10 +14,10 @@ from bftkit.testing.simulation import Outcome, simulate
 if TYPE_CHECKING:
     from hypothesis.strategies import SearchStrategy
 
-MOST_SEED = 2**32 - 1
+MAX_SEED = 2**32 - 1
 """The highest seed that is drawn."""
 
-MOST_COMMANDS = 16
+MAX_COMMANDS = 16
 """Default maximum number of distinct commands per run."""
 
 
@@ -55,7 +55,7 @@ def schedules(
     commands: "SearchStrategy[bytes] | None" = None,
     *,
     profiles: Sequence[str] = PROFILES,
-    max_commands: int = MOST_COMMANDS,
+    max_commands: int = MAX_COMMANDS,
 ) -> "SearchStrategy[Schedule]":
     """Create a Hypothesis strategy that generates schedules.
 
@@ -82,7 +82,7 @@ def schedules(
     single = commands if commands is not None else strategies.integers(-99, 99).map(b"%d".__mod__)
     return strategies.builds(
         Schedule,
-        seed=strategies.integers(0, MOST_SEED),
+        seed=strategies.integers(0, MAX_SEED),
         profile=strategies.sampled_from(list(profiles)),
         commands=strategies.lists(single, min_size=1, max_size=max_commands).map(tuple),
     )

@@ -34,7 +34,7 @@ from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.profile import profile_of
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
-from bftkit.testing.simulation import CALLS_OF_A_RUN, CHECK_EVERY, liveness_bound_ms, settle
+from bftkit.testing.simulation import CHECK_EVERY, RUN_STACK_DEPTH, liveness_bound_ms, settle
 from tests.batteries.schedules.caller import Caller
 from tests.batteries.schedules.histories import History
 from tests.batteries.schedules.promises import EPSILON_MS, LEADER, Promises, expect
@@ -60,7 +60,7 @@ def run_seed(engine: str, seed: int) -> tuple[str | None, Counter[str]]:
     ):
         schedule, problem = Schedule(engine, seed), None
         try:
-            near_fixed_depth(Schedule.run, schedule, CALLS_OF_A_RUN)
+            near_fixed_depth(Schedule.run, schedule, RUN_STACK_DEPTH)
         except Violation as violation:
             problem = str(violation)
         finally:

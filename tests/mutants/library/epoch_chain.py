@@ -21,7 +21,7 @@ from bftkit.replication.replica.message_validation import validate_message
 from bftkit.replication.replica.messages import Commits, NoProgress
 from bftkit.replication.replica.outputs import LoadEngine
 from bftkit.testing.byzantine.members import tolerated_byzantine
-from bftkit.testing.engine_specs import spec_of, usual_options
+from bftkit.testing.engine_specs import default_options, spec_of
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.workload import Sum
 from bftkit.testing.sim.world import World
@@ -44,7 +44,7 @@ ONCE = msgspec.structs.replace(CHANGING, swaps=1, clients=2)
 
 def _next_config(config: EpochConfig, engine: str) -> EpochConfig:
     spec = spec_of(engine)
-    return config_after(config, spec, usual_options(spec))
+    return config_after(config, spec, default_options(spec))
 
 
 def _asked_for(world: World, genesis: Genesis, change: Change) -> ChangeRequest:

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from bftkit.plugins import load_engine
 from bftkit.protocol.reconfig.change import Change
-from bftkit.testing.engine_specs import usual_options
+from bftkit.testing.engine_specs import default_options
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.faults.reconfigurations import config_after
 from bftkit.testing.sim.world import World
@@ -29,7 +29,7 @@ def swap(overlay: Overlay, engine: str, **changes) -> None:
     """Run until member 0 is in the next epoch, which has this engine and these other fields."""
     world, spec = overlay.world, load_engine(engine)
     genesis = world.nodes[0].replica.settings.genesis
-    config = replace(config_after(genesis.config, spec, usual_options(spec), None), **changes)
+    config = replace(config_after(genesis.config, spec, default_options(spec), None), **changes)
     world.operators.request(genesis, Change(config, expires=max(overlay.blocks) + 500, allow_downgrade=True))
     until_us = world.events.now_us + 20_000_000
     assert world.events.run(until_us, lambda: world.nodes[0].member.context.settings.epoch == config.epoch)

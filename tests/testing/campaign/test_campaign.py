@@ -21,7 +21,7 @@ from bftkit.testing.byzantine.attacks import ATTACKS
 from bftkit.testing.byzantine.behaviours import BEHAVIOURS
 from bftkit.testing.campaign import version as program
 from bftkit.testing.campaign.campaign import CampaignError, make_plan, run_campaign, shard_of
-from bftkit.testing.campaign.state import MOST_FINDINGS, CampaignState, Figures, Finding, Plan
+from bftkit.testing.campaign.state import MAX_FINDINGS, CampaignState, Figures, Finding, Plan
 from bftkit.testing.faults.plan import FAILPOINTS
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.client import SimulatedClient
@@ -106,9 +106,9 @@ def test_the_sums_are_those_of_the_schedules():
 @pytest.mark.slow
 def test_the_result_does_not_depend_on_executor_or_task_size():
     seeds = range(40)
-    expected = sums(run_campaign(seeds, **SOLO, executor=Inline(), portion=1))
-    assert sums(run_campaign(seeds, **SOLO, executor=Inline(), portion=7)) == expected
-    assert sums(run_campaign(seeds, **SOLO, executor=Lazy(5), jobs=10, portion=2)) == expected
+    expected = sums(run_campaign(seeds, **SOLO, executor=Inline(), chunk_size=1))
+    assert sums(run_campaign(seeds, **SOLO, executor=Inline(), chunk_size=7)) == expected
+    assert sums(run_campaign(seeds, **SOLO, executor=Lazy(5), jobs=10, chunk_size=2)) == expected
     with ThreadPoolExecutor(3) as threads:
         assert sums(run_campaign(seeds, **SOLO, executor=threads, jobs=3)) == expected
     assert sums(run_campaign(seeds, **SOLO, jobs=2)) == expected
@@ -153,7 +153,7 @@ def test_broken_rules_are_findings_in_order_with_the_command_that_shows_them(bro
         for text in run_schedule(seed, **SOLO, profile="crash").violations
     ]
     assert 1 < len(expected) < 150
-    result = run_campaign(range(150), **SOLO, profile="crash", executor=Lazy(2), portion=3)
+    result = run_campaign(range(150), **SOLO, profile="crash", executor=Lazy(2), chunk_size=3)
     assert not result.ok
     assert result.figures.findings == expected
     assert result.figures.violated == len({each.seed for each in expected})
@@ -178,7 +178,7 @@ def test_only_the_first_findings_are_kept_and_all_are_counted():
     )
     one.add(other)
     assert (one.schedules, one.violated) == (1_800, 1_800)
-    assert [each.seed for each in one.findings] == list(range(MOST_FINDINGS))
+    assert [each.seed for each in one.findings] == list(range(MAX_FINDINGS))
 
 
 @pytest.mark.parametrize(
@@ -322,7 +322,7 @@ def test_missing_seeds_are_those_not_added(wishes, start, count):
 @pytest.mark.slow
 def test_a_campaign_that_was_interrupted_goes_on(tmp_path):
     file = tmp_path / "state.json"
-    how = {**SOLO, "profile": "crash", "resume": file, "portion": 2}
+    how = {**SOLO, "profile": "crash", "resume": file, "chunk_size": 2}
 
     def interrupt(progress):
         if progress.done >= 8:

@@ -202,7 +202,7 @@ def test_workers_with_another_program_are_named():
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_lost_worker_loses_no_seed():
-    how = {"engine": "pbft", "profile": Profile(crashes=1, clients=2), "portion": 5}
+    how = {"engine": "pbft", "profile": Profile(crashes=1, clients=2), "chunk_size": 5}
     with (
         a_scheduler(0) as cluster,
         worker_processes(cluster.scheduler_address, WORKER, WORKER) as workers,

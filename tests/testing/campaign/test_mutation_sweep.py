@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from bftkit.testing.campaign.mutation_sweep import (
-    NEVER_SAID,
+    DROP_MESSAGE,
     MutationCase,
     mutation_cases,
     run_mutation_case,
@@ -34,7 +34,7 @@ def test_every_type_of_message_is_changed_in_every_way(engine, replicas):
     for case in cases:
         named.setdefault(case.message, []).append(case.number)
     assert MESSAGES[engine] | {"BatchBody", "CheckpointVote", "PeerStatus", "Commits"} <= set(named)
-    assert all(numbers == list(range(NEVER_SAID, len(numbers) - 1)) for numbers in named.values())
+    assert all(numbers == list(range(DROP_MESSAGE, len(numbers) - 1)) for numbers in named.values())
     assert all(len(numbers) > 1 for numbers in named.values())
 
 
@@ -59,7 +59,7 @@ def test_a_part_of_a_sweep_may_run_elsewhere():
 
 
 def test_a_case_is_what_it_says():
-    (leaves_out,) = [case for case in mutation_cases() if (case.message, case.number) == ("Prepare", NEVER_SAID)]
+    (leaves_out,) = [case for case in mutation_cases() if (case.message, case.number) == ("Prepare", DROP_MESSAGE)]
     world = leaves_out.world()
     speak = world.nodes[0].behaviour
     assert speak is not None

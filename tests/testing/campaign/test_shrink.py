@@ -83,7 +83,7 @@ def test_a_failing_schedule_has_no_more_members_than_it_needs(forgetting):
             break
     else:
         pytest.fail("a member that forgets its votes broke no rule")
-    shrunk = shrink_case(case, most_runs=60)
+    shrunk = shrink_case(case, max_runs=60)
     assert shrunk.case.replicas < 7
     assert rule_of(shrunk.case.violation) == rule_of(outcome.violations[0])
     assert shrunk.case.run().violations[0] == shrunk.case.violation
@@ -98,7 +98,7 @@ def test_a_failing_schedule_becomes_a_handful_of_decisions(forgetting):
             break
     else:
         pytest.fail("a member that forgets its votes broke no rule")
-    shrunk = shrink_case(case, most_runs=250)
+    shrunk = shrink_case(case, max_runs=250)
     assert shrunk.runs <= 250
     assert len(shrunk.case.decisions) < shrunk.decisions_before / 10
     assert shrunk.case.profile.clients == 1
@@ -146,7 +146,7 @@ def red() -> RecordedCase:
 
 def test_a_machine_and_an_engine_of_one_s_own_are_made_small(red):
     assert (red.engine, red.spec, red.workload) == ("solo", solo_spec(), OWN)
-    shrunk = shrink_case(red, most_runs=80)
+    shrunk = shrink_case(red, max_runs=80)
     assert len(shrunk.case.decisions) < len(red.decisions) / 4
     assert shrunk.case.run().violations[0] == shrunk.case.violation
     assert rule_of(shrunk.case.violation) == rule_of(red.violation)

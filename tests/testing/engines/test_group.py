@@ -264,7 +264,7 @@ BREAKS: list[tuple[str, str, Any]] = [
     ("accusation", "without proof", lambda group: [groundless(1)]),
     ("rejection", "from honest member", lambda group: [Reject(1, "just so")]),
     ("out of bounds", "does not round-trip", lambda group: [Broadcast(vote(0))]),
-    ("malformed", "refuses: a pre-prepare contains no batch", lambda group: [Broadcast(PrePrepare(0, 1, ()))]),
+    ("malformed", "rejects: a pre-prepare contains no batch", lambda group: [Broadcast(PrePrepare(0, 1, ()))]),
     ("record", "does not round-trip", lambda group: [Persist(group.batch("a"))]),
     ("message", "does not round-trip", lambda group: [Broadcast(group.batch("a"))]),
 ]

@@ -47,7 +47,7 @@ def test_traces_are_replaced_and_everything_else_is_kept():
 
 def test_options_and_the_interval_are_the_scenarios_own():
     scenario = Scenario(PBFT)
-    scenario.carry_out("cluster 5 interval=2 seed=3 view_timeout_ms=77 in_flight=1")
+    scenario.execute("cluster 5 interval=2 seed=3 view_timeout_ms=77 in_flight=1")
     context = scenario.group.instances[4].context
     assert context.limits.checkpoint_interval == 2
     assert (context.options.view_timeout_ms, context.options.in_flight) == (77, 1)
@@ -98,29 +98,29 @@ def test_members_can_be_byzantine_crash_and_restart():
 )
 def test_an_invalid_command_is_an_error_with_its_line(line, reason):
     scenario = Scenario(PBFT, {"silence": silence})
-    scenario.carry_out("cluster 4")
+    scenario.execute("cluster 4")
     with pytest.raises(ScenarioError, match=reason) as caught:
-        scenario.carry_out(line)
+        scenario.execute(line)
     assert line in str(caught.value)
 
 
 def test_network_faults_and_healing():
     scenario = Scenario(PBFT)
     for line in ("cluster 4", "loss 20", "repeat 5", "delay 3 9", "cut 1", "lose Prepare of 0 to 2"):
-        scenario.carry_out(line)
+        scenario.execute(line)
     group = scenario.group
     assert (group.loss, group.repeat, group.delay_ms) == (0.2, 0.05, (3, 9))
-    scenario.carry_out("heal")
+    scenario.execute("heal")
     assert (group.loss, group.repeat, group.delay_ms) == (0.0, 0.0, (1, 1))
-    scenario.carry_out("submit a of 0")
-    scenario.carry_out("run 5")
+    scenario.execute("submit a of 0")
+    scenario.execute("run 5")
     assert [len(one.log) for one in group.instances] == [1] * 4
 
 
 def played(*lines: str) -> EngineGroup:
     scenario = Scenario(PBFT)
     for line in lines:
-        scenario.carry_out(line)
+        scenario.execute(line)
     return scenario.group
 
 
@@ -143,17 +143,17 @@ def test_a_member_that_crashed_for_good_is_not_restarted():
 def test_twins_are_numbered_behind_the_members():
     scenario = Scenario(PBFT)
     for line in ("cluster 4 twins=1", "submit a of 1 to 0 1 2 3", "submit b of 1 to 4", "run 4", "settle 30000"):
-        scenario.carry_out(line)
+        scenario.execute(line)
     assert [one.identity for one in scenario.group.instances] == [0, 1, 2, 3, 0]
 
 
 def test_reads_leadership_transfers_and_the_end_of_an_epoch():
     scenario = Scenario(solo_spec())
     for line in ("cluster 1", "submit a of 0", "run 2", "read leader", "transfer 0 to leader", "seal 0 at 1"):
-        scenario.carry_out(line)
+        scenario.execute(line)
     assert [(answer.token, answer.position) for _, answer in scenario.group.reads] == [(1, 1)]
-    scenario.carry_out("submit b of 0")
-    scenario.carry_out("run 5")
+    scenario.execute("submit b of 0")
+    scenario.execute("run 5")
     assert len(scenario.group.instances[0].log) == 1
 
 

@@ -241,7 +241,7 @@ SMALL = TwinsPlan("pbft", views=1)
 @pytest.fixture
 def small_chunks(monkeypatch):
     monkeypatch.setattr(twins, "CHUNK", 3)
-    monkeypatch.setattr(tasks, "AT_ONCE", 4)
+    monkeypatch.setattr(tasks, "MAX_IN_FLIGHT", 4)
 
 
 @pytest.mark.usefixtures("small_chunks")

@@ -176,7 +176,7 @@ def test_members_without_twins_and_twins_without_honest_members_can_be_played():
 
 def test_an_engine_without_views_is_given_up_after_a_while():
     case = run_twins_case(
-        "solo", TwinsScenario(1, 0, (View(0, (0,)), View(0, (0,)))), timing=TwinsTiming(patience_ms=100)
+        "solo", TwinsScenario(1, 0, (View(0, (0,)), View(0, (0,)))), timing=TwinsTiming(timeout_ms=100)
     )
     assert (case.problem, case.views) == (None, 1)
     assert case.commits == 2

@@ -246,7 +246,7 @@ def test_a_bug_of_message_order_shrinks_to_that_order(monkeypatch):
     monkeypatch.setattr(Network, "_arrive", arrives)
     case, outcome = record_case(5, engine="pbft", profile=msgspec.structs.replace(ADVERSARIAL, loss=0.05, crashes=2))
     assert outcome.violations == ("a message outlives a view timeout",)
-    small = shrink_case(case, most_runs=120).case
+    small = shrink_case(case, max_runs=120).case
     assert small.run().violations == outcome.violations
     kinds = {name[1] for name, _ in small.decisions if name[0] == "order"}
     assert {"longest wait", "wait of link"} <= kinds

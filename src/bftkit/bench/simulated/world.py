@@ -176,7 +176,7 @@ class _LeanCheckers(Checkers):
 class PricedWorld(World):
     """A simulated world whose members run `Tally`. The benchmark adds its own clients and faults."""
 
-    most_members = 100
+    max_members = 100
     node_type: type[SimulatedNode] = PricedNode
     network_type: type[SimulatedNetwork] = _WiredNetwork
     links_type: type[ClientLinks] = _WiredClientLinks

@@ -226,9 +226,9 @@ def _measure(
     on_workers = None
     if cluster is not None:
         from bftkit.bench.sweep import measure_on_worker
-        from bftkit.testing.campaign.tasks import in_turn
+        from bftkit.testing.campaign.tasks import map_ordered
 
-        on_workers = in_turn(measure_on_worker, (measurement, machine), plans, cluster)
+        on_workers = map_ordered(measure_on_worker, (measurement, machine), plans, cluster)
     for plan in plans:
         print_progress(
             f"{plan.engine}, {plan.replicas} replicas, {plan.payload_bytes} bytes, {plan.submit}, "

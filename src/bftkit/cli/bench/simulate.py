@@ -66,7 +66,7 @@ def simulate(
     from bftkit.bench.results import Runs
     from bftkit.bench.simulated.prices import measure_prices, parse_prices
     from bftkit.bench.simulated.run import Machine, SimulatedPlan, simulate_task
-    from bftkit.testing.campaign.tasks import in_turn
+    from bftkit.testing.campaign.tasks import map_ordered
 
     groups, left_out = _groups(engines.split(","), replicas, settings["faults"])
     plans = [
@@ -79,7 +79,7 @@ def simulate(
             print_progress("measuring CPU costs on a real cluster of four nodes")
         machine = Machine(measure_prices() if prices is None else parse_prices(prices), sync_ms)
     with cluster_at(scheduler) as cluster:
-        for found in in_turn(simulate_task, machine, tasks, cluster):
+        for found in map_ordered(simulate_task, machine, tasks, cluster):
             if isinstance(found, str):
                 violation = f"{found} (--prices {machine.prices})"
                 emit({"error": violation, "kind": "Violation"}, violation, as_json=output.as_json)

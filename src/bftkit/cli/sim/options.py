@@ -124,12 +124,12 @@ def case_of(
 
     Raises ConfigurationError if the file contradicts the command line.
     """
-    from bftkit.testing.campaign.campaign import usual_size
+    from bftkit.testing.campaign.campaign import default_size
     from bftkit.testing.campaign.shrink import RecordedCase, record_case
 
     if file is None:
         if replicas is None:
-            replicas = usual_size(engine, settings)
+            replicas = default_size(engine, settings)
         return record_case(seed, engine=engine, replicas=replicas, profile=profile, settings=settings)[0]
     case = RecordedCase.read(file)
     given = {"engine": engine, "replicas": replicas, "profile": profile, "settings": settings}

@@ -37,7 +37,7 @@ def shrink(
     case = case_of(seed, engine, replicas, profile, settings, None)
     with ends_on_signals(), progress_of("runs") as show:
         shrunk = shrink_case(
-            case, most_runs=runs, progress=lambda done, left: show(done, runs, f"{left:,} decisions left")
+            case, max_runs=runs, progress=lambda done, left: show(done, runs, f"{left:,} decisions left")
         )
     path = out or Path(f"{seed}.case.json")
     shrunk.case.write(path)

@@ -34,16 +34,16 @@ from bftkit.testing.faults.profile import PROFILES, Profile
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.simulation import run_schedule, size_problem
 
-USUAL_REPLICAS = 4
+DEFAULT_REPLICAS = 4
 """Default group size: the smallest that tolerates one Byzantine member."""
 
-PORTION_S = 0.5
+TASK_CPU_S = 0.5
 """Target CPU time of a task: long compared with its overhead, but short enough for regular progress."""
 
-MOST_SEEDS = 256
+MAX_TASK_SEEDS = 256
 """Maximum number of seeds per task."""
 
-PORTIONS_FOR_EACH_JOB = 2
+TASKS_PER_WORKER = 2
 """Number of tasks in flight per worker: one running and one queued, so that workers are never idle."""
 
 WRITE_EVERY_S = 1.0
@@ -102,7 +102,7 @@ class CampaignResult(msgspec.Struct, frozen=True):
 
     @property
     def _behaviours(self) -> tuple[str, ...]:
-        byzantine = spec_of(self.plan.meant).fault_model is FaultModel.BYZANTINE
+        byzantine = spec_of(self.plan.spec_or_name).fault_model is FaultModel.BYZANTINE
         return tuple(dict.fromkeys((*BEHAVIOURS, *ATTACKS, TWINS))) if byzantine else ()
 
     @property
@@ -129,7 +129,7 @@ def run_campaign(  # noqa: PLR0913  # mostly optional keywords
     shard: tuple[int, int] | None = None,
     resume: Path | None = None,
     progress: Callable[[CampaignProgress], None] = lambda progress: None,
-    portion: int | None = None,
+    chunk_size: int | None = None,
 ) -> CampaignResult:
     """Run one simulation for each seed in a range.
 
@@ -149,7 +149,7 @@ def run_campaign(  # noqa: PLR0913  # mostly optional keywords
         resume: File to save progress to, and to resume from if it exists. It is rejected if the library or engine
             sources have changed, and cannot be used with a custom engine or workload.
         progress: Called as tasks complete.
-        portion: Number of seeds per task. By default, it adapts to the measured speed.
+        chunk_size: Number of seeds per task. By default, it adapts to the measured speed.
 
     Returns:
         The aggregated statistics and violations.
@@ -172,8 +172,8 @@ def run_campaign(  # noqa: PLR0913  # mostly optional keywords
                 _expect_portable(plan)
             if executor is None:
                 # Each worker imports the engine before it freezes its garbage collector.
-                executor = stack.enter_context(worker_pool(workers, partial(spec_of, plan.meant)))
-            _Dispatcher(state, executor, workers, portion, resume, len(part), progress).run(todo)
+                executor = stack.enter_context(worker_pool(workers, partial(spec_of, plan.spec_or_name)))
+            _Dispatcher(state, executor, workers, chunk_size, resume, len(part), progress).run(todo)
     return CampaignResult(plan, (part.start, part.stop), state.figures, time.monotonic() - began)
 
 
@@ -189,7 +189,7 @@ def make_plan(
     if isinstance(profile, str) and profile not in PROFILES:
         raise ConfigurationError(f"there is no profile {profile!r}: choose one of {', '.join(PROFILES)}")
     if replicas is None:
-        replicas = usual_size(engine, settings)
+        replicas = default_size(engine, settings)
     sizes = (replicas,) if isinstance(replicas, int) else tuple(replicas)
     if not sizes:
         raise ConfigurationError("`replicas` is empty: pass at least one group size")
@@ -201,10 +201,10 @@ def make_plan(
     return Plan(name, sizes, profile, settings, own, workload)
 
 
-def usual_size(engine: str | EngineSpec, settings: Settings = ()) -> int:
+def default_size(engine: str | EngineSpec, settings: Settings = ()) -> int:
     """Return the default number of members: four, or the engine's minimum if it does not support four."""
-    usual = size_problem(engine, USUAL_REPLICAS, settings) is None
-    return USUAL_REPLICAS if usual else spec_of(engine).min_members
+    usual = size_problem(engine, DEFAULT_REPLICAS, settings) is None
+    return DEFAULT_REPLICAS if usual else spec_of(engine).min_members
 
 
 def _state(plan: Plan, seeds: range, file: Path | None) -> CampaignState:
@@ -247,7 +247,7 @@ def shard_of(seeds: range, part: int, parts: int) -> range:
     return range(first, beyond)
 
 
-def run_portion(plan: Plan, seeds: range) -> Figures:
+def run_chunk(plan: Plan, seeds: range) -> Figures:
     """Run a range of seeds sequentially on a worker, and return their totals."""
     figures = Figures()
     began = time.thread_time()
@@ -262,7 +262,7 @@ def _run_one(plan: Plan, seed: int) -> Figures:
     try:
         outcome = run_schedule(
             seed,
-            engine=plan.meant,
+            engine=plan.spec_or_name,
             replicas=replicas,
             profile=plan.profile,
             settings=plan.settings,
@@ -297,7 +297,7 @@ class _Dispatcher(msgspec.Struct):
     _state: CampaignState
     _executor: Executor
     _workers: int
-    _portion: int | None
+    _chunk_size: int | None
     _file: Path | None
     _planned: int
     _progress: Callable[[CampaignProgress], None]
@@ -306,11 +306,11 @@ class _Dispatcher(msgspec.Struct):
 
     def run(self, todo: Sequence[range]) -> None:
         """Run all remaining seeds. Progress is saved to the resume file even if this method raises."""
-        portions = self._portions(todo)
+        chunks = self._chunks(todo)
         self._write()
         try:
             while True:
-                self._deal(portions)
+                self._submit(chunks)
                 if not self._pending:
                     break
                 self._collect()
@@ -323,13 +323,13 @@ class _Dispatcher(msgspec.Struct):
                 future.cancel()
             self._write()
 
-    def _portions(self, todo: Sequence[range]) -> Iterator[range]:
+    def _chunks(self, todo: Sequence[range]) -> Iterator[range]:
         """Split the seeds into tasks, sized according to the speed measured so far."""
         left = sum(map(len, todo))
         for part in todo:
             start = part.start
             while start < part.stop:
-                size = min(self._portion or self._size(left), part.stop - start)
+                size = min(self._chunk_size or self._size(left), part.stop - start)
                 yield range(start, start + size)
                 start += size
                 left -= size
@@ -339,12 +339,12 @@ class _Dispatcher(msgspec.Struct):
         if not figures.cpu_s:
             return 1
         # Tasks become smaller towards the end, so that all workers finish at about the same time.
-        fair = left // (self._workers * PORTIONS_FOR_EACH_JOB)
-        return max(1, min(MOST_SEEDS, fair, int(PORTION_S * figures.schedules / figures.cpu_s)))
+        fair = left // (self._workers * TASKS_PER_WORKER)
+        return max(1, min(MAX_TASK_SEEDS, fair, int(TASK_CPU_S * figures.schedules / figures.cpu_s)))
 
-    def _deal(self, portions: Iterator[range]) -> None:
-        for seeds in islice(portions, self._workers * PORTIONS_FOR_EACH_JOB - len(self._pending)):
-            self._pending[self._executor.submit(run_portion, self._state.plan, seeds)] = seeds
+    def _submit(self, chunks: Iterator[range]) -> None:
+        for seeds in islice(chunks, self._workers * TASKS_PER_WORKER - len(self._pending)):
+            self._pending[self._executor.submit(run_chunk, self._state.plan, seeds)] = seeds
 
     def _collect(self) -> None:
         finished, _ = wait(self._pending, return_when=FIRST_COMPLETED)

@@ -35,7 +35,7 @@ SWEPT = Profile(
 )
 """A mild fault profile that still triggers view changes, batch fetches and state transfer."""
 
-NEVER_SAID = -1
+DROP_MESSAGE = -1
 """Number of the mutation that drops the message."""
 
 _RAISED = " raised "
@@ -52,7 +52,7 @@ class MutationCase(msgspec.Struct, frozen=True):
     message: str
     """Name of the message type."""
     number: int
-    """Index of the mutation in the list of `bftkit.testing.byzantine.mutation`, or `NEVER_SAID` to drop the message."""
+    """Index of the mutation in the list of `bftkit.testing.byzantine.mutation`, or `DROP_MESSAGE`."""
 
     def world(self) -> World:
         """Create the simulated cluster of this case, to run it with `finish`."""
@@ -61,7 +61,7 @@ class MutationCase(msgspec.Struct, frozen=True):
     def _changed(self, message: Any, earlier: Any) -> list[Any]:
         if type(message).__name__ != self.message:
             return [message]
-        if self.number == NEVER_SAID:
+        if self.number == DROP_MESSAGE:
             return []
         made = mutations(message, earlier)
         return [made[self.number]()] if self.number < len(made) else [message]
@@ -119,7 +119,7 @@ def mutation_cases(
     return [
         MutationCase(engine, replicas, byzantine, seed, name, number)
         for name, most in counts.items()
-        for number in range(NEVER_SAID, most)
+        for number in range(DROP_MESSAGE, most)
     ]
 
 

@@ -25,7 +25,7 @@ from bftkit.testing.simulation import Outcome, finish, size_problem
 
 T = TypeVar("T")
 
-MOST_RUNS = 600
+MAX_RUNS = 600
 """Default maximum number of simulations to run while shrinking a case."""
 
 _NUMBERS = re.compile(r"[0-9]+|b'[^']*'|0x[0-9a-f]+")
@@ -54,7 +54,7 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
     """In a saved case, the arguments that `read` requires: "engine", "workload", both or neither."""
 
     @property
-    def meant(self) -> str | EngineSpec:
+    def spec_or_name(self) -> str | EngineSpec:
         """Return the engine's specification if it is not installed, and otherwise its name."""
         return self.spec or self.engine
 
@@ -94,7 +94,7 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
         return World(
             self.seed,
             self.profile,
-            engine=self.meant,
+            engine=self.spec_or_name,
             replicas=self.replicas,
             decisions=dict(self.decisions),
             settings=self.settings,
@@ -155,13 +155,13 @@ def rule_of(violation: str) -> str:
 
 
 def shrink_case(
-    case: RecordedCase, *, most_runs: int = MOST_RUNS, progress: Callable[[int, int], None] = lambda runs, left: None
+    case: RecordedCase, *, max_runs: int = MAX_RUNS, progress: Callable[[int, int], None] = lambda runs, left: None
 ) -> Shrunk:
     """Reduce a failing case to a smaller case that violates the same rule.
 
     Args:
         case: A case from `record_case`.
-        most_runs: Maximum number of simulations to run.
+        max_runs: Maximum number of simulations to run.
         progress: Called with the number of runs so far and the number of remaining decisions.
 
     Returns:
@@ -170,7 +170,7 @@ def shrink_case(
     Raises:
         ConfigurationError: If the case does not reproduce its violation.
     """
-    attempt = _Attempts(case, most_runs, progress)
+    attempt = _Attempts(case, max_runs, progress)
     if not attempt.fails(case):
         raise ConfigurationError(f"seed {case.seed} does not reproduce the recorded violation")
     attempt.have_fewer_members()
@@ -184,16 +184,16 @@ def shrink_case(
 class _Attempts:
     """Tries simplifications, and keeps the smallest failing case found so far."""
 
-    def __init__(self, case: RecordedCase, most_runs: int, progress: Callable[[int, int], None]) -> None:
+    def __init__(self, case: RecordedCase, max_runs: int, progress: Callable[[int, int], None]) -> None:
         self.best = case
         self.runs = 0
         self._rule = rule_of(case.violation)
-        self._most_runs = most_runs
+        self._max_runs = max_runs
         self._progress = progress
 
     def fails(self, case: RecordedCase) -> bool:
         """Run a case, and keep it if it breaks the same rule."""
-        if self.runs >= self._most_runs:
+        if self.runs >= self._max_runs:
             return False
         self.runs += 1
         outcome = case.run()
@@ -205,16 +205,16 @@ class _Attempts:
 
     def have_fewer_members(self) -> None:
         """Try smaller groups, the smallest first, with new random decisions from the same seed."""
-        best, spec = self.best, spec_of(self.best.meant)
+        best, spec = self.best, spec_of(self.best.spec_or_name)
         for replicas in range(spec.min_members, best.replicas):
-            if self.runs >= self._most_runs:
+            if self.runs >= self._max_runs:
                 return
-            if size_problem(best.meant, replicas, best.settings) is not None:
+            if size_problem(best.spec_or_name, replicas, best.settings) is not None:
                 continue
             self.runs += 1
             case, _ = record_case(
                 best.seed,
-                engine=best.meant,
+                engine=best.spec_or_name,
                 replicas=replicas,
                 profile=best.profile,
                 settings=best.settings,
@@ -251,26 +251,26 @@ class _Attempts:
 
     def leave_out_decisions(self) -> None:
         """Minimise the list of decisions by delta debugging."""
-        minimal(self.best.decisions, self._keep, lambda: self.runs < self._most_runs)
+        minimal(self.best.decisions, self._keep, lambda: self.runs < self._max_runs)
 
     def _keep(self, decisions: Sequence[tuple[Name, int]]) -> bool:
         return self.fails(msgspec.structs.replace(self.best, decisions=list(decisions)))
 
 
 def minimal(
-    items: Sequence[T], fails: Callable[[Sequence[T]], bool], may_go_on: Callable[[], bool] = lambda: True
+    items: Sequence[T], fails: Callable[[Sequence[T]], bool], should_continue: Callable[[], bool] = lambda: True
 ) -> list[T]:
     """Return a subset of the items that still fails, and from which no single item can be removed.
 
     Parts are removed in order: halves, then quarters, down to single items, repeated while that helps. It may stop
-    earlier if `may_go_on` returns False.
+    earlier if `should_continue` returns False.
     """
     kept = list(items)
     size = max(1, len(kept) // 2)
-    while kept and may_go_on():
+    while kept and should_continue():
         smaller = False
         start = 0
-        while start < len(kept) and may_go_on():
+        while start < len(kept) and should_continue():
             candidate = kept[:start] + kept[start + size :]
             if fails(candidate):
                 kept, smaller = candidate, True

@@ -13,7 +13,7 @@ from bftkit.testing.engine_specs import Settings
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Workload
 
-MOST_FINDINGS = 1_000
+MAX_FINDINGS = 1_000
 """Maximum number of findings to store. Findings with the lowest seeds are kept."""
 
 FORMAT = 2
@@ -36,7 +36,7 @@ class Plan(msgspec.Struct, frozen=True):
     """The custom workload, if any. It cannot be stored in a file."""
 
     @property
-    def meant(self) -> str | EngineSpec:
+    def spec_or_name(self) -> str | EngineSpec:
         """Return the engine's specification if it is not installed, and otherwise its name."""
         return self.spec or self.engine
 
@@ -52,7 +52,7 @@ class Plan(msgspec.Struct, frozen=True):
     def replay(self, seed: int) -> str:
         """Return the command or the Python call that runs one seed again."""
         size = self.replicas_of(seed)
-        return replay_line(seed, self.meant, size, self.profile, settings=self.settings, workload=self.workload)
+        return replay_line(seed, self.spec_or_name, size, self.profile, settings=self.settings, workload=self.workload)
 
 
 class Finding(msgspec.Struct, frozen=True, order=True):
@@ -102,7 +102,7 @@ class Figures(msgspec.Struct):
         # XOR does not depend on the order in which tasks finish.
         self.trace_hash = f"{int(self.trace_hash, 16) ^ int(other.trace_hash, 16):032x}"
         if other.findings:
-            self.findings = sorted([*self.findings, *other.findings])[:MOST_FINDINGS]
+            self.findings = sorted([*self.findings, *other.findings])[:MAX_FINDINGS]
 
 
 class CampaignState(msgspec.Struct):

@@ -12,11 +12,11 @@ P = TypeVar("P")
 T = TypeVar("T")
 R = TypeVar("R")
 
-AT_ONCE = 32
+MAX_IN_FLIGHT = 32
 """Maximum number of tasks in flight."""
 
 
-def in_turn(work: Callable[[P, T], R], plan: P, pieces: Iterable[T], executor: Executor | None) -> Iterator[R]:
+def map_ordered(work: Callable[[P, T], R], plan: P, pieces: Iterable[T], executor: Executor | None) -> Iterator[R]:
     """Yield the result of each task in order. Without an executor, tasks run in this process.
 
     Raises CampaignError if a worker dies, with the first task whose result is missing.
@@ -28,7 +28,7 @@ def in_turn(work: Callable[[P, T], R], plan: P, pieces: Iterable[T], executor: E
     running: deque[tuple[T, Future[R]]] = deque()
     current: T | None = None
     try:
-        running.extend((piece, executor.submit(work, plan, piece)) for piece in islice(left, AT_ONCE))
+        running.extend((piece, executor.submit(work, plan, piece)) for piece in islice(left, MAX_IN_FLIGHT))
         while running:
             current, future = running.popleft()
             result = future.result()

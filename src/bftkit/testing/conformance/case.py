@@ -54,7 +54,7 @@ class Property(msgspec.Struct, frozen=True):
     """Whether one case is enough, with the smallest group and one seed."""
     seeds: int = 3
     """Default number of seeds per group size."""
-    most_runs: int = 200
+    max_runs: int = 200
     """Maximum number of runs to spend on shrinking a failing scenario."""
 
     def exemption(self, spec: EngineSpec, members: int) -> str | None:
@@ -125,7 +125,7 @@ class Trial:
         settings = GroupSettings(thorough=True, invariants=True, traced=self.traced, begin_ms=begin_ms)
         scenario = Scenario(self.spec, LIES, settings=settings, prepare=prepare)
         for line in self.lines:
-            scenario.carry_out(line)
+            scenario.execute(line)
         return scenario.group
 
     def problem(self) -> str | None:
@@ -201,7 +201,7 @@ class Case(msgspec.Struct, frozen=True):
         return None if problem is None else self._explain(trial, problem)
 
     def _explain(self, trial: Trial, problem: str) -> Failure:
-        smallest = _Shrinking(trial, problem, self.property.most_runs).smallest()
+        smallest = _Shrinking(trial, problem, self.property.max_runs).smallest()
         last = trial.again(smallest, traced=True)
         problem = _shortened(last.problem() or problem)
         trace = last.group.trace if last.group is not None else []
@@ -233,10 +233,10 @@ def _shortened(problem: str) -> str:
 class _Shrinking:
     """Shrinks the scenario of a failure: first fewer lines, then smaller numbers in them."""
 
-    def __init__(self, trial: Trial, problem: str, most_runs: int) -> None:
+    def __init__(self, trial: Trial, problem: str, max_runs: int) -> None:
         self._trial = trial
         self._rule = rule_of(problem)
-        self._runs_left = most_runs
+        self._runs_left = max_runs
 
     def smallest(self) -> list[str]:
         """Return the smallest scenario found that still breaks the same rule."""

@@ -49,7 +49,7 @@ def repeatable(trial: Trial) -> None:
         expect(len(first) == len(second), f"there are {len(first)} steps, and {when} {len(second)}")
 
 
-@promise("hash-seeds", "determinism", eventful, once=True, most_runs=1)
+@promise("hash-seeds", "determinism", eventful, once=True, max_runs=1)
 def hash_seeds(trial: Trial) -> None:
     """A run depends neither on set iteration order nor on the Python version.
 

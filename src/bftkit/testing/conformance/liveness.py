@@ -73,7 +73,7 @@ def armed(trial: Trial) -> None:
         known.note(instance, event)
         if known.is_pending(instance):
             assert trial.group is not None
-            expect(trial.group.has_plans(instance), f"{instance.name} has pending work, but no timer is armed")
+            expect(trial.group.has_pending_events(instance), f"{instance.name} has pending work, but no timer is armed")
 
     trial.play(check)
 

@@ -20,7 +20,7 @@ from bftkit.core.outputs import Broadcast, Commit, EngineOutput, Persist, Send, 
 from bftkit.testing.conformance.case import Trial
 from bftkit.testing.engines.group import START, EngineGroup, Instance
 
-MOST_OWN_MESSAGES = 200
+MAX_OWN_MESSAGES = 200
 """Maximum number of self-addressed messages to deliver after one input. It guards against infinite loops."""
 
 
@@ -113,7 +113,7 @@ class EngineSandbox:
     def receive_own(self) -> list[EngineOutput]:
         """Deliver self-addressed messages until none remain, and return all outputs."""
         out: list[EngineOutput] = []
-        for _ in range(MOST_OWN_MESSAGES):
+        for _ in range(MAX_OWN_MESSAGES):
             if not self.own_messages:
                 break
             out += self.step(Received(self.now, self.context.own, self.own_messages.popleft()))

@@ -175,7 +175,7 @@ def _find(laboratory: Laboratory, batches: Sequence[list[bytes]], usual: Trace) 
     """Return the first difference from the baseline run, or a command that always halts the node, or None."""
     for variant in VARIANTS:
         other = laboratory.execute(batches, CAUSES, variant)
-        place = _parting(usual, other)
+        place = _first_divergence(usual, other)
         if place is not None:
             cause = _cause(laboratory, batches, usual)
             return _show(laboratory, batches[: place + 1], variant, cause) or _describe(
@@ -199,7 +199,7 @@ def _cause(laboratory: Laboratory, batches: Sequence[list[bytes]], usual: Trace)
     """Change one condition at a time, and return the first one that makes a difference alone, or ""."""
     for cause in CAUSES:
         for variant in VARIANTS:
-            if _parting(usual, laboratory.execute(batches, (cause,), variant)) is not None:
+            if _first_divergence(usual, laboratory.execute(batches, (cause,), variant)) is not None:
                 return cause
     return ""
 
@@ -210,13 +210,13 @@ def _show(
     """Reproduce a difference, narrowing it to one command if possible. Return None if it does not recur."""
     for tried in (_last_apart(batches), batches):
         usual, other = laboratory.execute(tried), laboratory.execute(tried, CAUSES, variant)
-        place = _parting(usual, other)
+        place = _first_divergence(usual, other)
         if place is not None:
             return _describe(tried, usual, other, place, cause)
     return None
 
 
-def _parting(one: Trace, other: Trace) -> int | None:
+def _first_divergence(one: Trace, other: Trace) -> int | None:
     """Return the index of the first batch at which two traces diverge, or None."""
     for place, (here, there) in enumerate(zip(one.steps, other.steps, strict=False)):
         if msgspec.structs.replace(here, detail=there.detail) != there:

@@ -14,7 +14,7 @@ from bftkit.protocol.wire.auth import SigningKey
 EVIDENCE_EVERY = 16
 """Number of blocks between two reports of equivocation."""
 
-LAPSES_EVERY = 3
+EXPIRY_INTERVAL = 3
 """Requests expire at heights that are multiples of this number."""
 
 
@@ -27,7 +27,7 @@ def first_config() -> EpochConfig:
 
 def next_view(config: EpochConfig, requests: Sequence[RequestedChange], height: int) -> GroupView:
     """Return the group at the start of a block, given the previous block's configuration and requests."""
-    problem = None if height % LAPSES_EVERY else "the request expired before enough members were ready"
+    problem = None if height % EXPIRY_INTERVAL else "the request expired before enough members were ready"
     for request in requests if problem is None else ():
         config = config_with(config, request)
     evidence = None

@@ -213,7 +213,7 @@ class EngineGroup:
         if life in (_ANY_LIFE, instance.life):
             handler(instance, argument)
 
-    def has_plans(self, instance: Instance) -> bool:
+    def has_pending_events(self, instance: Instance) -> bool:
         """Check whether an instance will take another step without input from its peers.
 
         Args:
@@ -603,7 +603,9 @@ class EngineGroup:
             # A decided batch must survive f failures, so a quorum has to hold its body at the time of the decision.
             holders = len({one.identity for one in self.instances if not one.honest or one.holds(entry.refs)})
             if holders < self.quorum.quorum:
-                raise Violation(f"position {entry.position} is decided, but only {holders} members hold its batches")
+                raise Violation(
+                    f"position {entry.position} is decided, but only {holders} members hold its batch bodies"
+                )
         elif first != entry.refs:
             mine, theirs = describe_batches(entry.refs, self.names), describe_batches(first, self.names)
             raise Violation(f"{instance.name} decides {mine} at position {entry.position}, another instance {theirs}")

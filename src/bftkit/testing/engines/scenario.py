@@ -89,7 +89,7 @@ class Scenario:
         self.group.trace.clear()
         return trace
 
-    def carry_out(self, line: str) -> None:
+    def execute(self, line: str) -> None:
         """Execute one line. Raises ScenarioError if it is not a valid command; ignores comments and empty lines."""
         if not line.strip() or line.startswith("#"):
             return
@@ -97,12 +97,12 @@ class Scenario:
         command = _COMMANDS.get(word)
         if command is None:
             raise ScenarioError(f"no such command: {line}")
-        form, pattern, carry_out = command
+        form, pattern, execute = command
         found = re.fullmatch(pattern, " ".join(words))
         if found is None:
             raise ScenarioError(f"{line!r} does not have the form: {form}")
         try:
-            carry_out(self, *found.groups())
+            execute(self, *found.groups())
         except ScenarioError as error:
             raise ScenarioError(f"{line}: {error}") from error
 
@@ -296,5 +296,5 @@ def replay_scenario(text: str, spec: EngineSpec, lies: Mapping[str, Lie] | None 
         if in_trace:
             out += scenario.take_trace()
         else:
-            scenario.carry_out(line)
+            scenario.execute(line)
     return "\n".join(out) + "\n"

@@ -16,7 +16,7 @@ import msgspec
 from bftkit.core.engine import EngineSpec
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.plugins import load_engine
-from bftkit.testing.campaign.tasks import in_turn
+from bftkit.testing.campaign.tasks import map_ordered
 from bftkit.testing.engines.group import EngineGroup
 from bftkit.testing.engines.instance import GroupSettings
 from bftkit.testing.engines.twins_reconfig import run_change_case
@@ -169,7 +169,7 @@ def run_twins(
         raise IndexError(f"{chosen} is out of bounds: there are {size} scenarios, numbered 0 to {size - 1}")
     total, result = len(chosen), TwinsResult()
     slices = (chosen[begin : begin + CHUNK] for begin in range(0, total, CHUNK))
-    for part in in_turn(run_slice, plan, slices, executor):
+    for part in map_ordered(run_slice, plan, slices, executor):
         result += part
         if progress is not None:
             progress(result, total)

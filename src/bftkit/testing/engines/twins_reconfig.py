@@ -38,7 +38,7 @@ SLICE_US = 40_000
 WAIT_US = 900_000
 """Timeout after which the next view begins even without a message, since members may have left the epoch."""
 
-PATIENCE_US = 4_000_000
+TIMEOUT_US = 4_000_000
 """Timeout for all members to prepare for the next epoch, and separately for the scenario to finish."""
 
 BOUND_US = 30_000_000
@@ -148,10 +148,10 @@ def _play(world: DividedWorld) -> None:
     change = Change(config, EXPIRES, allow_missing=True)
     world.start()
     events.after(ASKED_US, world.operators.request, genesis, change)
-    if not events.run(PATIENCE_US, lambda: all(node.alive and node.replica.changes.open for node in honest)):
+    if not events.run(TIMEOUT_US, lambda: all(node.alive and node.replica.changes.open for node in honest)):
         raise Violation("not all honest members prepare for the next epoch")
     world.begin()
-    events.run(events.now_us + PATIENCE_US, lambda: len(world.entered_at) > len(world.scenario.views))
+    events.run(events.now_us + TIMEOUT_US, lambda: len(world.entered_at) > len(world.scenario.views))
     # From here on every message is delivered, and no view of the scenario restarts a member.
     world.whole = True
     world.heal()

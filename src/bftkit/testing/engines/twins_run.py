@@ -39,7 +39,7 @@ class TwinsTiming(msgspec.Struct, frozen=True):
     """How long a leader's messages are delivered, measured from its first message in the view."""
     wait_ms: int = 600
     """How long the other members wait for the leader, measured from the first message in the view."""
-    patience_ms: int = 30_000
+    timeout_ms: int = 30_000
     """The scenario ends early if a view lasts longer than this timeout."""
     bound_ms: int = 60_000
     """How long it may take to decide everything after the network has healed."""
@@ -148,7 +148,7 @@ class _Play:
         group.start()
         if self.frontier < 0:
             self._enter(0)
-        while self.frontier < len(self._views) and group.now - self._entered_at < timing.patience_ms:
+        while self.frontier < len(self._views) and group.now - self._entered_at < timing.timeout_ms:
             group.run(timing.slice_ms)
         self._whole = True
         self._hand_out(self._batch("last"))

@@ -20,7 +20,7 @@ VOTES, PROPOSALS, VIEW_CHANGES = "votes", "proposals", "view changes"
 LOSSES = ("", VOTES, PROPOSALS, VIEW_CHANGES)
 """The message kinds that a view may drop. The empty string drops nothing."""
 
-MOST_HONEST = 6
+MAX_HONEST = 6
 """Maximum number of honest members. It is small because enumeration computes all their permutations."""
 
 _SHUFFLE_ROUNDS = 4
@@ -117,8 +117,8 @@ class ScenarioSpace:
         aimed: bool = False,
         restarts: bool = False,
     ) -> None:
-        if members - twins > MOST_HONEST:
-            raise ValueError(f"at most {MOST_HONEST} honest members are supported")
+        if members - twins > MAX_HONEST:
+            raise ValueError(f"at most {MAX_HONEST} honest members are supported")
         if views < 1 or not losses:
             raise ValueError("a scenario needs at least one view, and `losses` at least one entry")
         self.members = members

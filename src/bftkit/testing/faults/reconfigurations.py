@@ -23,7 +23,7 @@ from bftkit.protocol.reconfig.change import (
 from bftkit.protocol.reconfig.commands import AnyControl, CancelChange, ProposeChange
 from bftkit.replication.replica.inputs import OrderControlCommand
 from bftkit.replication.replica.settings import ReplicaSettings
-from bftkit.testing.engine_specs import engine_finder, library_specs, usual_options
+from bftkit.testing.engine_specs import default_options, engine_finder, library_specs
 from bftkit.testing.sim.cluster_settings import OPERATOR
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
@@ -191,7 +191,7 @@ class SimulatedOperators:
                 return changed
         spec = self._random.choice(self._possible(config))
         fallback = current_engine_fallback(config, MIN_FALLBACK_MS) if self._random.random() < FALLBACKS else None
-        options = with_distinct_timeouts(usual_options(spec), config.epoch + 1)
+        options = with_distinct_timeouts(default_options(spec), config.epoch + 1)
         version = min(config.application_version + 1, self._newest_version)
         after = msgspec.structs.replace(config_after(config, spec, options, fallback), application_version=version)
         if self._raises.random() < RAISED_LIMITS:

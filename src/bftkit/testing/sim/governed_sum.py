@@ -13,7 +13,7 @@ from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import Rejected
 from bftkit.protocol.reconfig.governance import ChangeOutcome, EngineChoice
-from bftkit.testing.engine_specs import library_specs, spec_of, usual_options
+from bftkit.testing.engine_specs import default_options, library_specs, spec_of
 from bftkit.testing.faults.reconfigurations import with_distinct_timeouts
 from bftkit.testing.sim.workload import Sum, Workload, small_numbers
 
@@ -51,7 +51,7 @@ class GovernedSum(Sum):
         lasts = random.choice(_LASTS)
         if self._last is None or random.random() < 0.5:
             spec = random.choice(self._engines)
-            options = canonical(with_distinct_timeouts(usual_options(spec), number))
+            options = canonical(with_distinct_timeouts(default_options(spec), number))
             choice = EngineChoice(spec.name, spec.version, spec.fault_model, options)
             change_engine(choice, allow_downgrade=True, lasts=lasts)
         elif self._last in members():

@@ -34,7 +34,14 @@ from bftkit.testing.checks.reconfig_trace import MODEL_CHECK_INTERVAL, TracingCh
 from bftkit.testing.checks.reconfiguration import ChangeWatch
 from bftkit.testing.checks.reference_machine import ReferenceMachine
 from bftkit.testing.checks.safety import Checkers
-from bftkit.testing.engine_specs import MOST_MEMBERS, Settings, engine_finder, expect_possible, spec_of, usual_options
+from bftkit.testing.engine_specs import (
+    MAX_SIMULATED_MEMBERS,
+    Settings,
+    default_options,
+    engine_finder,
+    expect_possible,
+    spec_of,
+)
 from bftkit.testing.faults.damage_map import FaultAtlas, Spare
 from bftkit.testing.faults.disk_rollback import DiskRollbacks
 from bftkit.testing.faults.injector import FaultInjector
@@ -93,7 +100,7 @@ class World:
     """Decides which disks may be damaged, so that the number of lost logs stays within the fault tolerance."""
 
     # Benchmarks replace these in a subclass.
-    most_members: int = MOST_MEMBERS
+    max_members: int = MAX_SIMULATED_MEMBERS
     node_type: type[SimulatedNode] = SimulatedNode
     network_type: type[Network] = Network
     links_type: type[ClientLinks] = ClientLinks
@@ -140,11 +147,11 @@ class World:
         if options is not None and settings:
             raise ConfigurationError(f"pass either `options` or `settings`: move {dict(settings)} into `options`")
         spec = spec_of(engine)
-        expect_possible(spec, replicas, self.most_members)
+        expect_possible(spec, replicas, self.max_members)
         arguments = (seed, engine, replicas, profile, settings, workload, options)
         self.replay = replay_line(*arguments) if decisions is None and not byzantine else ""
         profile = profile_of(profile, seed)
-        options = usual_options(spec, settings) if options is None else options
+        options = default_options(spec, settings) if options is None else options
         choices = Choices(seed, record=record, decisions=decisions)
         self.signatures: Signatures = RealSignatures() if profile.real_signatures else SignatureRegistry()
         workload = workload or _default_workload(profile, engine)

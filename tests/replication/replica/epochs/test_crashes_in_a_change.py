@@ -11,7 +11,7 @@ from bftkit.protocol.reconfig.change import MIN_FALLBACK_MS, Change, config_afte
 from bftkit.protocol.reconfig.commands import READY_KIND
 from bftkit.protocol.reconfig.epoch_chain import HANDOFF_KIND
 from bftkit.testing.checks.safety import Violation
-from bftkit.testing.engine_specs import spec_of, usual_options
+from bftkit.testing.engine_specs import default_options, spec_of
 from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.faults.reconfigurations import with_distinct_timeouts
@@ -48,7 +48,7 @@ class Course:
         world.checkers.signs = signs
         genesis, spec = world.settings.genesis, spec_of(after) if isinstance(after, str) else after
         fallback = None if isinstance(after, str) else current_engine_fallback(genesis.config, MIN_FALLBACK_MS)
-        config = config_after(genesis.config, spec, with_distinct_timeouts(usual_options(spec), 1), fallback)
+        config = config_after(genesis.config, spec, with_distinct_timeouts(default_options(spec), 1), fallback)
         change = Change(config, expires=1_000, allow_downgrade=True)
         world.start()
         world.events.after(SOON_US, world.operators.request, genesis, change)
