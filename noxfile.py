@@ -114,6 +114,7 @@ def lint(session: nox.Session) -> None:
     session.run("ruff", "format", "--check", ".")
     session.run("ruff", "check", ".")
     session.run("lint-imports", "--no-logo")
+    session.run("python", "-m", "tests.house.docstrings")
     session.run("codespell")
 
 

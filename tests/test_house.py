@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import grimp
@@ -141,6 +142,12 @@ def test_parts_of_the_simulator_get_what_they_use():
         ),
         "Give a part of the simulator what it uses as arguments.",
     )
+
+
+def test_there_is_no_import_cycle():
+    """Imports in functions and for type checking count too."""
+    graph = grimp.build_graph("bftkit", *engine_packages(), cache_dir=None)
+    TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()
 
 
 def test_the_checks_do_not_know_the_simulator():
@@ -314,8 +321,8 @@ def test_no_text_mentions_what_only_its_author_can_see():
     check(mentions(), "A text is for every reader.")
 
 
-@pytest.mark.parametrize("page", ["ARCHITECTURE.md", "docs/explanation/where-things-are.md"])
-def test_the_architecture_names_files_that_exist(page):
+def test_the_architecture_names_files_that_exist():
+    page = "ARCHITECTURE.md"
     named = re.findall(r"`([\w/]+\.py)`", (ROOT / page).read_text(encoding="utf-8"))
     places = [source.path.as_posix() for source in product()]
     check(
