@@ -1,8 +1,8 @@
-"""The checks of a change: `uv run nox` runs the quick ones, and `uv run nox -s full` all that need only Python.
+"""Project checks: `uv run nox` runs the quick ones, and `uv run nox -s full` runs all that need only Python.
 
-Each session owns a virtual environment below `.nox` that is made from `uv.lock`, never from the index's newest. With a
-warm cache that costs a second or two. No interpreter is ever downloaded. The one that runs nox runs every test; nox
-skips the other supported versions that are not installed, and reports it.
+Each session has its own virtual environment under `.nox`, built from `uv.lock`. With a warm cache, that takes a second
+or two. Interpreters are never downloaded. The interpreter that runs nox runs every test; other supported versions are
+skipped and reported if they are not installed.
 """
 
 from __future__ import annotations
@@ -26,35 +26,35 @@ nox.options.sessions = ["lint", "fast"]
 ROOT = Path(__file__).parent
 SITE = ROOT / "build" / "docs"
 PYTHONS = ["3.11", "3.12", "3.13", "3.14"]
-"""The versions that the project supports."""
+"""The supported Python versions."""
 THIS_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 """The interpreter that runs nox. It runs every test, whatever its version."""
 PURE = ["core", "app", "protocol"]
-"""The test folders that the other installed interpreters run: quick ones, which depend most on the interpreter."""
+"""Test directories that also run on other interpreters, because they are fast and the most version-sensitive."""
 JOBS = [("tests",), ("lint", "typing", "examples"), ("docs", "package", "pure")]
-"""Jobs run at the same time, the sessions of one job in turn: `examples` uses the cache of `typing`."""
+"""Jobs run in parallel, and the sessions within a job run in sequence, so `examples` reuses the cache of `typing`."""
 HUNT = "tests/mutants/test_mutants.py::test_a_mutant_is_found_by_a_rule"
-"""The test that does what the session `mutants` does."""
+"""The test that duplicates the `mutants` session."""
 
 NIGHTLY = "0:10000"
-"""Seeds of a campaign when nothing else is said: each engine's schedules of one night, on a few cores."""
+"""The default seed range of a campaign, sized for one night on a few cores."""
 SIZES = {"pbft": "4,7", "raft": "3,5,7", "hotstuff": "4,7"}
-"""The groups that a campaign simulates, by engine."""
+"""The group sizes that a campaign simulates, by engine."""
 VARIANTS = {
     "hotstuff with three chains": ("hotstuff", "rules=three_chain"),
     "hotstuff with leaders in turn": ("hotstuff", "leaders=round_robin"),
     "raft with leases": ("raft", "lease_reads=true"),
 }
-"""Options with rules of their own that are no defaults: they get a tenth of the seeds."""
+"""Non-default engine options that change the protocol rules. Each runs with a tenth of the seeds."""
 LARGEST = 31
-"""Members of the largest group that is simulated, for a few of the seeds."""
+"""Size of the largest simulated group, which runs with only a few seeds."""
 
 MODEL = ROOT / "docs" / "explanation" / "swap.pml"
-"""A change of epoch, for the model checker SPIN."""
+"""The SPIN model of an epoch transition."""
 TRACES = MODEL.with_name("swap-traces.txt")
-"""A shortest trace for each rule that is broken."""
+"""The shortest counterexample for each deliberately broken rule."""
 SOUND = {"crash faults": (), "a Byzantine member": ("BYZANTINE",)}
-"""Switches of the model with which it must show no error."""
+"""Model configurations that must pass."""
 BROKEN = {
     "NO_FENCE": (),
     "FENCE_IN_MEMORY": (),
@@ -68,9 +68,9 @@ BROKEN = {
     "LEAP_BEFORE_STATE": (),
     "GIVEN_UP_AFTER_A_VOTE": (),
 }
-"""Switches that each break one rule, and what must be set besides: with them it must show an error."""
+"""Flags that each break one rule, with any other flags that they require. Each must produce a counterexample."""
 TRUST_MODEL = MODEL.with_name("trust.pml")
-"""The end of the trust in an epoch."""
+"""The SPIN model of how trust in an old epoch expires."""
 TRUST_SOUND = {"the same members": (), "a removed member": ("REMOVAL",)}
 TRUST_BROKEN = {
     "NO_LEASE": (),
@@ -84,10 +84,10 @@ TRUST_BROKEN = {
     "OLD_SIGNERS_ACCEPTED": (),
 }
 MODEL_MB = 2_000
-"""Memory that one search may take."""
+"""Memory limit for one model search, in megabytes."""
 
 COMPILED_ONCE = {"PYTHONDONTWRITEBYTECODE": ""}
-"""Lets tests keep compiled modules where the environment forbids it: they start hundreds of processes."""
+"""Enables bytecode caching even if the environment disables it, because the tests start hundreds of processes."""
 
 NO_UPDATE_CHECK = {"PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}
 """Keeps pyright from asking the package index for a newer version."""
@@ -96,7 +96,7 @@ PACKAGES = ["bftkit", *sorted(path.parent.name for path in ROOT.glob("plugins/*/
 
 
 def synchronize(session: nox.Session, *options: str) -> None:
-    """Make the session's environment equal to the lock file, the project itself included (editable).
+    """Sync the session's environment with the lock file, and install the project in editable mode.
 
     `options` are passed to `uv sync`.
     """
@@ -109,7 +109,7 @@ def synchronize(session: nox.Session, *options: str) -> None:
 
 @nox.session(reuse_venv=True)
 def lint(session: nox.Session) -> None:
-    """Check format, rules, imports between layers, and spelling."""
+    """Check formatting, lint rules, import layering and spelling."""
     synchronize(session)
     session.run("ruff", "format", "--check", ".")
     session.run("ruff", "check", ".")
@@ -134,7 +134,7 @@ def fast(session: nox.Session) -> None:
 
 @nox.session(venv_backend="none")
 def full(session: nox.Session) -> None:
-    """Run tests, and meanwhile lint, typing, examples, docs, package and pure, whose output follows when they end."""
+    """Run the tests in parallel with lint, typing, examples, docs, package and pure, whose output is buffered."""
 
     def passes(job: tuple[str, ...]) -> bool:
         command = [
@@ -158,13 +158,13 @@ def full(session: nox.Session) -> None:
 
 
 def run_tests(session: nox.Session, processes: int, *arguments: str) -> None:
-    """Run pytest on so many processes. The session fails where no test was collected."""
+    """Run pytest with the given number of processes. The session fails if no tests are collected."""
     session.run("pytest", "-n", str(processes), "--dist", "worksteal", *arguments, env=COMPILED_ONCE)
 
 
 @nox.session(reuse_venv=True)
 def tests(session: nox.Session) -> None:
-    """Run all tests but the slow ones on the Python that runs nox: on three processes, since many tests wait."""
+    """Run all but the slow tests on the current Python. Use three processes, because many tests mostly wait."""
     synchronize(session)
     run_tests(session, 3, *(session.posargs or ["-m", "not slow"]))
 
@@ -185,7 +185,7 @@ def docs(session: nox.Session) -> None:
     shutil.rmtree(SITE, ignore_errors=True)
     options = ("--fail-on-warning", "--quiet", f"--doctree-dir={session.create_tmp()}", "--fresh-env")
     session.run("sphinx-build", *options, "docs", str(SITE), *session.posargs)
-    session.log(f"the site begins at {SITE / 'index.html'}")
+    session.log(f"open the site at {SITE / 'index.html'}")
 
 
 @nox.session(python=[version for version in PYTHONS if version != THIS_PYTHON], reuse_venv=True)
@@ -198,14 +198,14 @@ def pure(session: nox.Session) -> None:
 
 @nox.session(reuse_venv=True, default=False)
 def outside(session: nox.Session) -> None:
-    """Try clusters with programs of the system, and name a missing one. `-- -m slow` runs the slow tests instead."""
+    """Test clusters with external tools, and report missing tools. `-- -m slow` runs the slow tests instead."""
     synchronize(session, "--group=outside")
     run_tests(session, 2, "-o", "testpaths=tests/outside", "-m", "not slow", *session.posargs)
 
 
 @nox.session(reuse_venv=True, default=False)
 def thorough(session: nox.Session) -> None:
-    """Run the slow tests: long runs, and further seeds, engines, sizes and event loops; `mutants` hunts mutants."""
+    """Run the slow tests: long runs and more seeds, engines, sizes and event loops. Mutants have their own session."""
     synchronize(session)
     run_tests(session, 2, "-m", "slow", f"--deselect={HUNT}", *session.posargs)
 
@@ -223,7 +223,7 @@ def verify_types(session: nox.Session) -> None:
 
 
 def build_and_try(session: nox.Session, dist: Path, pythons: list[str]) -> None:
-    """Write sdist, wheel and SBOM into `dist`, check them, and try the wheel in an empty environment of each Python."""
+    """Build and check the sdist, wheel and SBOM in `dist`, then test the wheel in a clean environment per Python."""
     temporary = Path(session.create_tmp()).resolve()
     shutil.rmtree(dist, ignore_errors=True)
     session.run("python", "-m", "tests.releases.wheels", *PYTHONS)
@@ -235,11 +235,11 @@ def build_and_try(session: nox.Session, dist: Path, pythons: list[str]) -> None:
     session.run(*export, "--format=cyclonedx1.5", f"--output-file={sbom}")
     session.install("--no-deps", str(wheel))
     session.run("python", "-m", "tests.releases.distributions", str(dist))
-    with session.chdir(temporary), ThreadPoolExecutor() as beside:  # no source is in sight there
+    with session.chdir(temporary), ThreadPoolExecutor() as beside:  # keep the sources off the import path
         types = beside.submit(verify_types, session)
         for python in pythons:
             empty = temporary / python
-            # By its path: uv would not find the running interpreter by its version unless it is on PATH.
+            # Use the path, because uv finds the running interpreter by version only if it is on PATH.
             chosen = sys.executable if python == THIS_PYTHON else python
             session.run("uv", "venv", "--quiet", "--clear", "--no-python-downloads", f"--python={chosen}", str(empty))
             for extras, part in (("", "library"), ("[cli]", "command")):
@@ -252,17 +252,17 @@ def build_and_try(session: nox.Session, dist: Path, pythons: list[str]) -> None:
 
 @nox.session(reuse_venv=True)
 def package(session: nox.Session) -> None:
-    """Build the distributions, check their contents and types, and try the wheel on each Python that is installed."""
+    """Build the distributions, check their contents and types, and test the wheel on each installed Python."""
     synchronize(session, "--group=package", "--no-install-project")
     pythons = [python for python in PYTHONS if python == THIS_PYTHON or is_installed(python)]
     if missing := [python for python in PYTHONS if python not in pythons]:
-        session.warn(f"not installed, so not tried: Python {', '.join(missing)}")
+        session.warn(f"skipped because not installed: Python {', '.join(missing)}")
     build_and_try(session, Path(session.create_tmp()).resolve() / "dist", pythons)
 
 
 @nox.session(reuse_venv=True, default=False)
 def release(session: nox.Session) -> None:
-    """Write what a release publishes into `dist`, tried on each Python or on `-- 3.X ...`; upload nothing."""
+    """Build the release artifacts in `dist` and test them on each Python, or on `-- 3.X ...`. Nothing is uploaded."""
     synchronize(session, "--group=package", "--no-install-project")
     session.run("python", "-m", "tests.releases.readiness")
     build_and_try(session, ROOT / "dist", session.posargs or PYTHONS)
@@ -277,7 +277,7 @@ def coverage(session: nox.Session) -> None:
 
 
 def campaign_runs(seeds: str, options: list[str]) -> dict[str, list[str]]:
-    """Return the commands of a campaign by name: schedules, large groups, changes on end, governing, twins."""
+    """Return the campaign's commands by name: schedules, large groups, reconfigurations, governance and Twins."""
     first, end = map(int, seeds.split(":"))
     tenth = f"{first}:{first + max(1, (end - first) // 10)}"
     runs = {}
@@ -300,14 +300,14 @@ def campaign_runs(seeds: str, options: list[str]) -> dict[str, list[str]]:
 
 @nox.session(reuse_venv=True, default=False)
 def mutants(session: nox.Session) -> None:
-    """Break the code on purpose, one rule at a time: each mutant must be found. `-- NAME ...` chooses some."""
+    """Run mutation tests: break one rule at a time and check that a test fails. `-- NAME ...` selects mutants."""
     synchronize(session)
     session.run("python", "-m", "tests.mutants", *session.posargs, env=COMPILED_ONCE)
 
 
 @nox.session(reuse_venv=True, default=False)
 def campaign(session: nox.Session) -> None:
-    """Look for broken rules all night: `-- A:B` says which seeds, what follows goes to every `bftkit sim run`."""
+    """Run the nightly simulation campaign. `-- A:B` selects the seeds; other arguments go to `bftkit sim run`."""
     synchronize(session)
     session.notify("mutants", posargs=[])
     seeds, *options = session.posargs or [NIGHTLY]
@@ -335,7 +335,7 @@ def campaign(session: nox.Session) -> None:
 
 
 def search(session: nox.Session, model: Path, switches: list[str]) -> bool:
-    """Look at every state of the model, the nearest first; say whether no rule was broken, and show how one was."""
+    """Search the model breadth-first. Return whether all invariants hold, and log a counterexample if not."""
     defined = [f"-D{switch}" for switch in switches]
     session.run("spin", "-a", *defined, model.name, external=True, log=False)
     options = ("-O2", "-w", "-DSAFETY", "-DBFS", f"-DMEMLIM={MODEL_MB}")
@@ -343,21 +343,21 @@ def search(session: nox.Session, model: Path, switches: list[str]) -> bool:
     report = str(session.run("./pan", external=True, silent=True, log=False))
     found = re.search(r"errors: (\d+)\s+(\d+) states, stored", report)
     if found is None or (found[1] == "0" and "Search not completed" in report):
-        session.error(f"the search did not come to its end:\n{report}")
-    session.log(f"{' '.join(switches) or 'as it is'}: {found[2]} states, {found[1]} errors")
+        session.error(f"the search did not complete:\n{report}")
+    session.log(f"{' '.join(switches) or 'unmodified'}: {found[2]} states, {found[1]} errors")
     if found[1] == "0":
         return True
     replay = str(session.run("spin", "-T", "-t", *defined, model.name, external=True, silent=True, log=False))
     trace = replay[: replay.index("spin: ")]
-    session.log(f"how it comes to that:\n{trace}")
+    session.log(f"counterexample:\n{trace}")
     if trace not in TRACES.read_text(encoding="utf-8"):
-        session.warn(f"{TRACES.relative_to(ROOT)} shows another trace")
+        session.warn(f"{TRACES.relative_to(ROOT)} contains a different trace")
     return False
 
 
 @nox.session(venv_backend="none", default=False)
 def model(session: nox.Session) -> None:
-    """Search the model of a change of epoch: no error as it is, and one for each rule that is broken."""
+    """Check the SPIN models: each must pass unmodified, and fail for every deliberately broken rule."""
     if shutil.which("spin") is None:
         session.run("apt-get", "update", "--quiet", external=True)
         session.run("apt-get", "install", "--quiet", "--yes", "spin", external=True)

@@ -1,4 +1,4 @@
-"""Bidders on trio outbid each other, while the cluster changes its consensus engine: python auction.py."""
+"""Run competing bidders on trio while the cluster hot-swaps its consensus engine: python auction.py."""
 
 import trio
 

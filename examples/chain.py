@@ -50,7 +50,7 @@ class Chain(Replicated, events=[Paid, Notice]):
     @pay.check
     def affordable(self, to: bytes, amount: int) -> None:
         if len(to) != len(caller()):
-            raise Rejected("the receiver is no public key")
+            raise Rejected("the receiver is not a public key")
         if not 0 < amount <= self.balances.get(caller(), 0) - FEE:
             raise Rejected(f"you cannot pay {amount} and a fee of {FEE}")
 
@@ -64,7 +64,7 @@ class Chain(Replicated, events=[Paid, Notice]):
 
     @bftkit.command
     def vote(self, name: str, key: bytes = b"") -> str:
-        """Vote to admit a validator with this public key, or without a key to remove it."""
+        """Vote to admit a validator with this public key, or omit the key to vote for its removal."""
         if caller() not in self.founders:
             raise Rejected("only founders vote")
         voters = sorted({caller(), *self.votes.pop((name, key), [])})
@@ -94,7 +94,7 @@ class Chain(Replicated, events=[Paid, Notice]):
 
 
 def explore(folder: str, after: str = "0") -> None:
-    """The explorer: print the events of all blocks after a height, and wait for further ones."""
+    """Block explorer: print the events in all blocks after a height, then follow new blocks."""
     with blocking.Client.open(folder) as client:
         for block in client.blocks(after=int(after)):
             for event in [*block.emitted(Paid), *block.emitted(Notice)]:
@@ -102,7 +102,7 @@ def explore(folder: str, after: str = "0") -> None:
 
 
 def verify(file: str, genesis: str) -> None:
-    """The light client: it trusts the genesis file, and needs no validator."""
+    """Light client: verify a proof against the genesis file, without contacting a validator."""
     proof = RowProof.load(file, Chain.balances)
     print(f"{proof.key.hex()} has {proof.verify(genesis) or 0} at height {proof.height}")
 

@@ -1,4 +1,4 @@
-"""A client outside the cluster, which repeats commands without executing any of them twice.
+"""An external client that retries commands without executing any of them twice.
 
 bftkit testnet new net --application bftkit.batteries.counter:Counter
 bftkit up net --detach
@@ -25,7 +25,7 @@ async def submit_once(client: Client, command: bytes) -> Receipt:
         except Overloaded as error:  # the command was not accepted
             pending = None
             await anyio.sleep(error.retry_after)
-        except OutcomeUnknown as error:  # the command may be under way, so it must not be submitted anew
+        except OutcomeUnknown as error:  # the command may be in flight, so do not submit a second copy
             if error.is_final:
                 raise
             pending = error.command_id

@@ -19,7 +19,7 @@ class HashChain:
     def apply(self, command: bytes) -> bytes:
         """Execute a command; a client may send any bytes."""
         if len(command) != HASH_BYTES:
-            raise Rejected("a command is the SHA-256 of a document")
+            raise Rejected("a command must be the SHA-256 digest of a document")
         self.head = sha256(self.head + command).digest()
         return self.head
 
@@ -27,9 +27,9 @@ class HashChain:
         return self.head
 
     def restore(self, data: bytes) -> None:
-        """Take the state of a snapshot, which may come from a Byzantine member."""
+        """Restore the state from a snapshot, which may come from a Byzantine member."""
         if len(data) != HASH_BYTES:
-            raise ValueError("a snapshot is one hash")
+            raise ValueError("a snapshot must be a single hash")
         self.head = data
 
     def query(self, request: bytes) -> bytes:
@@ -37,7 +37,7 @@ class HashChain:
         return self.head
 
     def state_root(self) -> bytes:
-        """Return a digest of the state; optional, and saves a snapshot at each checkpoint."""
+        """Return a digest of the state. This optional method avoids taking a snapshot at each checkpoint."""
         return self.head
 
 

@@ -1,4 +1,4 @@
-"""Node software: one member inside this program, which follows its events and stops it on SIGTERM or Ctrl-C.
+"""Embed a member in a program, follow its events, and stop it on SIGTERM or Ctrl-C.
 
     bftkit testnet new net --replicas 1 --engine raft --application bftkit.batteries.counter:Counter
     python member.py net/n0
@@ -16,7 +16,7 @@ from bftkit.batteries.counter import Counter
 
 
 async def work(node: Node) -> None:
-    """Stand in for the program's own work, which calls the node like any client."""
+    """Call the node like any client. A real program would do its own work here."""
     await node.ready()
     print("starts so far:", await node.call(Counter.add, 1), flush=True)
 
@@ -29,7 +29,7 @@ async def stop_on_signal(node: Node) -> None:
 
 async def main(folder: str) -> None:
     node = Node.open(folder, Counter())
-    events = node.events()  # before the start, so that it has all events
+    events = node.events()  # subscribe before starting, so that no event is missed
     async with node, anyio.create_task_group() as tasks:
         tasks.start_soon(stop_on_signal, node)
         tasks.start_soon(work, node)

@@ -1,4 +1,4 @@
-"""A Flask program that calls a cluster, from as many threads as it likes.
+"""A Flask application that calls a cluster from multiple threads.
 
 bftkit testnet new net --application poll:Poll
 bftkit up net --detach
@@ -20,7 +20,7 @@ class Poll(Replicated):
     @command
     def vote(self, voter: str, choice: str) -> None:
         if voter in self.votes:
-            raise Rejected(f"{voter} has voted already")
+            raise Rejected(f"{voter} has already voted")
         self.votes[voter] = choice
         self.counts[choice] = self.counts.get(choice, 0) + 1
 
@@ -31,7 +31,7 @@ class Poll(Replicated):
 
 @cache
 def cluster() -> Client:
-    """Connect at the first request: a server that forks its workers needs a client in each of them."""
+    """Connect on first use, because each worker of a forking server needs its own client."""
     return Client.open("net")
 
 

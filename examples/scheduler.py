@@ -1,4 +1,4 @@
-"""A job scheduler: the cluster keeps the timetable, and of all workers only the leader runs the jobs.
+"""A job scheduler: the cluster stores the timetable, and only the elected worker runs the jobs.
 
 bftkit testnet new net --application scheduler:Scheduler
 bftkit up net --detach
@@ -27,9 +27,9 @@ class Scheduler(Replicated):
 
     @command
     def every(self, job: str, seconds: int) -> None:
-        """Queue a job now, and again and again. This replaces its earlier entry."""
+        """Queue a job now and then at a fixed interval, replacing its previous schedule."""
         if seconds < 1:
-            raise Rejected("a job runs at most once a second")
+            raise Rejected("the interval must be at least one second")
         self.cancel(job)
         self.queue.push("jobs", job)
         self.timetable[job] = schedule(now() + timedelta(seconds=seconds), Scheduler.every, job, seconds)
@@ -48,7 +48,7 @@ class Scheduler(Replicated):
 
 
 async def run(job: Job) -> None:
-    """Do the work. It must be harmless to repeat, and must `await`, so that a lost lock can cancel it."""
+    """Run a job. This must be idempotent, and must `await` so that losing the lock can cancel it."""
     print(f"job {job.number}: {job.payload}", flush=True)
     await anyio.sleep(0.1)
 
@@ -63,7 +63,7 @@ async def work(name: str) -> None:
                         job = await pop(client, "jobs", ttl=JOB_S)
                         await run(job)
                         await client.call(Scheduler.finish, job.number, lease.token)
-            except (LockLost, ClientError) as error:  # also a refused token, or a cluster out of reach
+            except (LockLost, ClientError) as error:  # includes a stale token or an unreachable cluster
                 print(f"{name} steps down: {error}", flush=True)
                 await anyio.sleep(1)
 

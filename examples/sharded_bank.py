@@ -1,4 +1,4 @@
-"""The application of `transfer.py`, which explains its three commands."""
+"""The bank application used by `transfer.py`, which explains the three commands."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -15,28 +15,28 @@ class Transfer:
 
 
 class Bank(Replicated, name="transfers"):
-    """Accounts in several groups. A row belongs to the group of the first item of its key."""
+    """Accounts sharded across groups. The first element of a row's key determines its group."""
 
     balances: Table[str, int]
     outbox: Table[tuple[str, int], Transfer]  # by sender and number
-    received: Table[tuple[str, str, int], Transfer]  # they stay, because an old proof stays valid
+    received: Table[tuple[str, str, int], Transfer]  # never deleted, because old proofs stay valid
     last_number: int = 0
 
     @genesis
-    def open_accounts(self, balances: dict[str, int]) -> None:  # every group gets all of them
+    def open_accounts(self, balances: dict[str, int]) -> None:  # every group receives all balances
         self.balances.update({name: amount for name, amount in balances.items() if shard().owns(name)})
 
     @command(shard_by="sender")
     def send(self, sender: str, receiver: str, amount: int) -> Transfer:
-        """Take money from an account. It cannot be taken back: the receiver's group may have the proof."""
+        """Debit an account. This is irreversible, because the receiver's group may already have the proof."""
         if not 0 < amount <= self.balance(sender):
             raise Rejected(f"{sender} cannot send {amount}")
-        if len(receiver) > 100:  # a key that is too long would make `receive` fail for good
-            raise Rejected("a name has at most 100 characters")
+        if len(receiver) > 100:  # an oversized key would make `receive` fail permanently
+            raise Rejected("a name must have at most 100 characters")
         self.balances[sender] -= amount
         self.last_number = next_number(self.last_number)
         transfer = Transfer(sender, self.last_number, receiver, amount)
-        if shard().owns(receiver):  # as always in a cluster of one group: there is nothing to deliver
+        if shard().owns(receiver):  # both accounts are in this group, so there is nothing to deliver
             self.balances[receiver] = self.balance(receiver) + amount
         else:
             self.outbox[sender, self.last_number] = transfer
@@ -44,10 +44,10 @@ class Bank(Replicated, name="transfers"):
 
     @command(shard_by="receiver")
     def receive(self, receiver: str, proof: bytes) -> bool:
-        """Pay the transfer in the proof of a row of `outbox`; return False if it was paid before."""
+        """Credit the transfer in a proof of an `outbox` row; return False if it was already credited."""
         transfer = proved(Bank.outbox, proof)
         if transfer.receiver != receiver:
-            raise Rejected("the transfer has another receiver")
+            raise Rejected("the transfer is for another receiver")
         if (key := (receiver, transfer.sender, transfer.number)) in self.received:
             return False
         self.received[key] = transfer
@@ -76,5 +76,5 @@ def proved(table: Table[Any, Transfer], proof: bytes) -> Transfer:
     except NotProved:
         raise Rejected("the proof is not valid") from None
     if row is None:
-        raise Rejected("the proof shows no row")
+        raise Rejected("the proof shows that the row does not exist")
     return row

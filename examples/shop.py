@@ -1,4 +1,4 @@
-"""A web service in three processes that share their state. Each has a replica inside, and any one of them may fail.
+"""A web service with three processes that share state. Each embeds a replica, and any one of them may fail.
 
     bftkit testnet new net --replicas 3 --engine raft --application shop:Stock
     REPLICA=net/n0 uvicorn shop:app --port 8000
@@ -24,7 +24,7 @@ class Stock(Replicated):
     def change(self, item: str, by: int) -> int:
         pieces = self.pieces.get(item, 0) + by
         if pieces < 0:
-            raise Rejected(f"{-pieces} of {item} are missing")
+            raise Rejected(f"not enough {item} in stock: {-pieces} short")
         self.pieces[item] = pieces
         return pieces
 

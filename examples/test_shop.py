@@ -17,11 +17,11 @@ async def cluster() -> AsyncIterator[Cluster]:
 
 
 @pytest.mark.asyncio
-async def test_no_piece_is_sold_twice(cluster: Cluster) -> None:
+async def test_no_item_is_sold_twice(cluster: Cluster) -> None:
     ann, bob = cluster.nodes[:2]
     await ann.call(Stock.change, "apple", 3)
     await ann.call(Stock.change, "apple", -2)
-    with pytest.raises(Rejected, match="1 of apple are missing"):
+    with pytest.raises(Rejected, match="not enough apple in stock: 1 short"):
         await bob.call(Stock.change, "apple", -2)
 
 
@@ -42,7 +42,7 @@ async def shared() -> AsyncIterator[Cluster]:
 
 @pytest.mark.asyncio(loop_scope="session")
 @pytest.mark.parametrize("item", ["pear", "plum"])
-async def test_items_are_counted_apart(shared: Cluster, item: str) -> None:
+async def test_items_are_counted_separately(shared: Cluster, item: str) -> None:
     assert await shared.call(Stock.change, item, 2) == 2
 
 

@@ -1,13 +1,13 @@
 """Move money between the groups of a sharded cluster, exactly once: ``python transfer.py``.
 
-No command can change two groups. So a transfer takes three commands of `sharded_bank.py`:
+A command cannot span groups, so a transfer takes three commands from `sharded_bank.py`:
 
 1. `send`, in the sender's group, moves the amount from the account into a row of `outbox`.
 2. `receive`, in the receiver's group, verifies the proof of that row, pays, and stores a row in `received`.
 3. `settle`, in the sender's group, verifies the proof of that row, and removes the one in `outbox`.
 
-`deliver` carries the proofs. The groups do not trust it: it may crash, run twice, or forge. For brevity any client may
-send from any account; `chain.py` shows owners.
+`deliver` relays the proofs. It is untrusted: it may crash, run twice, or forge a proof. For brevity, any client may
+send from any account; see `chain.py` for account ownership.
 """
 
 import anyio

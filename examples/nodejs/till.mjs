@@ -1,4 +1,4 @@
-// Call, query and follow till.py from Node.js 20, without any package:
+// Call, query and follow till.py from Node.js 20, without dependencies:
 //   bftkit testnet new net --application till:Till && bftkit up net --detach && (bftkit gateway &)
 //   TOKEN=$(bftkit gateway token add node) node till.mjs http://127.0.0.1:8080
 const api = `${process.argv[2]}/api/v1`;
@@ -10,7 +10,7 @@ async function request(path, { headers, ...options } = {}) {
   return response;
 }
 
-// With a key, a command may be repeated after any failure: it is executed once.
+// An idempotency key makes it safe to retry a command after any failure: it is executed only once.
 const body = JSON.stringify({ item: "tea", count: 2 });
 const sale = { method: "POST", body, headers: { "Idempotency-Key": crypto.randomUUID() } };
 const { height } = await (await request("/commands/sell", sale)).json();

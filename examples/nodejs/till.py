@@ -17,7 +17,7 @@ class Till(Replicated, events=[Sold]):
     def sell(self, item: str, count: int = 1) -> int:
         """Record a sale, and return how many of the item were sold."""
         if count < 1:
-            raise Rejected("a sale has at least one piece")
+            raise Rejected("count must be at least 1")
         self.sold[item] = self.sold.get(item, 0) + count
         emit(Sold(item, count))
         return self.sold[item]

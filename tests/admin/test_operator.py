@@ -71,7 +71,7 @@ async def test_a_swap_is_live_and_every_epoch_is_proved(tmp_path):
                 await operator.swap(SwapRequest(engine="hotstuff"))
             with pytest.raises(Rejected, match="does not tolerate Byzantine faults"):
                 await operator.swap(SwapRequest(engine="raft"))
-            with pytest.raises(Rejected, match="options of pbft"):
+            with pytest.raises(Rejected, match="options for pbft"):
                 await operator.swap(SwapRequest(engine="pbft", options={"view_timeout_ms": "soon"}))
             tuned = await operator.swap(SwapRequest(engine="hotstuff", options={"view_timeout_ms": "1234"}))
             assert (tuned.epoch, tuned.engine) == (2, "hotstuff")
@@ -228,7 +228,7 @@ async def test_unreadable_answers_do_not_end_a_dry_run():
 
     operator = Operator(ByzantineReplicas(), PBFT)  # type: ignore[arg-type]
     results = await operator.dry_run(change_of(PBFT))
-    assert [answer["problem"] for answer in results.values()] == [*["its answer cannot be read"] * 3, "no"]
+    assert [answer["problem"] for answer in results.values()] == [*["its response is malformed"] * 3, "no"]
     with pytest.raises(NotReady, match="no replica answers"):
         await operator.refresh()
 

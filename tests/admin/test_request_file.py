@@ -36,7 +36,7 @@ def test_a_request_is_complete_once_enough_have_signed():
 
 
 def test_only_operators_can_sign():
-    with pytest.raises(Rejected, match="no operator's key"):
+    with pytest.raises(Rejected, match="not an operator key"):
         REQUEST.signed([EVE])
     no_operators = replace(GENESIS, config=replace(GENESIS.config, operators=Operators()))
     with pytest.raises(Rejected, match="so it cannot be changed"):

@@ -51,7 +51,7 @@ async def test_a_version_begins_once_every_member_can_run_it(tmp_path):
             await net.start("n3")
             assert (await operator.upgrade(2)).application_version == 2
             assert [epoch.application_version for epoch in operator.history()] == [1, 2]
-            with pytest.raises(Rejected, match="the group runs version 2 of its application already"):
+            with pytest.raises(Rejected, match="the group already runs application version 2"):
                 await operator.upgrade(2)
             await client.submit(put(b"k", b"2"))
             assert await versions(net) == {2}

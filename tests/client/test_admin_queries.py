@@ -266,7 +266,7 @@ async def test_one_final_refusal_suffices_for_a_first_reply():
 def test_an_undecodable_answer_is_reported_for_its_replica(body):
     status = replica("n0")
     answers = {"n0": AdminResponse(0, msgspec.json.encode(status)), "n1": AdminResponse(0, body)}
-    unreadable = "its answer cannot be read"
+    unreadable = "its response is malformed"
     assert status_reports(answers) == [status, SilentNode("n1", unreadable)]
     assert explanations(answers)["n1"] == [f"It does not answer: {unreadable}."]
 
@@ -289,7 +289,7 @@ def test_the_cause_of_a_missing_status_follows_from_the_code(code, body, cause, 
 
 def test_a_member_cannot_report_in_the_name_of_another():
     answers = {name: AdminResponse(0, msgspec.json.encode(replica("n0"))) for name in ("n0", "n1")}
-    assert status_reports(answers) == [replica("n0"), SilentNode("n1", "its status has the name of another member")]
+    assert status_reports(answers) == [replica("n0"), SilentNode("n1", "its status carries another member's name")]
 
 
 @pytest.mark.parametrize(

@@ -149,7 +149,7 @@ async def test_a_directory_that_cannot_be_written_causes_a_warning(tmp_path, cap
     store = EpochStore(tmp_path / "missing/client/chain.json", GENESIS, known := [], None)
     known += LINKS
     await store.save()
-    assert "epoch 2 is not stored" in caplog.text
+    assert "could not save epoch 2" in caplog.text
 
 
 async def test_a_proof_of_an_earlier_epoch_is_refused_even_with_the_same_keys():

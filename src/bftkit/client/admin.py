@@ -1,4 +1,4 @@
-"""What tools ask the replicas of a cluster, outside its log: their status, explanations and proofs."""
+"""Admin requests that tools send to individual replicas: status, explanations and proofs."""
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
@@ -27,9 +27,9 @@ from bftkit.client.status.node_status import NodeStatus, Sentences, Silence, Sil
 from bftkit.core.bounds import Integer
 from bftkit.errors import NotReady
 
-UNREADABLE = "its answer cannot be read"
-"""The problem of a replica whose response has the wrong form."""
-STILL_HEARD = f"{NO_ANSWER.text}, but members hear it: it is busy, or has just hung"
+UNREADABLE = "its response is malformed"
+"""The error reported for a replica whose response cannot be decoded."""
+STILL_HEARD = f"{NO_ANSWER.text}, but its peers still hear from it: it is busy or has only just hung"
 
 _SILENCES = {
     RefusalCode.NO_ANSWER: Silence.NO_ANSWER,
@@ -41,9 +41,18 @@ T = TypeVar("T")
 
 
 class ClientAdmin:
-    """The requests of tools to single replicas: `Client.admin`.
+    """Admin requests to individual replicas, available as `Client.admin`.
 
-    All methods raise `NotReady` as those of `Client` do.
+    Like those of `Client`, the request methods raise `NotReady` unless the client is open in the current event loop.
+
+    Args:
+        queries: The table of pending admin requests.
+        send: Sends a request to one replica.
+        reachability: The connection state of each replica.
+        epochs: The client's epoch tracker.
+        proofs: Fetches and verifies proofs.
+        barrier: Orders an empty read, given a timeout in seconds.
+        require_open: Raises `NotReady` unless the client is open.
     """
 
     def __init__(
@@ -66,23 +75,33 @@ class ClientAdmin:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Return the names of the replicas, by index."""
+        """The replica names, by index."""
         return self._reachability.names
 
     @property
     def equal_answers_needed(self) -> int:
-        """Return how many replicas must give the same answer before it counts: one of them is then correct."""
+        """The number of matching answers needed to guarantee that one comes from a correct replica."""
         return self._queries.quorum.weak
 
     def connected_names(self) -> set[str]:
-        """Return the names of the replicas that are connected now."""
+        """List the currently connected replicas.
+
+        Returns:
+            The replica names.
+        """
         return {self.names[replica] for replica in self._reachability.connected}
 
     async def status(self, *, timeout: float = 2.0) -> list[NodeStatus | SilentNode]:
-        """Return the status of every replica; a `SilentNode` for each that does not answer in time.
+        """Fetch the status of every replica.
 
-        A replica gets up to `timeout` seconds for as long as the others hear it. One that they miss too delays the
-        result little: it may be stalled, and about to say why.
+        A slow replica gets the full timeout as long as its peers still hear from it. Otherwise it gets only a short
+        grace period, in which it can report that it is stalled.
+
+        Args:
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The statuses, sorted by name, with a `SilentNode` for each replica that sent no valid status in time.
         """
         self._require_open()
         await self._epochs.wait_until_known()
@@ -94,7 +113,7 @@ class ClientAdmin:
         return [SilentNode(each.id, STILL_HEARD, Silence.NO_ANSWER) if each.id in busy else each for each in reports]
 
     async def _await_busy(self, answers: dict[str, AdminResponse], deadline: float) -> None:
-        """Add the statuses of the replicas that the others hear; ask those again and again whether they still do."""
+        """Add the statuses of slow replicas to `answers`, waiting as long as their peers still hear from them."""
 
         async def ask(name: str) -> None:
             with suppress(NotReady):  # the client is closed: raised below, outside the task group
@@ -114,36 +133,75 @@ class ClientAdmin:
         self._require_open()
 
     async def explain(self, *, timeout: float = 2.0, expected: Collection[str] = ()) -> dict[str, list[str]]:
-        """Return, by name, what each replica waits for, in sentences; `expected` is as for `ask`."""
+        """Ask every replica what it is waiting for.
+
+        Args:
+            timeout: Maximum time to wait, in seconds.
+            expected: Replicas that get the full timeout; see `ask`.
+
+        Returns:
+            Human-readable sentences, by replica name.
+        """
         return explanations(await self.ask(GetExplanation(), timeout=timeout, expected=expected))
 
     async def prove(self, command: Receipt | tuple[int, bytes], *, timeout: float = 10.0) -> CommandProof:
-        """Return a proof that a command of this client is in the log; it can be verified without any member.
+        """Fetch a proof that one of this client's commands is in the log.
 
-        `command` is its receipt, or its height and bytes.
+        Args:
+            command: The command's receipt, or its height and bytes.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            A proof that can be verified offline.
 
         Raises:
-            Rejected: the command is not at that height, that is trimmed from the log, or this client is no reader.
-            NotReady: no certified checkpoint covered the height within `timeout` seconds.
+            Rejected: The command is not at that height, the height was trimmed, or this client is not a reader.
+            NotReady: No certified checkpoint covered the height in time.
         """
         self._require_open()
         return await self._proofs.fetch(command, timeout)
 
     async def barrier(self, *, timeout: float = 10.0) -> int:
-        """Order a read without a query; return the height there, which covers every command acknowledged before.
+        """Order an empty read through the log.
 
-        Raises NotReady if it is not decided within `timeout` seconds.
+        Args:
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            A height that covers every command acknowledged before this call.
+
+        Raises:
+            NotReady: The read timed out.
         """
         self._require_open()
         return (await self._barrier(timeout)).height or 0
 
     async def changed_height(self, *, timeout: float = 10.0) -> int:
-        """Order a barrier; return the last height before it at which a command may have changed the state."""
+        """Order a barrier to find out when the state last changed.
+
+        Args:
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The last height before the barrier at which a command may have changed the state.
+
+        Raises:
+            NotReady: The barrier timed out.
+        """
         self._require_open()
         return int((await self._barrier(timeout)).answer)
 
     async def ask_one(self, name: str, operation: AdminOperation, *, timeout: float) -> AdminResponse | None:
-        """Send an `AdminRequest` to one replica; return None if it does not respond within `timeout` seconds."""
+        """Send an admin request to one replica.
+
+        Args:
+            name: The replica's name.
+            operation: The operation to request.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The response, or None if the replica is unreachable or did not respond in time.
+        """
         self._require_open()
         if name not in self.connected_names():
             await self._epochs.wait_until_known()
@@ -158,13 +216,20 @@ class ClientAdmin:
         by_all: bool = True,
         retry: bool = False,
     ) -> dict[str, AdminResponse]:
-        """Send an `AdminRequest` to every replica; return the responses by name, also a failed one for each timeout.
+        """Send an admin request to every replica.
 
-        Once a quorum has responded, the others get little more time. The replicas named in `expected` get all of
-        `timeout` seconds, and may get the request twice. Without `by_all`, others get no time to connect.
+        Once a quorum has responded, the remaining replicas get only a short grace period.
 
-        With `retry`, the request is repeated until some replica responds, or all are unreachable: after a member
-        change, the client may have to renew all its connections. Use it only for requests that change nothing.
+        Args:
+            operation: The operation to request.
+            timeout: Maximum time to wait, in seconds.
+            expected: Replicas that get the full timeout. They may receive the request twice.
+            by_all: Whether to wait briefly for all replicas to connect first. Ignored if `expected` is given.
+            retry: Whether to retry until some replica responds or all are unreachable. This helps after a membership
+                change, which may replace every connection. Use it only for read-only requests.
+
+        Returns:
+            The responses by replica name. A missing response is replaced by a refusal that gives the reason.
         """
         self._require_open()
         if by_all and not expected:
@@ -182,9 +247,15 @@ class ClientAdmin:
     async def ask_patiently(
         self, names: Collection[str], operation: AdminOperation, deadline: float
     ) -> dict[str, AdminResponse]:
-        """Ask these replicas until each has responded or proved unreachable; their handshakes may be under way.
+        """Retry a request until each named replica responds or proves unreachable, allowing for pending handshakes.
 
-        `deadline` is a time of `anyio.current_time`. A replica without a response gets a failed one, with the reason.
+        Args:
+            names: The replicas to ask.
+            operation: The operation to request.
+            deadline: When to give up, in seconds on the `anyio.current_time` clock.
+
+        Returns:
+            The responses by replica name. A missing response is replaced by a refusal that gives the reason.
         """
         answers: dict[str, AdminResponse] = {}
         while (left_s := deadline - anyio.current_time()) > 0:
@@ -231,14 +302,14 @@ def status_reports(answers: Mapping[str, AdminResponse]) -> list[NodeStatus | Si
     for name, answer in sorted(answers.items()):
         report, problem = read_answer(answer, NodeStatus)
         if report is not None and report.id != name:
-            # The handshake has proved the name; a faulty member must not report in the place of another.
-            report, problem = None, "its status has the name of another member"
+            # The handshake authenticated the name. A faulty member must not report on behalf of another.
+            report, problem = None, "its status carries another member's name"
         reports.append(_silent_node(name, problem, answer) if report is None else report)
     return reports
 
 
 def _busy(answers: Mapping[str, AdminResponse]) -> list[str]:
-    """List the replicas without an answer to `GetStatus` that the others hear."""
+    """List the replicas that have not answered `GetStatus` although their peers still hear from them."""
     survey = Survey(status_reports(answers))
     return [each.id for each in survey.silent if each.id in survey.heard and each.cause is Silence.NO_ANSWER]
 
@@ -255,7 +326,7 @@ _EXPLANATION: Any = Sentences
 
 
 def explanations(answers: Mapping[str, AdminResponse]) -> dict[str, list[str]]:
-    """Decode the answers to `GetExplanation`: by name, what each replica waits for."""
+    """Decode the responses to `GetExplanation` into sentences, keyed by replica name."""
     decoded = {name: read_answer(answer, _EXPLANATION) for name, answer in sorted(answers.items())}
     return {
         name: [f"It does not answer: {problem}."] if lines is None else list(lines)
@@ -264,7 +335,7 @@ def explanations(answers: Mapping[str, AdminResponse]) -> dict[str, list[str]]:
 
 
 def read_answer(answer: AdminResponse, kind: type[T]) -> tuple[T | None, str]:
-    """Decode a JSON answer of the given type; return it, or None, with the problem to report if it is unusable."""
+    """Decode a JSON response. Return the value (None on failure) and the error to report if it is unusable."""
     if answer.refusal is not None:
         return None, answer.refusal.text
     try:

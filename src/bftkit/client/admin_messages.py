@@ -1,4 +1,4 @@
-"""Admin requests to one node, outside the replicated log, and the responses: all message types."""
+"""Message types for admin requests, which a single node serves outside the replicated log."""
 
 from enum import IntEnum
 from typing import Annotated
@@ -34,33 +34,37 @@ from bftkit.protocol.wire.codec import Codec
 from bftkit.replication.replica.messages import EpochConfirmation
 
 NOTIFICATION = 0
-"""Id of responses without a request: a node sends its `EpochHistory` when it enters another epoch."""
+"""Response id of the unsolicited `EpochHistory` that a node sends when it enters a new epoch."""
 
 AVAILABILITY = -1
-"""Id of the responses in which a node says whether clients should send it commands, or why not (`refusal`). It
-sends one on each new connection, and one whenever that changes."""
+"""Response id of availability notifications; `refusal` is set if clients should send commands elsewhere.
+
+A node sends one on each new connection and whenever its availability changes.
+"""
 
 LEADERSHIP = -2
-"""Id of the responses in which a node of a crash-tolerant epoch says whether it leads, or not (`refusal`). It sends one
-whenever that changes, and the last one on each new connection."""
+"""Response id of leadership notifications in crash-tolerant epochs; `refusal` is set unless the node is the leader.
+
+A node sends one whenever its role changes, and repeats the latest on each new connection.
+"""
 
 
 CONFIRMATION = -3
 """Id of the responses to `GetConfirmations`."""
 
 OperatorsCommand = ProposeChange | CancelChange
-"""What operators may have ordered."""
+"""A command that operators can submit to the log."""
 
 
 MAX_SUMMARIES = 256
-"""Most blocks in one `BlockList`."""
+"""Maximum number of blocks in a `BlockList`."""
 BODIES_BYTES = 512 * 1024
-"""Most bytes in the response to one `GetBodies`."""
+"""Maximum size of a `GetBodies` response, in bytes."""
 
 
 # The tags are part of the protocol with clients, so they must not change.
 class _Operation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Base class of what an `AdminRequest` asks for."""
+    """Base class for the operations that an `AdminRequest` can carry."""
 
 
 class GetStatus(_Operation, frozen=True, tag=0):
@@ -80,7 +84,7 @@ class GetEpochs(_Operation, frozen=True, tag=3):
 
     after: Number
     nonce: OptionalDigest = b""
-    """A member repeats it to confirm its epoch. The connection is authenticated, so no signature is needed."""
+    """Echoed by a member to confirm its epoch. The connection is authenticated, so no signature is needed."""
 
 
 class GetConfirmations(_Operation, frozen=True, tag=17):
@@ -90,17 +94,17 @@ class GetConfirmations(_Operation, frozen=True, tag=17):
 
 
 class StaleQuery(_Operation, frozen=True, tag=4):
-    """Return the application's answer, from a state that may be old."""
+    """Query the application's local state, which may be stale."""
 
     query: Payload
 
 
 class LinearizableQuery(_Operation, frozen=True, tag=5):
-    """Return the application's answer, from a state that has reached the read index: see `member.reads`."""
+    """Query the application once its state has reached the read index; see `member.reads`."""
 
     query: Payload
     epoch: Number
-    """A node in another epoch refuses: its answer would mean something else than the client thinks."""
+    """The client's epoch. A node in a different epoch refuses, because the client would misinterpret its answer."""
 
 
 class ProveBatch(_Operation, frozen=True, tag=6):
@@ -113,13 +117,13 @@ class ProveRow(_Operation, frozen=True, tag=7):
     """Return a row at a certified checkpoint, as a `RowAnswer`."""
 
     row: Payload
-    """Its key, see `bftkit.app.typed.keys`."""
+    """The encoded row key; see `bftkit.app.typed.keys`."""
     height: Number
-    """The state must be of this height or a later one."""
+    """Minimum height of the checkpoint."""
 
 
 class SubmitChange(_Operation, frozen=True, tag=8):
-    """Have a command of the operators ordered. No other operation goes through the log."""
+    """Submit an operator command for ordering. This is the only admin operation that goes through the log."""
 
     command: OperatorsCommand
 
@@ -143,21 +147,23 @@ class GetSnapshot(_Operation, frozen=True, tag=11):
     """Public key of the operator who signs."""
     signature: Signature
     height: Number = 0
-    """With `chunk`, the height of its snapshot. Without: the node takes a snapshot unless it has one as high."""
+    """With `chunk`, the snapshot's height. Otherwise a minimum height; the node takes a new snapshot if necessary."""
     chunk: Number | None = None
 
 
 class Listen(_Operation, frozen=True, tag=12):
-    """Send this connection only the replies that it waits for; there is no response.
+    """Restrict this connection to the replies that its client is waiting for. The node does not respond.
 
-    Without it, a connection gets every reply to its key, from every member.
+    By default, every member sends a connection all replies addressed to the client's key.
     """
 
     tag: Annotated[bytes, msgspec.Meta(min_length=TAG_BYTES, max_length=TAG_BYTES)] | None
-    """The end of all nonces of this client; None if it uses sessions of others too."""
+    """The suffix shared by this client's nonces; None if it also uses other clients' sessions."""
     one_suffices: bool
-    """Whether the client accepts a single reply. In a crash-tolerant epoch, only the member that has taken a request
-    then answers it."""
+    """Whether the client accepts a single reply.
+
+    If so, only the member that received a request replies to it in a crash-tolerant epoch.
+    """
 
 
 class GetBlocks(_Operation, frozen=True, tag=13):
@@ -167,7 +173,7 @@ class GetBlocks(_Operation, frozen=True, tag=13):
 
 
 class GetBodies(_Operation, frozen=True, tag=14):
-    """Return a part of the encoded bodies of the blocks from a height on, which follow each other without a frame."""
+    """Return a byte range of the concatenated block bodies, starting with the block at height `first`."""
 
     first: Number
     offset: Number
@@ -175,31 +181,31 @@ class GetBodies(_Operation, frozen=True, tag=14):
 
 
 class AwaitChange(_Operation, frozen=True, tag=15):
-    """Return nothing, as soon as the node's answer to a query is another one."""
+    """Wait until the node's answer to a query changes, then return an empty response."""
 
     query: Payload
     digest: OptionalDigest
-    """SHA-256 of the answer that the client has."""
+    """SHA-256 digest of the client's current answer."""
 
 
 class OfferEpochs(_Operation, frozen=True, tag=20):
-    """Show a machine of a sharded cluster where a group is, and return its failure domain; for operators only."""
+    """Send a group's epochs and addresses to a machine, which returns its failure domain; for operators only."""
 
     genesis: Genesis
     links: Links
     """The next part of the chain."""
     is_last: bool
     addresses: AddressHints
-    """As in a chain file."""
+    """Member address hints, in the same form as in a chain file."""
     records: AddressRecords
 
 
 class GetChangedHeight(_Operation, frozen=True, tag=16):
-    """Return what a barrier would, in the state of an observer: see `ReadRequest`."""
+    """Return the last height at which an observer's state may have changed, like a barrier; see `ReadRequest`."""
 
 
 Subscription = GetBlocks | AwaitChange
-"""The operations that wait. After some time the node refuses them as unavailable, and the client repeats them."""
+"""Long-polling operations. The node eventually times them out as unavailable, and the client retries."""
 
 NodeOperation = (
     GetStatus
@@ -219,23 +225,23 @@ NodeOperation = (
 """The operations that do not query the application."""
 
 AnyQuery = StaleQuery | LinearizableQuery
-"""The operations that do. Responses with the code `STILL_READING` may come before the answer."""
+"""The operations that query the application. `STILL_READING` responses may precede the answer."""
 
 AdminOperation = NodeOperation | AnyQuery | Subscription | Listen | GetConfirmations
-"""Everything that a node does for one client, outside its sessions."""
+"""Any operation that a client can request outside a session."""
 
 
 WITHOUT_LEASE = frozenset(
     (GetStatus, GetMachine, GetExplanation, GetEpochs, StaleQuery, SubmitChange, TryChange, OfferEpochs, GetSnapshot)
 )
-"""The operations whose responses a client takes without an epoch lease: they must work while a quorum is down."""
+"""Operations whose responses a client accepts without an epoch lease, because they must work without a quorum."""
 
 
 class AdminRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """A request to one node."""
 
     id: Integer
-    """Number of the request; the response repeats it."""
+    """The request id, which the response echoes."""
     operation: AdminOperation
 
 
@@ -244,37 +250,40 @@ class AdminResponse(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
     id: Integer
     body: Annotated[bytes, Meta(max_length=2 * MAX_RESULT_BYTES)] = b""
-    """What the operation returns. A refusal has none, except `STALLED`: the `NodeStatus.stalled_command`, as JSON."""
+    """The operation's result.
+
+    Empty for refusals, except that `STALLED` carries `NodeStatus.stalled_command` as JSON.
+    """
     height: Number = 0
     """Height up to which the application had executed the log."""
     refusal: Reason | None = None
-    """Why the node does not serve the request; None if it does."""
+    """Why the node refused the request; None on success."""
 
     @property
     def is_final(self) -> bool:
-        """Return whether this is an answer or a refusal for good, so that repeating the request would not help."""
+        """Whether this is a result or a permanent refusal, so that retrying would not help."""
         return self.refusal is None or not self.refusal.is_temporary
 
 
 class ChangeStep(IntEnum):
-    """How far a replica is with a reconfiguration. The numbers are part of the protocol with clients."""
+    """A replica's progress through a reconfiguration. The values are part of the client protocol."""
 
     PREPARING = 0
     """Members are getting ready."""
     NOT_READY = 1
     """This replica cannot join the next epoch."""
     WAITS_FOR_TIME = 2
-    """Enough members are ready, and only the chosen time is missing."""
+    """Enough members are ready, but the scheduled time has not arrived."""
     END_ORDERED = 3
     """The last height of the epoch is ordered."""
     SEALED = 4
     """The epoch has ended."""
     CERTIFYING = 5
-    """Members sign what the next epoch starts from."""
+    """Members are signing the starting state of the next epoch."""
 
 
 class ChangePhase(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The progress of a reconfiguration at one replica: programs decide by `step`, people read `text`."""
+    """Reconfiguration progress at one replica, as a machine-readable `step` and a human-readable `text`."""
 
     step: ChangeStep
     text: Text
@@ -284,29 +293,32 @@ class ChangePhase(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
 
 class EpochHistory(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The epoch that a node is in, and the transitions that led there from an epoch that the requester knows."""
+    """A node's current epoch, and the transitions since the last epoch known to the requester."""
 
     epoch: Number
     """The epoch that the node is in."""
     height: Number
-    """Height up to which it has executed the log."""
+    """Height up to which the node has executed the log."""
     phase: ChangePhase | None
-    """Progress of the reconfiguration under way; None without one."""
+    """Progress of the pending reconfiguration, if any."""
     change: OptionalDigest
-    """Digest of the reconfiguration under way; empty without one."""
+    """Digest of the pending reconfiguration; empty if there is none."""
     ends_at: Number
-    """Last height of the epoch; 0 until that is ordered."""
+    """Last height of the epoch; 0 until the end of the epoch has been ordered."""
     links: Links
-    """The transitions after the requested epoch, as many as fit; request the rest from the last of them on."""
+    """The transitions after the requested epoch. If they do not all fit, the client requests the rest separately."""
     pauses_ms: Annotated[tuple[tuple[Number, Integer, Integer], ...], Meta(max_length=MAX_EPOCHS)] = ()
-    """(epoch, pause, part of it): how long callers had to wait at this node for the epoch's first replies, and how
-    much of that time had passed when the epoch began."""
+    """Tuples of (epoch, pause, handover), with durations in milliseconds.
+
+    The pause is how long callers at this node waited for the epoch's first replies. The handover is the part of the
+    pause before the epoch began.
+    """
     nonce: OptionalDigest = b""
     """The nonce of the request, if the node confirms that it is a member of `epoch`."""
 
 
 class RowAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The stable checkpoint of a node, and the steps from its state root to a row."""
+    """A node's stable checkpoint, and the Merkle path from its state root to a row."""
 
     checkpoint: CheckpointCertificate
     steps: ProofSteps
@@ -314,12 +326,12 @@ class RowAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 class BlockList(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The blocks of a node after a height."""
+    """A node's response to `GetBlocks`."""
 
     oldest: Number
-    """The first height after it that the node has, or will have."""
+    """The lowest height after the requested one that the node has or will have."""
     blocks: Annotated[tuple[BlockSummary, ...], msgspec.Meta(max_length=MAX_SUMMARIES)]
-    """Some successive blocks; none unless the node has the very next one."""
+    """Consecutive blocks; empty unless the node has the block directly after the requested height."""
 
 
 BLOCK_LISTS: Codec[BlockList] = Codec(BlockList)

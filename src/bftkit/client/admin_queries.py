@@ -1,4 +1,4 @@
-"""Admin requests of a client: send them to replicas, outside the log, and wait for enough responses."""
+"""Send admin requests to replicas, outside the log, and collect their responses."""
 
 import math
 import secrets
@@ -25,20 +25,20 @@ RETRY_S = 0.05
 """Pause before replicas that could not answer are queried again."""
 
 NEXT_REPLICA_S = 0.5
-"""How long one replica may be silent before another one is queried too."""
+"""Seconds to wait for a replica before also querying the next one."""
 
 LAST_REPLIES_S = 0.25
-"""How long at least to wait for the last replicas after a quorum has responded."""
+"""Minimum time to wait for the remaining replicas after a quorum has responded."""
 
 LONGEST_AGAIN_S = 1.0
-"""Longest pause before a subscription is repeated at a replica that is unreachable, or refuses it for now."""
+"""Maximum delay before retrying a subscription at a replica that is unreachable or temporarily refuses it."""
 
 SendQuery = Callable[[int, AdminRequest], bool]
 """Sends a request to one replica; returns False if the replica is unreachable."""
 
 
 class _PendingQuery:
-    """One request that waits for responses."""
+    """An admin request that is awaiting responses."""
 
     def __init__(self, operation: AdminOperation) -> None:
         self.needs_lease = type(operation) not in WITHOUT_LEASE
@@ -47,11 +47,11 @@ class _PendingQuery:
         self.responses: dict[int, AdminResponse] = {}
         self.changed = anyio.Event()
         self.patience: anyio.CancelScope | None = None
-        """Ends the wait for a single replica, unless that says that it is still reading."""
+        """The timeout for the current replica, extended whenever the replica reports progress."""
         self.on_refusal: Callable[[Reason], None] = lambda reason: None
 
     def wait_on(self) -> None:
-        """Give the replica as much time again."""
+        """Restart the timeout for the current replica."""
         if self.patience is not None:
             self.patience.deadline = anyio.current_time() + NEXT_REPLICA_S
 
@@ -62,7 +62,7 @@ class _PendingQuery:
 
 
 class AdminQueries:
-    """The admin requests of one client that wait for responses, by their number."""
+    """A client's pending admin requests, keyed by request id."""
 
     def __init__(
         self,
@@ -71,19 +71,19 @@ class AdminQueries:
         unavailable: set[int] | None = None,
         connected: set[int] | None = None,
     ) -> None:
-        """No query starts at an `unavailable` replica; the client updates both sets."""
+        """The client keeps `unavailable` and `connected` up to date. Queries try available replicas first."""
         self._unavailable = set() if unavailable is None else unavailable
         self.quorum = quorum
-        """The thresholds for replies; the client replaces them when the group changes."""
+        """The reply thresholds, which the client updates after a reconfiguration."""
         self.names = names
-        """Names of the members, by index; the client replaces them too."""
+        """Member names by index, which the client updates after a reconfiguration."""
         self._pending: dict[int, _PendingQuery] = {}
         self._silent: set[int] = set()
-        """Replicas for which `ask_all` has waited in vain, and that have not responded to anything since."""
+        """Replicas that timed out in `ask_all` and have not responded to any request since."""
         self._last_number = 0
         self._closed = False
         self._clock = SystemClock()
-        # Queries that need one response start at a random replica, and leave it if it fails or is much slower.
+        # Single-response queries start at a random replica, and switch if it fails or is much slower than others.
         self._replicas = ReplicaSelector(
             secrets.randbelow(quorum.members), AvoidedReplicas(unavailable=self._unavailable)
         )
@@ -95,7 +95,7 @@ class AdminQueries:
         return answer.id in self._pending and self._pending[answer.id].needs_lease and answer.is_final
 
     def on_answer(self, replica: int, answer: AdminResponse) -> None:
-        """Store the first response of a replica to a request; ignore further ones."""
+        """Store a replica's first response to a request and ignore duplicates."""
         self._silent.discard(replica)
         query = self._pending.get(answer.id)
         if query is None or replica not in query.missing:
@@ -109,7 +109,7 @@ class AdminQueries:
             query.notify()
 
     def on_piece(self, replica: int) -> None:
-        """Keep waiting for a replica that sends a long reply: the responses may be behind that one."""
+        """Extend the timeout for a replica that is sending a long reply, since responses may be queued behind it."""
         for query in self._pending.values():
             if replica in query.missing:
                 query.wait_on()
@@ -122,7 +122,7 @@ class AdminQueries:
             query.notify()
 
     def discard_replies(self, replica: int) -> None:
-        """Discard the responses of a replica: another member has its index now."""
+        """Discard a replica's replies because its index has been reassigned to another member."""
         for query in self._pending.values():
             query.responses.pop(replica, None)
 
@@ -146,10 +146,10 @@ class AdminQueries:
         return number, query
 
     async def ask_all(self, operation: AdminOperation, send: SendQuery, timeout: float) -> list[AdminResponse | None]:
-        """Query all replicas and return their responses by index; None for each that did not respond in time.
+        """Query all replicas and return their responses by index, with None for each timeout.
 
-        Once a quorum has responded, the others get three times as long as that took: one frozen replica must not delay
-        what all others say. Later calls give it no more time, until it responds again.
+        Once a quorum has responded, the others get three times as long as the quorum took, so that one hung replica
+        cannot hold up the result. Later calls do not wait for that replica until it responds again.
         """
         number, query = self._send_to_all(operation, send)
         began, has_quorum = anyio.current_time(), False
@@ -177,7 +177,7 @@ class AdminQueries:
     ) -> dict[int, AdminResponse]:
         """Keep a request open at all replicas, and return their final responses.
 
-        `patience_s` says how long those so far let it wait for further ones. `require_open` raises to end the wait.
+        `wait_s` maps the responses so far to the number of seconds to wait for more. `require_open` raises to abort.
         """
         number, query = self._open(operation)
         began, end_at, send_at = anyio.current_time(), math.inf, dict[int, float]()
@@ -206,11 +206,12 @@ class AdminQueries:
     async def equal_reply(
         self, operation: AnyQuery, send: SendQuery, on_refusal: Callable[[Reason], None]
     ) -> AdminResponse | None:
-        """Query all replicas, and return what enough of them answer alike; None if the read should be ordered.
+        """Query all replicas and return the response on which enough of them agree.
 
-        A stale read needs f + 1 answers, and is repeated instead while too few replicas respond to order anything.
-        Overloaded replicas are asked again too. `on_refusal` gets the reasons of replicas that cannot answer now.
-        The result is None too once the thresholds have changed.
+        Return None if the read should be ordered through the log instead, or if the thresholds have changed.
+
+        A stale read needs f + 1 matching answers, and is retried while too few replicas respond to order it. Reads are
+        also retried at overloaded replicas. `on_refusal` receives the reason for each refusal.
         """
         is_stale, quorum, weak = isinstance(operation, StaleQuery), self.quorum, self.quorum.weak
         begin = partial(EqualAnswers, weak if is_stale else self.quorum.quorum, weak)
@@ -232,7 +233,7 @@ class AdminQueries:
                 ):
                     break
                 else:
-                    # Different answers are no use. A replica that lags catches up, also without a quorum.
+                    # Discard conflicting answers. A lagging replica catches up even without a quorum.
                     kept = () if answers.differ else (each for each in counted.items() if each[1].is_final)
                     query.responses = dict(kept)
                     await anyio.sleep(RETRY_S)
@@ -252,9 +253,9 @@ class AdminQueries:
         on_refusal: Callable[[Reason], None],
         is_valid: Callable[[], bool],
     ) -> AdminResponse | None:
-        """Return the first answer or final refusal of any replica; query one at a time, and the next when it is silent.
+        """Query replicas one at a time, and return the first answer or permanent refusal.
 
-        Only for groups in which a single reply suffices: return None once `is_valid` says that this has ended.
+        This is safe only while a single reply can be trusted. Return None as soon as `is_valid` returns False.
         """
         number, query = self._open(operation)
         turns, began, query.on_refusal = 0, self._clock.now_ms(), on_refusal
@@ -281,7 +282,7 @@ class AdminQueries:
                 query.responses.clear()
                 turns += 1
                 if turns % self.quorum.members == 0:
-                    # Every reachable replica has refused, and would do so again at once.
+                    # Every reachable replica has refused, and would refuse an immediate retry too.
                     await anyio.sleep(RETRY_S)
                 replica = (replica + 1) % self.quorum.members
         finally:

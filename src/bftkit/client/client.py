@@ -5,8 +5,8 @@
     async with Client.open("net") as client:
         receipt = await client.submit(b"...", timeout=5)
 
-One client serves any number of tasks of one event loop. Commands that are submitted in one turn of the loop share an
-envelope, a signature and a write. An answer counts once enough replicas agree on it: see `reply_quorum`.
+Any number of tasks in one event loop can share a client. Commands submitted in the same loop iteration share an
+envelope, a signature and a write. A result is accepted once enough replicas agree on it; see `reply_quorum`.
 """
 
 from collections.abc import Sequence
@@ -45,13 +45,13 @@ if TYPE_CHECKING:
 
 
 class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
-    """A client of a cluster.
+    """A client that submits commands and queries to a cluster. Create one with `Client.open`.
 
-    Any task may enter and leave its context. All calls belong into the event loop that has entered it: elsewhere, and
-    before and after that, they raise `NotReady`, which says what to use instead.
+    Any task may enter or exit the client's context, but all calls must come from the event loop that entered it. Calls
+    from another loop, or while the client is not open, raise `NotReady`.
 
-    In a sharded cluster `call`, `watch`, `prove` and `resubmit` find their group. What has no key, such as `submit`
-    and `blocks`, raises ConfigurationError: call it on `group(number)`.
+    In a sharded cluster, `call`, `watch`, `prove` and `resubmit` are routed automatically. Methods without a shard key,
+    such as `submit` and `blocks`, raise `ConfigurationError`; call them on `group(number)`.
     """
 
     def __init__(
@@ -62,15 +62,23 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         connector: Connector,
         settings: ClientSettings | None = None,
     ) -> None:
-        """Prepare; `domain` is that of `client_domain`. `Client.open` does this from files."""
+        """Create a client from its components. `Client.open` loads them from files.
+
+        Args:
+            key: The key that signs commands.
+            domain: The signature domain, from `client_domain`.
+            quorum: The group's initial reply thresholds.
+            connector: The transport to the replicas.
+            settings: The client settings, or None for the defaults.
+        """
         self.public_key: bytes = key.public_key
         """The key that `caller()` returns in the commands of this client."""
         self.folder: Path | None = None
-        """The folder that `Client.open` was given."""
+        """The directory passed to `Client.open`."""
         self.is_operator: bool = False
-        """Whether it was opened `as_operator`."""
+        """Whether the client was opened with `as_operator=True`."""
         self._parts: dict[str, Any] | None = None
-        """What `Client.open` has read."""
+        """The constructor arguments that `Client.open` loaded."""
         self._runtime = ClientRuntime(key, domain, quorum, connector, settings or ClientSettings())
         self._task: BackgroundTask | None = None
         self._spans: Spans | None = None
@@ -81,7 +89,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
 
     @classmethod
     def _of_groups(cls, groups: Sequence[Self]) -> Self:
-        """Return the client for all groups, which has no runtime of its own."""
+        """Combine per-group clients into a routing client, which has no runtime of its own."""
         client, first = cls.__new__(cls), groups[0]
         client.public_key, client.folder, client.is_operator = first.public_key, first.folder, first.is_operator
         client._groups, client._count, client._spans = tuple(groups), len(groups), None
@@ -89,7 +97,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
 
     @cached_property
     def _runtime(self) -> ClientRuntime:
-        """Refuse what needs one group. A client of one group has an attribute that hides this."""
+        """Reject single-group operations on a routing client. Other clients shadow this with an instance attribute."""
         raise ConfigurationError(self._needs_group())
 
     @classmethod
@@ -103,16 +111,28 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         observer: str = "",
         **options: Any,
     ) -> Self:
-        """Return the client that a folder written by `testnet new` (or its `client` folder) describes.
+        """Create a client from its configuration directory.
 
-        `address`, "host:port" of any one member, leads to the others where the folder's addresses are out of date.
-        With `observer`, "host:port" or "name@host:port", the client connects to that observer only, and trusts it. Its
-        reads are then not linearizable: they cover all that this client has seen, and `read` returns their height.
-        `as_operator` connects with the operator's certificate if the folder has one, also to a full port.
-        With `group`, the client knows only that group of a sharded cluster.
-        `options` override fields of `ClientSettings`. Raises `ConfigurationError` if the files cannot be used. Enter
-        the client (``async with``) to connect, or await it; this raises `NotReady` if the cluster is not reached in
-        time. A sharded cluster is reached once one group is; calls to the others wait within their own timeouts.
+        To connect, await the client or enter it with ``async with``. Connecting raises `NotReady` if the cluster is not
+        reached in time. In a sharded cluster one reachable group is enough; calls to other groups wait within their own
+        timeouts.
+
+        Args:
+            where: A directory written by `testnet new`, or its `client` subdirectory.
+            address: The "host:port" of any member, used to discover the others if the stored addresses are outdated.
+            as_operator: Whether to use the operator certificate, if the directory has one. Members accept that
+                certificate even at their connection limit.
+            group: Restricts the client to one group of a sharded cluster.
+            observer: The "host:port" or "name@host:port" of an observer to connect to and trust instead of the members.
+                Reads are then not linearizable, but reflect everything that this client has already seen. `read`
+                returns their height.
+            **options: Overrides for fields of `ClientSettings`.
+
+        Returns:
+            A client that is not yet connected.
+
+        Raises:
+            ConfigurationError: A file is missing or invalid, or an address is malformed.
         """
         cluster = cluster_of(Path(where))
         parts_of = partial(client_parts, Path(where), address, as_operator=as_operator, cluster=cluster)
@@ -132,15 +152,22 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         return client
 
     def with_key(self, key: SigningKey, **options: Any) -> Self:
-        """Return a further client with the same certificate, whose commands have another `caller()`; enter it.
+        """Create a client with the same certificate but a different signing key, and thus a different `caller()`.
 
-        It begins with the members and addresses that this one knows. `options` are those of `open`. Raises
-        ConfigurationError unless this client comes from `open`.
+        Args:
+            key: The new client's signing key.
+            **options: Overrides for fields of `ClientSettings`.
+
+        Returns:
+            An unconnected client that starts with the members and addresses known to this one.
+
+        Raises:
+            ConfigurationError: This client was not created by `open`.
         """
         if self._groups:
             return self._of_groups([each.with_key(key, **options) for each in self._groups])
         if self._parts is None or self.folder is None:
-            raise ConfigurationError("only a client from `Client.open` can make a further one")
+            raise ConfigurationError("`with_key` requires a client created by `Client.open`")
         parts = parts_with_key(self._parts, key, self._runtime.links)
         return self._from_parts(parts, options, self.folder, self.is_operator)
 
@@ -151,7 +178,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
 
     async def __aenter__(self) -> Self:
         if self.groups[0]._task is not None:
-            raise NotReady("this client was opened before; create a new one")
+            raise NotReady("this client was already opened; create a new one")
         self._spans = find_spans()
         await (self._open_groups() if self._groups else self._start())
         return self
@@ -173,9 +200,9 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """End the sessions and close all connections, also if the caller is cancelled; that takes a second at most.
+        """Close all sessions and connections. This takes at most a second and is shielded from cancellation.
 
-        Calls that wait raise `OutcomeUnknown` or `NotReady`. Raises the error if the client has failed.
+        Pending calls raise `OutcomeUnknown` or `NotReady`. If the client has failed, its exception is raised here.
         """
         if self._groups:
             with anyio.CancelScope(shield=True):
@@ -193,14 +220,22 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             raise self._runtime.failure
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
-        """Submit one command, and return its result once enough replicas have sent it.
+        """Submit a command and wait until enough replicas agree on its result.
+
+        Args:
+            command: The encoded command.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The receipt, with the command's result and height.
 
         Raises:
-            Rejected: the state machine or the replicas refuse the command, for the reason in words; see there.
-            CommandFailed: the state machine has raised another exception.
-            Overloaded: the command was not accepted, because the replicas have too much work, or too many commands of
-                this client wait (`max_pending_bytes`). Try again after `retry_after` seconds.
-            OutcomeUnknown: there was no result within `timeout` seconds; `resubmit` continues to wait for it.
+            Rejected: The state machine or the replicas rejected the command.
+            CommandFailed: The state machine raised an exception other than `Rejected`.
+            Overloaded: The command was not accepted because the replicas are overloaded or this client has reached
+                `max_pending_bytes`. Try again after `retry_after` seconds.
+            NotReady: The client is not open, or the replicas cannot accept commands at the moment.
+            OutcomeUnknown: No result arrived in time. Use `resubmit` to keep waiting.
         """
         self._runtime.require_open()
         if self._runtime.opening is not None:
@@ -211,10 +246,18 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             return await self._runtime.commands.submit(command, timeout, trace)
 
     async def submit_many(self, commands: Sequence[bytes], *, timeout: float = 10.0) -> list[Receipt]:
-        """Submit commands and return their results, both in order; commands share envelopes and signatures.
+        """Submit several commands in order, sharing envelopes and signatures.
 
-        Raises as `submit` does, for the first command that failed, after all others have their outcome too. Its
-        `failures` has the errors of all.
+        Args:
+            commands: A non-empty list or tuple of encoded commands.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            One receipt per command, in the same order.
+
+        Raises:
+            ClientError: The error of the first failed command (see `submit`), raised after waiting for all the others.
+                Its `failures` attribute holds every error.
         """
         self._runtime.require_open()
         if self._runtime.opening is not None:
@@ -225,9 +268,18 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             return await self._runtime.commands.submit_many(commands, timeout, trace)
 
     async def resubmit(self, command_id: CommandId, *, timeout: float = 10.0) -> Receipt:
-        """Continue to wait for a command that timed out; it is still executed at most once.
+        """Resume waiting for a command that timed out. The command is still executed at most once.
 
-        Raises as `submit` does; an `OutcomeUnknown` with `is_final` if the result can no longer be obtained.
+        Args:
+            command_id: The id from the `OutcomeUnknown` exception.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The command's receipt.
+
+        Raises:
+            OutcomeUnknown: No result arrived in time. If `is_final` is set, the result can no longer be obtained.
+            ClientError: Any other error that `submit` raises.
         """
         if (group := self._for_id(command_id)) is not self:
             return await group.resubmit(command_id, timeout=timeout)
@@ -241,14 +293,21 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         return self.group(command_id.group) if isinstance(command_id, CommandIdInGroup) else self
 
     def repeating(self, command_id: CommandId) -> RepeatedCommand:
-        """Return what repeats a command of the cluster that this one was restored from; it takes effect at most once.
+        """Prepare to repeat a command after a restore from backup, so that it takes effect at most once.
 
-        ``await client.repeating(error.command_id).call(Bank.deposit, "eve", 5)``, or `submit`. This client must have
-        the key that signed the command. Repeat several commands of one session in the order of their ids.
+        For example: ``await client.repeating(error.command_id).call(Bank.deposit, "eve", 5)``.
+
+        This client must have the key that signed the original command. Repeat the commands of a session in id order.
+
+        Args:
+            command_id: The command's id in the original cluster.
+
+        Returns:
+            A handle whose `call` and `submit` methods reuse that id.
         """
         if (group := self._for_id(command_id)) is not self:
             return group.repeating(command_id)
-        (height, index), sequence = command_id  # JSON has made lists of the tuples, perhaps
+        (height, index), sequence = command_id  # a JSON round trip may have turned the tuples into lists
 
         async def repeat(command: bytes, timeout: float) -> Receipt:
             self._runtime.require_open()
@@ -262,23 +321,43 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         return RepeatedCommand(repeat, self)
 
     async def query(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> bytes:
-        """Query the state machine, linearizably: the answer reflects every command acknowledged before the call.
+        """Run a linearizable query, whose answer reflects every command acknowledged before the call.
 
-        Where members only crash, one of them answers. In a Byzantine fault-tolerant group all answer, and a quorum
-        must agree; only otherwise the read is ordered in the log. With `stale_ok` members answer from their present
-        state at once, which may be arbitrarily old, and f + 1 must agree. Such a read needs no confirmation of the
-        epoch, so the members of an epoch that has ended without this client's knowledge can forge its answer.
+        In a crash-tolerant group, one member answers. In a Byzantine fault-tolerant group, all members answer and a
+        quorum must agree; if they do not, the read is ordered through the log.
+
+        Args:
+            request: The encoded query.
+            timeout: Maximum time to wait, in seconds.
+            stale_ok: Whether members may answer immediately from their current state, which can be arbitrarily old.
+                With Byzantine faults, f + 1 answers must match. A stale read skips epoch confirmation, so members of an
+                epoch that has ended without this client's knowledge can forge the answer.
+
+        Returns:
+            The state machine's answer.
 
         Raises:
-            Rejected: the state machine or the replicas refuse the request.
-            CommandFailed: the state machine has raised another exception.
-            Overloaded: too many commands and queries of this client wait (`max_pending_bytes`).
-            NotReady: there was no answer within `timeout` seconds.
+            Rejected: The state machine or the replicas rejected the query.
+            CommandFailed: The state machine raised an exception other than `Rejected`.
+            Overloaded: This client has reached `max_pending_bytes`.
+            NotReady: No answer arrived in time.
         """
         return (await self.read(request, timeout=timeout, stale_ok=stale_ok)).answer
 
     async def read(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> QueryResult:
-        """Query the state machine as `query` does; return the answer with the height of the state."""
+        """Run a query like `query`, and also report the height at which it was answered.
+
+        Args:
+            request: The encoded query.
+            timeout: Maximum time to wait, in seconds.
+            stale_ok: Whether the answer may be stale; see `query`.
+
+        Returns:
+            The answer and the height of the state that it reflects.
+
+        Raises:
+            ClientError: Any error that `query` raises.
+        """
         self._runtime.require_open()
         if self._runtime.opening is not None:
             timeout = await self._runtime.await_group(timeout)
@@ -288,9 +367,16 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             return await self._runtime.read(request, timeout, stale_ok)
 
     async def newest_height(self, *, timeout: float = 5.0) -> int:
-        """Return a height that covers every command acknowledged before; NotReady after `timeout` seconds.
+        """Fetch the current height by ordering a read, which does not create a block.
 
-        This orders a read, which makes no block. To learn of each further height, follow `blocks` from there.
+        Args:
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            A height that covers every command acknowledged before this call. Pass it to `blocks` to follow new blocks.
+
+        Raises:
+            NotReady: The read timed out.
         """
         return await self.admin.barrier(timeout=timeout)
 
@@ -313,5 +399,5 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
 
     @property
     def admin(self) -> ClientAdmin:
-        """Return what tools need: the status of the replicas, what they wait for, and proofs of commands."""
+        """The admin interface, which provides replica status, explanations and command proofs."""
         return self._runtime.admin

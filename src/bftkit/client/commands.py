@@ -1,4 +1,4 @@
-"""Lets the tasks of a client submit commands, wait for the outcome, and wait again after a time-out."""
+"""Submit commands, await their outcomes, and resume waiting after a timeout."""
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import count, repeat
@@ -24,26 +24,26 @@ TICK_S = 0.02
 """Interval at which deadlines and retransmissions are checked while requests are open."""
 
 TRACES_IN_RUN = 100
-"""Most sampled calls of one envelope whose contexts are sent: a member takes no more from one client in a second."""
+"""Maximum number of trace contexts per envelope. A member accepts no more than this per client per second."""
 
 
 class ClientCommands:
-    """Lets the tasks of a client wait for the outcomes of its commands."""
+    """The asynchronous interface through which tasks submit commands to a client's sessions."""
 
     def __init__(
         self, sessions: SessionPool, settings: ClientSettings, memory: ClientMemory, on_submitted: Callable[[], None]
     ) -> None:
-        """Prepare; `on_submitted` must have `SessionPool.flush` called soon."""
+        """`on_submitted` must schedule a call to `SessionPool.flush`."""
         self._sessions = sessions
         self._settings = settings
         self._memory = memory
         self._clock = SystemClock()
         self._on_submitted = on_submitted
         self._closed = ""
-        """Why the client is closed; empty before."""
+        """Why the client was closed; empty until then."""
 
     async def submit(self, command: bytes, timeout: float, trace: TraceContext | None = None) -> Receipt:
-        """Submit a command and wait for its result, as `Client.submit`."""
+        """Submit a command and wait for its result; see `Client.submit`."""
         check_command(command, self._sessions.limits)
         deadline = self._deadline(timeout)
         run, offset = self._session_for(len(command) + ITEM_BYTES).submit_one(command)
@@ -55,11 +55,11 @@ class ClientCommands:
     async def submit_many(
         self, commands: Sequence[bytes], timeout: float, trace: TraceContext | None = None
     ) -> list[Receipt]:
-        """Submit commands and wait for all results, as `Client.submit_many`."""
+        """Submit commands and wait for all results; see `Client.submit_many`."""
         if not isinstance(commands, list | tuple):
-            raise Rejected(f"commands are a list of bytes, not {type(commands).__name__}")
+            raise Rejected(f"commands must be a list of bytes, not {type(commands).__name__}")
         if not commands:
-            raise Rejected("an empty list has no commands")
+            raise Rejected("cannot submit an empty list of commands")
         check_commands(commands, self._sessions.limits)
         deadline = self._deadline(timeout)
         places = self._session_for(sum(map(len, commands)) + ITEM_BYTES * len(commands)).submit(commands)
@@ -89,11 +89,11 @@ class ClientCommands:
         return receipts
 
     async def resubmit(self, command_id: CommandId, timeout: float) -> Receipt:
-        """Continue to wait for a command that timed out, as `Client.resubmit`."""
+        """Resume waiting for a command that timed out; see `Client.resubmit`."""
         known = self._memory.find(command_id)
         if known is None:
             await anyio.sleep(TICK_S)  # A caller that retries in a loop must not block the event loop.
-            raise OutcomeUnknown(command_id, "this client does not store its outcome", is_final=True)
+            raise OutcomeUnknown(command_id, "this client has no record of the command", is_final=True)
         receipt = await self._receipt(*known, self._deadline(timeout))
         self._memory.forget(command_id)
         return receipt
@@ -101,7 +101,7 @@ class ClientCommands:
     async def repeat(
         self, command_id: CommandId, command: bytes, timeout: float, trace: TraceContext | None = None
     ) -> Receipt:
-        """Submit a command under the id that it had in the cluster of a backup, as `RepeatedCommand.submit`."""
+        """Submit a command under the id that it had before a restore; see `RepeatedCommand.submit`."""
         check_command(command, self._sessions.limits)
         require_session_in_backup(self._settings.genesis, command_id)
         size = len(command) + ITEM_BYTES
@@ -174,7 +174,7 @@ class ClientCommands:
     # -- what the client's runtime calls -----------------------------------------------------------
 
     def finish(self, runs: Iterable[CommandRun]) -> None:
-        """Wake the tasks that wait for runs with an outcome."""
+        """Release the memory of finished runs and wake the tasks waiting for them."""
         for run in runs:
             # The parts of a split run hold the same commands, and finish by themselves.
             if not isinstance(run.outcome, Split):
@@ -191,7 +191,7 @@ class ClientCommands:
                 _wake(run)
 
     def close(self, reason: str) -> None:
-        """End all waiting calls."""
+        """Fail all pending calls with the given reason."""
         self._closed = reason
         for run in self._sessions.unfinished():
             _wake(run)

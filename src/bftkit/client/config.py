@@ -48,50 +48,51 @@ from bftkit.protocol.wire.auth import SigningKey
 from bftkit.protocol.wire.handshake import OTHER_GENESIS, OTHER_ROLE, LocalIdentity
 
 DIALS_AT_ONCE = 4
-"""Handshakes that the clients of one event loop with the same certificate have under way with one member."""
+"""Maximum number of concurrent handshakes per member, shared by clients with the same event loop and certificate."""
 
 _TURNS: RunVar[dict[tuple[bytes, bytes], anyio.Semaphore]] = RunVar("bftkit_turns_to_dial")
 
 
 class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """How a client behaves, and what it knows of the cluster."""
+    """Client options and initial information about the cluster."""
 
     names: tuple[str, ...] = ()
-    """Names of the members by index, for messages."""
+    """Member names by index, used in error messages."""
     holder: bytes = b""
-    """The name in this client's certificate, in whose share its sessions count."""
+    """The name in this client's certificate. The client's sessions count against that name's quota."""
     policy: SessionPolicy = SessionPolicy()
     sessions: int = 1
-    """Number of sessions; each prefers another replica, so several spread the load of building batches.
+    """Number of sessions. Each prefers a different replica, which spreads the load of building batches.
 
-    A client with 0 sessions can only send admin requests and stale queries, and also opens while the cluster has no
-    quorum: opening waits until each replica was tried.
+    A client with 0 sessions can send only admin requests and stale queries, but it can open even if the cluster has no
+    quorum. In that case, opening waits until every replica has been tried.
     """
     contact: int = 0
-    """Index of the replica that the first session prefers. With Raft, an only session prefers the leader instead.
+    """Index of the replica that the first session prefers. With Raft, a single session prefers the leader instead.
 
-    A session leaves that replica while it is much slower than another one.
+    A session switches to another replica while its preferred one is much slower.
     """
     limits: Limits = Limits()
     """The limits of the cluster's first epoch. A client with a genesis follows those of later epochs."""
     max_pending_bytes: int = 64 * 1024 * 1024
-    """Most bytes of commands and queries without an outcome, and of results for `resubmit`; `Overloaded` beyond that.
+    """Memory limit in bytes for pending commands, pending queries, and results kept for `resubmit`.
 
-    Each command counts 512 bytes more than it has. Signed copies need as much again while a command is under way.
+    Calls that would exceed the limit raise `Overloaded`. Each command counts as its size plus 512 bytes. The signed
+    copies of in-flight commands are not counted, and take about the same amount of memory again.
     """
     genesis: Genesis | None = None
     """Genesis of the first epoch; without it, the client does not follow later epochs and their members."""
     links: tuple[EpochTransition, ...] = ()
     """The epoch transitions that are known when the client opens; it fetches later ones itself."""
     chain_file: Path | None = None
-    """Where the client stores the epochs that it verifies; None for nowhere."""
+    """The file in which the client saves verified epochs; None disables saving."""
     group: int | None = None
-    """Its group in a sharded cluster."""
+    """The client's group number in a sharded cluster."""
     open_timeout_s: float = 15.0
-    """How long opening may take, seconds."""
+    """Timeout for opening the client, in seconds."""
 
     def __post_init__(self) -> None:
-        """Reduce the policy to the limits of the group, which would refuse larger requests."""
+        """Clamp the policy to the group's limits, since the group would refuse larger requests."""
         if self.genesis is not None:
             msgspec.structs.force_setattr(self, "policy", self.policy.fitting(self.genesis.config.limits))
 
@@ -99,16 +100,16 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
 def check_command(command: object, limits: Limits) -> None:
     """Raise `Rejected` if the cluster would not accept the command."""
     if type(command) is not bytes:
-        raise Rejected(f"a command is bytes, not {type(command).__name__}")
+        raise Rejected(f"a command must be bytes, not {type(command).__name__}")
     if not command:
-        raise Rejected("a command has at least one byte, not 0")
+        raise Rejected("a command must contain at least one byte")
     if len(command) > limits.max_command_bytes:
         raise Rejected(excess("a command", len(command), limits, "max_command_bytes"))
 
 
 def check_commands(commands: Sequence[Any], limits: Limits) -> None:
-    """Raise `Rejected` if the cluster would not accept one of the commands, of which there is at least one."""
-    # Without a call for each command: a client may submit half a million in a second.
+    """Raise `Rejected` if the cluster would not accept every command in a non-empty sequence."""
+    # Avoid a function call per command: a client may submit half a million per second.
     if set(map(type, commands)) != {bytes} or not all(commands) or max(map(len, commands)) > limits.max_command_bytes:
         for command in commands:
             check_command(command, limits)
@@ -117,38 +118,38 @@ def check_commands(commands: Sequence[Any], limits: Limits) -> None:
 def check_query(request: object, limits: Limits) -> None:
     """Raise `Rejected` if the cluster would not accept the query."""
     if type(request) is not bytes:
-        raise Rejected(f"a query is bytes, not {type(request).__name__}")
+        raise Rejected(f"a query must be bytes, not {type(request).__name__}")
     if len(request) > limits.max_command_bytes:
         raise Rejected(excess("a query", len(request), limits, "max_command_bytes"))
 
 
 CLIENT_FOLDER = "client"
-"""Name of the client's folder inside a testnet's folder."""
+"""Name of the client subdirectory in a testnet directory."""
 
 
 CLIENT_FILE = "client.toml"
 
 
 OPERATOR_TLS_FOLDER = "operator/tls"
-"""Where a testnet's folder has the operator's certificate."""
+"""Location of the operator certificate in a testnet directory."""
 
 
 SIGNING_KEY_FILE = "signing.key"
 
 
 class ClientFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """`client.toml`; paths are relative to it."""
+    """The contents of `client.toml`. Paths are relative to that file."""
 
     name: str
-    """The client's name; the one in its certificate, if it has one."""
+    """The client's name, which should match its certificate if it has one."""
     genesis: str = "genesis.toml"
     """Path of the genesis file."""
     keys: str = "keys"
-    """Folder of the signing key and the TLS files."""
+    """Directory containing the signing key and the TLS files."""
     insecure: bool = False
     """Connect without TLS; for tests on one machine only."""
     peers: dict[str, str] = {}
-    """Client addresses of members, "host:port" by name; they are tried first. One that answers leads to the others."""
+    """Addresses to try first, as "host:port" by member name. One reachable member is enough to discover the rest."""
 
     def __post_init__(self) -> None:
         for name, address in self.peers.items():
@@ -158,13 +159,13 @@ class ClientFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 @reading_files()
 def find_client_file(where: Path) -> Path:
-    """Return the `client.toml` of a client's folder or a testnet's; raises `ConfigurationError` if there is none."""
+    """Locate `client.toml` in a client or testnet directory; raise `ConfigurationError` if it is missing."""
     for path in (where, where / CLIENT_FILE, where / CLIENT_FOLDER / CLIENT_FILE):
         if path.is_file():
             return path
     raise ConfigurationError(
         f"there is no {CLIENT_FILE} in {where} or in {where / CLIENT_FOLDER}: "
-        "name the cluster's folder with --cluster or $BFTKIT_CLUSTER, or with --client beside --cluster HOST:PORT"
+        "specify the cluster directory with --cluster or $BFTKIT_CLUSTER, or with --client if --cluster is HOST:PORT"
     )
 
 
@@ -184,7 +185,7 @@ def read_client_file(path: Path) -> ClientFile:
 
 @reading_files()
 def cluster_of(where: Path) -> GenesisConfig:
-    """Return the genesis file of the cluster that a client's folder, or a testnet's, belongs to."""
+    """Load the cluster's genesis file, given a client or testnet directory."""
     path = find_client_file(where)
     return load_genesis(path.parent / read_client_file(path).genesis, load_engines())
 
@@ -198,12 +199,18 @@ def client_parts(
     group: int | None = None,
     cluster: GenesisConfig | None = None,
 ) -> dict[str, Any]:
-    """Return the arguments of `Client` for a client's folder, or a testnet's; raises `ConfigurationError`.
+    """Load the `Client` constructor arguments from a client or testnet directory.
 
-    With an `address`, the client asks the replica there for the members and their addresses first. With
-    `as_operator` it shows the operator's certificate, if the folder has one: members admit that beyond their limits.
-    In a sharded cluster they are those of one `group`, and `address` is that of the machine, so of its group 0.
-    `cluster` is what `cluster_of` has returned, if the caller has that.
+    Args:
+        where: The directory.
+        address: A replica to ask first for the members and their addresses. In a sharded cluster, this is the machine's
+            base address, which is that of group 0.
+        as_operator: Whether to present the operator certificate, if the directory has one.
+        group: The group to connect to in a sharded cluster.
+        cluster: The result of `cluster_of`, if the caller already has it.
+
+    Raises:
+        ConfigurationError: A file is missing or invalid, or the address is malformed.
     """
     if (problem := optional_address_rule(address)) is not None:
         raise ConfigurationError(f"{address!r}: {problem}")
@@ -263,18 +270,18 @@ def client_parts(
 
 
 def _ports_of(address: str, hints: Sequence[Hints], *, is_sharded: bool) -> list[str]:
-    """Return where to dial the member that a user has named by an address, in order."""
-    # Users know a member by its address for other members, which would refuse a client and report that.
+    """Return the addresses to try, in order, for a member address supplied by the user."""
+    # Users often supply the peer address, where the member would refuse a client and report the attempt.
     key, pairs = address_key(address), [pair for known in hints for pair in known.values()]
     for_clients = [pair[1] for pair in pairs if address_key(pair[0]) == key and pair[1]]
     if is_sharded and not any(key in map(address_key, pair) for pair in pairs):
-        # A machine that has joined later may lack this group, and listens only for clients then.
+        # A machine that joined later may not host this group, in which case it listens only on the client port.
         for_clients = [each for each in (next_port(address),) if address_rule(each) is None]
     return [*for_clients[:1], address]
 
 
 class _Dialer(msgspec.Struct, frozen=True):
-    """The `Dial` of a client from files."""
+    """The `Dial` implementation for a client that is configured from files."""
 
     book: AddressBook
     identity: LocalIdentity
@@ -285,7 +292,7 @@ class _Dialer(msgspec.Struct, frozen=True):
 
 
 class _ObserverDialer(_Dialer, frozen=True):
-    """The same for an observer, which has "host:port" or "name@host:port" as its name."""
+    """Dials an observer, whose `Member.name` is "host:port" or "name@host:port"."""
 
     group: int | None
 
@@ -297,16 +304,18 @@ class _ObserverDialer(_Dialer, frozen=True):
                 return await dial_address(endpoint, address, name or None)
             except HandshakeRefused as error:
                 if self.group is not None and OTHER_GENESIS in error.reason:
-                    raise HandshakeRefused(f"it does not follow group {self.group} of this cluster") from error
+                    raise HandshakeRefused(
+                        f"the observer does not follow group {self.group} of this cluster"
+                    ) from error
                 if error.key != OTHER_ROLE:
                     raise
-                raise HandshakeRefused("this is a member, and no observer") from error
+                raise HandshakeRefused("this address belongs to a member, not an observer") from error
 
 
 def parts_for_observer(parts: dict[str, Any], observer: str) -> dict[str, Any]:
-    """Return the parts of a client that trusts one observer in place of the members; raises ConfigurationError."""
+    """Adapt client arguments to trust a single observer; raise ConfigurationError for a bad address."""
     if (problem := address_rule(observer.rpartition("@")[2])) is not None:
-        raise ConfigurationError(f"the observer {observer!r}: {problem}")
+        raise ConfigurationError(f"invalid observer address {observer!r}: {problem}")
     first, links = parts["connector"].dial, parts["settings"].links
     identity = msgspec.structs.replace(first.identity, revoked=links[-1].config.revoked if links else ())
     dial = _ObserverDialer(first.book, identity, first.credentials, parts["settings"].group)
@@ -317,7 +326,7 @@ def parts_for_observer(parts: dict[str, Any], observer: str) -> dict[str, Any]:
 
 
 def parts_with_key(parts: dict[str, Any], key: SigningKey, links: Sequence[EpochTransition]) -> dict[str, Any]:
-    """Return what `client_parts` has returned, for another key and from the last of these epochs; reads no file."""
+    """Adapt the result of `client_parts` to a new key and the last epoch in `links`, without reading any files."""
     settings: ClientSettings = msgspec.structs.replace(parts["settings"], links=tuple(links))
     config = links[-1].config if links else parts["settings"].genesis.config
     members, first = config.membership().members, parts["connector"].dial
@@ -333,9 +342,10 @@ def parts_with_key(parts: dict[str, Any], key: SigningKey, links: Sequence[Epoch
 
 
 def _turns_to_dial(member: Member, credentials: CredentialFiles | None) -> anyio.Semaphore:
-    """Return what clients of this event loop share: a member takes few handshakes from one address at a time.
+    """Return the semaphore that limits this event loop's concurrent handshakes with a member.
 
-    Those with another certificate have turns of their own, because a member lets a refused one wait for seconds.
+    A member accepts only a few concurrent handshakes per address. Each certificate has its own semaphore, because a
+    member delays a refused certificate for several seconds.
     """
     turns = _TURNS.get(None)
     if turns is None:
@@ -348,7 +358,7 @@ def _turns_to_dial(member: Member, credentials: CredentialFiles | None) -> anyio
 async def _dial(
     book: AddressBook, identity: LocalIdentity, credentials: CredentialFiles | None, member: Member
 ) -> FramedConnection:
-    """Connect to a member at one of its addresses; raises as `MemberSearch.run`."""
+    """Connect to a member at one of its known addresses. Errors from `MemberSearch.run` propagate."""
     async with _turns_to_dial(member, credentials):
         endpoint = Authenticator(lambda: identity, {member.name: member.public_key}, credentials=credentials)
         connection = await MemberSearch(

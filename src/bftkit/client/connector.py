@@ -1,4 +1,4 @@
-"""Connections of a client to all replicas: the `Connector` protocol, and its implementation over the network."""
+"""The `Connector` protocol, which links a client to its replicas, and its network implementation."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -34,28 +34,28 @@ _responses: Codec[AdminResponse] = Codec(AdminResponse)
 _type_of = attrgetter("type")
 
 FIRST_RECORDS_S = 1.0
-"""How long a member that is not at its known addresses stays unreported, while another may still send its new one."""
+"""Seconds to wait for updated address records before reporting a member as unreachable."""
 
 NO_ANSWER = Reason(RefusalCode.NO_ANSWER, "no answer in time")
-"""The problem of a replica that is silent, although no attempt to reach it has failed."""
+"""The reason reported for a replica that has not responded although no connection attempt has failed."""
 
 
 class ClientSink(Protocol):
-    """The client, as a connector sees it; every method returns at once."""
+    """The callbacks through which a connector notifies its client. None of them may block."""
 
     limits: Limits
-    """Those of the newest epoch that the client knows."""
+    """The limits of the latest known epoch."""
 
     def use_limits(self, limits: Limits) -> None:
         """Apply the limits of a later epoch."""
         ...
 
     def on_up(self, replica: int) -> None:
-        """Handle that a replica became reachable."""
+        """Handle a new connection to a replica."""
         ...
 
     def on_down(self, replica: int, reason: Reason) -> None:
-        """Handle that a replica became unreachable, or could not be reached."""
+        """Handle a lost connection or a failed connection attempt."""
         ...
 
     def on_replies(self, replica: int, payloads: Sequence[bytes | memoryview]) -> None:
@@ -63,7 +63,7 @@ class ClientSink(Protocol):
         ...
 
     def on_piece(self, replica: int) -> None:
-        """Handle that a part of a long reply has arrived."""
+        """Handle the arrival of one fragment of a long reply."""
         ...
 
     def on_answer(self, replica: int, answer: AdminResponse) -> None:
@@ -86,7 +86,7 @@ class Connector(Protocol):
         ...
 
     def send_notes(self, replica: int, notes: Sequence[bytes]) -> None:
-        """Send encoded `TraceNote`s in the same way, ahead of their requests."""
+        """Send encoded `TraceNote`s ahead of their requests, without waiting."""
         ...
 
     def ask(self, replica: int, question: bytes) -> bool:
@@ -119,7 +119,7 @@ class Reachability:
         self._failures[replica] = reason
 
     def replace(self, names: Sequence[str], changed: Sequence[int]) -> None:
-        """Take the names of a later epoch; no connection to the members at the changed indices was tried yet."""
+        """Switch to a new epoch's member names, and reset the connection state at the changed indices."""
         self.names = tuple(names)
         for replica in changed:
             self.connected.discard(replica)
@@ -127,7 +127,7 @@ class Reachability:
 
     @property
     def all_tried(self) -> bool:
-        """Return whether each replica is connected, or could not be reached."""
+        """Whether every replica is either connected or known to be unreachable."""
         return len(self.connected) + len(self._failures) == len(self.names)
 
     def problem_of(self, replica: int) -> Reason:
@@ -148,7 +148,7 @@ Dial = Callable[[Member], Awaitable[FramedConnection]]
 
 
 class _Link:
-    """The connection to the replica that has an index, until another member gets the index."""
+    """The connection to the replica at one index. It is replaced when the index is reassigned."""
 
     def __init__(self, replica: int, member: Member) -> None:
         self.replica = replica
@@ -158,7 +158,7 @@ class _Link:
 
 
 class RemoteConnector:
-    """Keeps one connection to each replica; a `Connector`."""
+    """A `Connector` that maintains one network connection to each replica."""
 
     def __init__(
         self,
@@ -168,17 +168,17 @@ class RemoteConnector:
         learners: Sequence[Member],
         introduce: Callable[[ClientSink], Awaitable[None]] | None = None,
     ) -> None:
-        """Prepare; `dial` takes its addresses from `book`, to which the replicas' records are added.
+        """`dial` looks up addresses in `book`, which this connector updates with the records that replicas send.
 
-        `learners` are those of the newest known epoch, which may be members by now. `introduce` runs before any member
-        is dialled: see `introduction`.
+        `learners` are the learners of the latest known epoch, which may have been promoted since. `introduce` runs
+        before any member is dialled; see `introduction`.
         """
         self.book = book
-        """What this client knows about the addresses of members."""
+        """The known member addresses."""
         self._guides = [learner for learner in learners if learner.name in book.peers]
         self._untried = {member.name for member in (*members, *self._guides)}
         self._informed: anyio.Event | None = None
-        """Set once a replica has sent its records, or none will soon."""
+        """Set once a replica has sent its address records, or none is expected to do so soon."""
         self.dial: Dial = dial
         self._introduce = introduce
         self._members = tuple(members)
@@ -187,7 +187,7 @@ class RemoteConnector:
         self._tasks: TaskGroup | None = None
 
     async def run(self, sink: ClientSink, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Keep all connections until cancelled. After a failed introduction, a second call goes on without one."""
+        """Maintain all connections until cancelled. If the introduction fails, a second call skips it."""
         introduce, self._introduce = self._introduce, None
         if introduce is not None:
             await introduce(sink)
@@ -230,7 +230,7 @@ class RemoteConnector:
             )
 
     async def _connect(self, member: Member) -> FramedConnection:
-        """Dial a member. While the client opens, a failure counts only if no other member knows a newer address."""
+        """Dial a member. While the client is opening, retry once if another member supplies a newer address."""
         if self._informed is None or self._informed.is_set():
             return await self.dial(member)
         known = self.book.candidates(member.name, member.public_key)
@@ -246,7 +246,7 @@ class RemoteConnector:
         return await self.dial(member)
 
     async def _ask_for_records(self, learner: Member) -> None:
-        """Fetch the records from a learner that `[peers]` names: it may be the only replica that the client finds."""
+        """Fetch address records from a learner listed in `[peers]`, which may be the only reachable replica."""
 
         def on_addresses(records: tuple[AddressRecord, ...]) -> None:
             self._on_addresses(learner, records)
@@ -288,8 +288,8 @@ class RemoteConnector:
                 frames = pieces.join(frames, longest_reply(sink.limits))
                 sink.on_piece(link.replica)
                 break
-        # The client gets all replies of one read in one call, and then sends the requests that they allow in one write.
-        # Notifications keep their place among them: they say from which epoch the following replies come.
+        # Deliver all replies from one read in one call, so that the client can send follow-up requests in one write.
+        # Keep notifications in order, because they determine the epoch of the replies that follow.
         try:
             for kind, run in groupby(frames, _type_of):
                 # Cancellation takes effect later. Until then, frames of a member that has lost its index must not be
@@ -328,9 +328,9 @@ class RemoteConnector:
 
 
 class ObserverConnector(RemoteConnector):
-    """Keeps one connection, to an observer that the user trusts. It has the index 0 in every epoch."""
+    """Maintains a single connection to a trusted observer, which has index 0 in every epoch."""
 
     def __init__(self, name: str, dial: Dial, book: AddressBook) -> None:
         self.observer: Member = Member(name, b"")
-        """Stands for the observer where the client expects a member."""
+        """A placeholder `Member` that represents the observer."""
         super().__init__((self.observer,), dial, book, ())

@@ -1,7 +1,8 @@
-"""When the answers of several members to a read count, and when the client stops waiting and orders the read.
+"""Decide whether to accept the members' answers to a read, keep waiting, or order the read. Sans-I/O.
 
-Sans-I/O. A linearizable read of a Byzantine fault-tolerant group needs equal answers from a quorum: one of them is from
-a correct member that has voted for every finished command, and has waited until it had executed them (decision 0017).
+In a Byzantine fault-tolerant group, a linearizable read needs matching answers from a quorum. For every completed
+command, that quorum includes a correct member that voted for the command and executed it before answering (decision
+0017).
 """
 
 from collections.abc import Mapping
@@ -12,35 +13,35 @@ from bftkit.app.execution.requests import RefusalCode
 from bftkit.client.admin_messages import AdminResponse
 
 AGREEING_MS = 1_000
-"""How long the other members are waited for while all responses so far are equal."""
+"""Extra time to wait for the remaining members while all responses match."""
 
 DIFFERING_MS = 10
-"""The same once they differ, as they do if commands keep changing the answer."""
+"""Extra time to wait once responses differ, as happens when concurrent commands keep changing the answer."""
 
 
 class EqualAnswers:
-    """Judges the responses to one read that was sent to all members at `now`; times are in milliseconds."""
+    """Tallies the responses to a read that was sent to all members at `now`. Times are in milliseconds."""
 
     def __init__(self, needed: int, weak: int, now: int) -> None:
-        """`needed` members must answer alike; of `weak` members one is correct."""
+        """`needed` is the number of matching answers required. Any `weak` members include a correct one."""
         self._needed, self._weak, self._sent_at = needed, weak, now
         self._correct_at: int | None = None
-        """When a correct member had responded, at the latest. That shows how slow the query is."""
+        """The time by which a correct member must have responded, used to estimate the query's latency."""
         self.accepted: AdminResponse | None = None
-        """The answer that counts, or the refusal."""
+        """The accepted answer or refusal, if any."""
         self.count: int = 0
         """How many members have answered."""
         self.differ: bool = False
         """Whether members have given different answers."""
         self.is_overloaded: bool = False
-        """Whether a correct member has too many reads, and no answers differ: ordering would only add work."""
+        """Whether a correct member is overloaded and no answers differ, so that ordering would only add load."""
         self.gives_up_at: int | None = None
         """When to stop waiting for more responses; None while a correct member is certain to send one."""
 
     def update(self, responses: Mapping[int, AdminResponse], missing: int, now: int) -> None:
-        """Judge the responses so far, by member; `missing` other members are still expected to respond."""
+        """Tally the responses so far, keyed by member; `missing` is the number still outstanding."""
         groups: list[list[AdminResponse]] = []
-        # A member that cannot answer now has no opinion. Heights are not compared: most commands change no answer.
+        # Ignore temporary refusals. Heights are not compared, because most commands do not affect the answer.
         for response in (response for response in responses.values() if response.is_final):
             equal = (each for each in groups if (each[0].refusal, each[0].body) == (response.refusal, response.body))
             if (group := next(equal, None)) is None:

@@ -1,7 +1,7 @@
-"""Reach a cluster through one address: the replica there names the present members, and where they are.
+"""Discover a cluster's current members and their addresses from a single seed address.
 
-The client need not know that replica, and does not trust it. Epochs count only if their chain of signatures leads back
-to the client's genesis, and an address only if its member has signed it.
+The client need not know the seed replica, and does not trust it. It accepts an epoch only if the signature chain leads
+back to its own genesis, and an address only if the member in question has signed it.
 """
 
 import random
@@ -31,9 +31,9 @@ from bftkit.protocol.wire.framing import FrameType, frame_header
 from bftkit.protocol.wire.handshake import OTHER_ROLE
 
 NO_INDEX = -1
-"""Stands for the replica where the client expects the index of a member."""
+"""Placeholder member index for the seed replica."""
 HISTORY_S = 3.0
-"""How long the replica may take to send the epochs; then the client goes on with those that it has."""
+"""Seconds to wait for the seed replica's epoch history before continuing with the known epochs."""
 
 _responses: Codec[AdminResponse] = Codec(AdminResponse)
 
@@ -41,10 +41,10 @@ _responses: Codec[AdminResponse] = Codec(AdminResponse)
 async def introduce(
     endpoint: Authenticator, addresses: Sequence[str], book: AddressBook, epoch: int, sink: ClientSink
 ) -> None:
-    """Pass the epochs after `epoch` to the sink, and the members' addresses to the book.
+    """Pass the epochs after `epoch` to the sink, and add the members' addresses to the book.
 
-    `addresses` are those of one replica; the user has named the last. Raises NotReady if no replica of this cluster
-    answers there: the user may mean another cluster than the one that the known addresses lead to.
+    All `addresses` belong to one replica, and the last is the one that the user supplied. Raise NotReady if no replica
+    of this cluster answers there: falling back to stored addresses could reach a cluster that the user did not intend.
     """
     try:
         connection = await connect_to_first(endpoint, addresses)
@@ -58,7 +58,7 @@ async def introduce(
 
 
 async def connect_to_first(endpoint: Authenticator, addresses: Sequence[str]) -> FramedConnection:
-    """Connect to the first address that works; raise the failure of the last."""
+    """Connect to the first address that works; if all fail, raise the last error."""
     address, *others = addresses
     try:
         return await _dial_until_room(endpoint, address)
@@ -68,14 +68,14 @@ async def connect_to_first(endpoint: Authenticator, addresses: Sequence[str]) ->
         if error.key != OTHER_ROLE:
             raise
     try:
-        # This was the port for other members. By default, the next one is that for clients.
+        # This was the peer port. By default, the client port is one higher.
         return await _dial_until_room(endpoint, next_port(address))
     except HandshakeRefused as error:
-        raise HandshakeRefused("this port is for other members: name the member's `client_address`") from error
+        raise HandshakeRefused("this is the peer port; use the member's `client_address`") from error
 
 
 async def _dial_until_room(endpoint: Authenticator, address: str) -> FramedConnection:
-    """Dial as `dial` does, and again for as long as the replica is busy with the handshakes of other clients."""
+    """Dial an address, retrying while the replica has no capacity for another handshake."""
     while True:
         try:
             return await dial(endpoint, address, None)
@@ -86,7 +86,7 @@ async def _dial_until_room(endpoint: Authenticator, address: str) -> FramedConne
 
 
 async def _listen(connection: FramedConnection, book: AddressBook, epoch: int, sink: ClientSink) -> WireError | None:
-    """Take what the replica knows, and close the connection; return the error if it has failed."""
+    """Fetch the replica's epochs and address records, then close the connection. Return the error, if any."""
     failure = None
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(connection.run, None, partial(book.offer, connection.peer.name))

@@ -1,4 +1,4 @@
-"""What a client stores until its callers have it, bounded in bytes."""
+"""Memory accounting for a client's pending requests and uncollected results."""
 
 from bftkit.app.execution.requests import CommandFailure
 from bftkit.client.receipt import CommandId
@@ -6,60 +6,59 @@ from bftkit.client.session import CommandRun, RunExecuted, Split
 from bftkit.errors import Overloaded, Rejected
 
 ITEM_BYTES = 512
-"""Estimate of what the client stores for each command or query besides its own bytes."""
+"""Estimated memory overhead per command or query, in bytes."""
 
 
 class ClientMemory:
-    """Counts the bytes of all commands and queries under way, and keeps the commands that timed out for `resubmit`.
+    """Limits the memory of in-flight requests, and retains timed-out commands for `resubmit`.
 
-    A command that timed out stays as long as it has no outcome. Outcomes stay until their memory is needed; then the
-    oldest are deleted.
+    A timed-out command is retained until it has an outcome. Outcomes are evicted, oldest first, when memory is needed.
     """
 
     def __init__(self, limit: int) -> None:
-        """Prepare to store at most `limit` bytes."""
+        """Set the memory limit to `limit` bytes."""
         self.used: int = 0
-        """Bytes that are taken now."""
+        """Bytes currently reserved."""
         self._limit = limit
         self._timed_out: dict[CommandId, tuple[CommandRun, int]] = {}
-        """The run of each command, and its offset there."""
+        """The run and offset of each timed-out command."""
         self._outcomes: dict[CommandId, int] = {}
-        """The bytes of each outcome of such a command, the oldest first."""
+        """The size in bytes of each retained outcome, oldest first."""
 
     def take(self, size: int) -> None:
-        """Count so many bytes more.
+        """Reserve `size` bytes.
 
         Raises:
-            Overloaded: there is no room now.
-            Rejected: there would be no room even if nothing else were stored.
+            Overloaded: Not enough memory is free at the moment.
+            Rejected: `size` exceeds the total limit.
         """
         if self.used + size > self._limit:
             if size > self._limit:
                 raise Rejected(
-                    f"this needs {size:,} bytes, and the client stores at most {self._limit:,}: submit fewer commands "
+                    f"the request needs {size:,} bytes, but the limit is {self._limit:,}: submit fewer commands "
                     "at once, or raise `max_pending_bytes`"
                 )
             self._delete_outcomes(size)
             if self.used + size > self._limit:
                 raise Overloaded(
-                    f"{self.used:,} bytes of commands and queries wait for their outcome already, and {size:,} more "
-                    f"would exceed the setting `max_pending_bytes`, {self._limit:,}"
+                    f"{self.used:,} bytes of commands and queries are already pending, and {size:,} more "
+                    f"would exceed `max_pending_bytes` ({self._limit:,})"
                 )
         self.used += size
 
     def release(self, size: int) -> None:
-        """Count so many bytes less."""
+        """Release `size` reserved bytes."""
         self.used -= size
 
     def _delete_outcomes(self, size: int) -> None:
-        """Delete outcomes until so many bytes are free, or none is left."""
+        """Evict outcomes until `size` bytes are free or no outcomes remain."""
         while self._outcomes and self.used + size > self._limit:
             self.forget(next(iter(self._outcomes)))
 
     # -- commands that timed out ------------------------------------------------------------------
 
     def keep(self, run: CommandRun, offset: int) -> CommandId:
-        """Keep a command without an outcome; return its id, which stays the same if it times out again."""
+        """Retain a timed-out command and return its id, which stays the same if it times out again."""
         # The id that the run computes changes when its session opens, or when another session sends the run.
         command_id = run.timed_out.get(offset) or run.command_id(offset)
         run.timed_out[offset] = command_id
@@ -76,7 +75,7 @@ class ClientMemory:
         self.used -= self._outcomes.pop(command_id, 0)
 
     def keep_outcomes(self, run: CommandRun) -> None:
-        """Keep the outcomes of those commands in a finished run that timed out, and nothing else of it."""
+        """Retain the outcomes of a finished run's timed-out commands, and release the rest of the run."""
         for offset, command_id in run.timed_out.items():
             outcome, size = run.outcome, ITEM_BYTES
             if isinstance(outcome, Split):

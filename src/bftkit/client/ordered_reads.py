@@ -1,4 +1,4 @@
-"""Reads through the log, on the client's side.
+"""The client side of reads that are ordered through the log.
 
 `OrderedReads` is the protocol, sans-I/O; `ClientReads` lets tasks wait for its outcomes. A read needs no session. It
 is signed once, sent to one replica, and retransmitted to all of them; a replica runs it once.
@@ -24,7 +24,7 @@ RETRY_MS = 500
 """Delay before a read without a reply is sent to all replicas; doubled each time."""
 
 LONGEST_RETRY_MS = 4_000
-"""Upper bound of that delay."""
+"""Maximum delay between retransmissions of a read."""
 
 
 class QueryResult(msgspec.Struct, frozen=True):
@@ -33,19 +33,19 @@ class QueryResult(msgspec.Struct, frozen=True):
     answer: bytes
     """The bytes that the state machine returned."""
     height: int | None
-    """Height up to which the log was executed before; None for a stale read, whose state may be of any height."""
+    """The executed height that the answer reflects; None for a stale read, whose height is unknown."""
     ordered: bool = False
     """Whether the read went through the log."""
 
 
 class OrderedRead(RequestInFlight, eq=False):
-    """One read that waits for its outcome."""
+    """An ordered read that is awaiting its outcome."""
 
     nonce: bytes
     done: Callable[[], None]
     """Called once, when the read ends."""
     outcome: ReadReply | Busy | None = None
-    """The reply that enough replicas sent, or their refusal; None if the read must begin again."""
+    """The reply or refusal on which enough replicas agree; None if the read must be restarted."""
     refusal: str = ""
     """Reason of the latest refusal."""
     heights: dict[int, int] = msgspec.field(default_factory=dict)
@@ -53,7 +53,7 @@ class OrderedRead(RequestInFlight, eq=False):
 
 
 class OrderedReads(RequestSender[OrderedRead]):
-    """The open reads of one client, sans-I/O; methods take milliseconds and return what to send."""
+    """A client's pending ordered reads. Sans-I/O: methods take the time in milliseconds and return messages to send."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class OrderedReads(RequestSender[OrderedRead]):
         contact: int = 0,
         avoided: AvoidedReplicas | None = None,
     ) -> None:
-        # Reads leave a silent replica by their own rule, in `on_tick`.
+        # Reads have their own rule for switching away from a silent replica; see `on_tick`.
         super().__init__(quorum, contact, avoided and AvoidedReplicas(unavailable=avoided.unavailable))
         self._key = key
         self._domain = domain
@@ -78,9 +78,9 @@ class OrderedReads(RequestSender[OrderedRead]):
     def start(
         self, nonce: bytes, request: bytes | None, done: Callable[[], None], now: int, took_ms: int = 0
     ) -> tuple[OrderedRead, list[Transmit]]:
-        """Sign a read and return it with what to send; the nonce must be a new one.
+        """Sign a read and return it together with the messages to send.
 
-        `took_ms` is how long the replicas have needed for the same query before.
+        `nonce` must be fresh. `took_ms` is the duration of the previous attempt at this query.
         """
         public_key = self._key.public_key
         signature = self._key.sign(read_statement(self._domain, public_key, nonce, request))
@@ -111,8 +111,9 @@ class OrderedReads(RequestSender[OrderedRead]):
             self.replicas.preferred = (self.replicas.preferred + 1) % self.quorum.members
         sends: list[Transmit] = []
         for read in due:
-            # A replica that has missed the read's first position runs it at a later one. Each replica then repeats its
-            # own reply, and only another nonce helps. Among fewer replies, the other height may be a lie.
+            # A replica that missed the read's first position runs it at a later one. Each replica then keeps resending
+            # its own reply, so the read needs a new nonce. With fewer than a quorum of replies, the differing height
+            # could come from a Byzantine replica.
             if len(read.heights) >= self.quorum.quorum and len(set(read.heights.values())) > 1:
                 self._conclude(read, None)
                 continue
@@ -124,7 +125,7 @@ class OrderedReads(RequestSender[OrderedRead]):
     # -- replies ----------------------------------------------------------------------------------
 
     def on_reply(self, replica: int, reply: ReadReply, payload: bytes | memoryview) -> None:
-        """Handle one replica's reply; `payload` is its encoding, which is compared."""
+        """Handle a replica's reply. Replies are compared by their encoded `payload`."""
         read = self._open.get(reply.nonce)
         if read is not None:
             read.heights[replica] = reply.height
@@ -157,13 +158,13 @@ class OrderedReads(RequestSender[OrderedRead]):
 
 
 class ClientReads:
-    """Lets the tasks of a client wait for ordered reads."""
+    """The asynchronous interface through which tasks await ordered reads."""
 
     def __init__(
         self, ordered: OrderedReads, send: Callable[[Sequence[Transmit]], None], new_nonce: Callable[[], bytes]
     ) -> None:
         self.ordered = ordered
-        """The open reads; the client passes it connections, replies and ticks."""
+        """The protocol state, to which the client forwards connection events, replies and ticks."""
         self._send = send
         self._new_nonce = new_nonce
         self._clock = SystemClock()
@@ -175,16 +176,15 @@ class ClientReads:
         self.ordered.close()
 
     async def read(self, request: bytes | None, timeout: float, took_s: float = 0) -> QueryResult:
-        """Order a read and return its result, within `timeout` seconds; raises as `Client.query`.
+        """Order a read and return its result within `timeout` seconds. See `Client.query` for errors.
 
-        `took_s` is how long the replicas have needed for the same query before.
+        `took_s` is the duration of the previous attempt at this query.
         """
         reason = "no answer in time: too few replicas answer"
         with anyio.move_on_after(timeout):
             while not self._closed:
                 concluded = anyio.Event()
-                # Each attempt needs a new nonce. With the old one, replicas would take it for the read that they have
-                # executed.
+                # Each attempt needs a fresh nonce, or replicas would treat it as a duplicate.
                 nonce = self._new_nonce()
                 read, sends = self.ordered.start(
                     nonce, request, concluded.set, self._clock.now_ms(), int(1000 * took_s)

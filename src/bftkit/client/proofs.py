@@ -40,23 +40,23 @@ class ClientProofs:
     """Fetches and verifies the proofs of one client."""
 
     def __init__(self, client: bytes, epochs: EpochTracker, queries: AdminQueries, send: SendQuery) -> None:
-        """Prepare; `client` is the public key that signs the commands."""
+        """`client` is the public key of the client that signed the commands."""
         self._client = client
         self._epochs = epochs
         self._queries = queries
         self._send = send
 
     async def fetch(self, command: Receipt | tuple[int, bytes], timeout: float) -> CommandProof:
-        """Return the proof of a command that this client has signed; raises as `ClientAdmin.prove`."""
+        """Fetch the proof of a command signed by this client. See `ClientAdmin.prove` for errors."""
         height, genesis = command.height if isinstance(command, Receipt) else command[0], self._genesis()
         if not 0 <= height < LARGEST_NUMBER:
-            raise Rejected(f"there is no height {height}")
+            raise Rejected(f"height {height} is out of range")
 
         def verified(data: bytes) -> InclusionProof:
             batch = PROOFS.decode(data)
             # `inclusion_problem` checks the proof against the height that the proof itself names.
             if batch.path.height != height:
-                raise NotProved("the proof is for another height")
+                raise NotProved(f"the proof is for height {batch.path.height}, not {height}")
             self._require_newest_epoch(batch.checkpoint)
             epoch_genesis = genesis_for_checkpoint(genesis, self._epochs.links, batch.checkpoint)
             if (problem := inclusion_problem(epoch_genesis, batch, verify)) is not None:
@@ -66,13 +66,13 @@ class ClientProofs:
         return self._command_proof(genesis, await self._first_valid(ProveBatch(height), verified, timeout), command)
 
     async def fetch_row(self, row: bytes, height: int, timeout: float) -> RowEvidence:
-        """Return the evidence for a row at a height or a later one; raises as `Client.prove`."""
+        """Fetch the evidence for a row at `height` or later. See `Client.prove` for errors."""
         genesis = self._genesis()
 
         def verified(data: bytes) -> RowEvidence:
             answer = ROW_ANSWERS.decode(data)
             if answer.checkpoint.checkpoint.height < height:
-                raise NotProved("the proof is of an older state")
+                raise NotProved(f"the proof is for an older state than height {height}")
             self._require_newest_epoch(answer.checkpoint)
             evidence = RowEvidence(
                 row, genesis, tuple(self._epochs.links), answer.checkpoint, answer.steps, answer.schema_steps
@@ -114,7 +114,7 @@ class ClientProofs:
                 if refusals >= self._queries.quorum.weak:
                     raise Rejected(reason)
                 await anyio.sleep(ROUND_S)
-        raise NotReady(f"no proof in time; {reason}")
+        raise NotReady(f"timed out waiting for a proof; {reason}")
 
     async def _query_one(self, replica: int, operation: AdminOperation) -> AdminResponse | None:
         # For all other members `send` returns False, as for unreachable ones, so `ask_all` does not wait for them.
@@ -126,7 +126,7 @@ class ClientProofs:
     def _command_proof(
         self, genesis: Genesis, batch: InclusionProof, wanted: Receipt | tuple[int, bytes]
     ) -> CommandProof:
-        """Return the complete proof of one command in a verified batch; raises `Rejected` if it is not in there."""
+        """Build a command's proof from a verified batch; raise `Rejected` if the batch does not contain the command."""
         try:
             signed = commands_signed_by(self._client, batch, client_domain(genesis), verify)
         except NotProved as error:
@@ -135,4 +135,4 @@ class ClientProofs:
             command_id = (command.session, command.sequence)
             if command_id == wanted.command_id if isinstance(wanted, Receipt) else command.command == wanted[1]:
                 return CommandProof(command, genesis, tuple(self._epochs.links), batch)
-        raise Rejected(f"the batch at height {batch.path.height} holds no such command of this client")
+        raise Rejected(f"the batch at height {batch.path.height} contains no such command from this client")

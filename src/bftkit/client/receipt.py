@@ -10,14 +10,14 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.replication.replica.outputs import Execute
 
 SHOWN_BYTES = 40
-"""Most bytes of a result in the text of its receipt."""
+"""Maximum number of result bytes shown by `str(receipt)`."""
 
 CommandId = tuple[SessionId, int]
-"""The session of a command, and its sequence there."""
+"""A command's session id and its sequence number within that session."""
 
 
 class CommandIdInGroup(tuple[SessionId, int]):
-    """The id in an `OutcomeUnknown` of a sharded cluster. Groups number their sessions alike, so it has its group."""
+    """A command id qualified by its group, because session ids are unique only within a group."""
 
     group: int
 
@@ -35,11 +35,11 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
     """The result of an executed command."""
 
     height: int
-    """Height of the batch that it was executed in."""
+    """Height of the batch in which the command was executed."""
     result: bytes
     """The bytes that the state machine returned."""
     certificate: Any
-    """The quorum certificate of the height, on the node that executed it; None for a client, which counts replies."""
+    """The height's quorum certificate, in receipts from a node. None for a remote client, which counts replies."""
     command_id: CommandId
     """The permanent id of the command."""
 
@@ -67,5 +67,5 @@ class HeightProofs:
                 self._kept.popitem(last=False)
 
     def proven(self, receipt: Receipt) -> Receipt:
-        """Return the receipt with the certificate of its height, if that is still kept."""
+        """Attach the certificate for the receipt's height, if it is still cached."""
         return msgspec.structs.replace(receipt, certificate=self._kept.get(receipt.height))

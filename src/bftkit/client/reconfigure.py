@@ -1,4 +1,4 @@
-"""Reconfigure a running group: the change that is requested, the operators' signatures, and the resulting epochs.
+"""Build and sign reconfiguration requests, and describe the resulting epochs.
 
 `bftkit.admin.operator` uses this from outside the group, `bftkit.node.reconfig.reconfigure` inside a member.
 """
@@ -26,68 +26,68 @@ from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 
 EXPIRES_AFTER = 100_000
-"""Default number of heights after which a request lapses, unless the end of the epoch was ordered by then."""
+"""Default number of heights after which a request expires, unless the end of the epoch has been ordered."""
 MOST_HEIGHTS_A_SECOND = 2_000
-"""A change that waits for a time expires later, by as many heights as a busy group may reach until then."""
+"""Assumed peak rate of heights, used to extend the expiry of a change that is scheduled for a future time."""
 LAST_HEIGHT = 10**15
-"""Greatest height that a request may name; genesis files have the same bound."""
+"""Maximum height in a request. Genesis files have the same limit."""
 LONGEST_WAIT_S = 365 * 86_400
-"""Longest time without a decision after which a group can be told to return to its previous engine."""
+"""Maximum value of `SwapRequest.fall_back_after_s`."""
 
 
 # -- what is requested ---------------------------------------------------------------------------
 
 
 class ChangeConditions(msgspec.Struct, frozen=True, kw_only=True):
-    """When the present epoch may end, and what the next one may lack."""
+    """When a reconfiguration takes effect, and which safeguards it waives."""
 
     at: int | datetime = 0
-    """Height with which the present epoch ends, or the earliest time, with its zone; 0: once all members are ready."""
+    """The current epoch's last height, or its earliest end as an aware datetime; 0 means once members are ready."""
     after: int = 0
-    """How many heights from now the epoch ends, where `at` is 0."""
+    """Number of heights from now until the epoch ends. Used only if `at` is 0."""
     allow_downgrade: bool = False
-    """Whether a Byzantine fault tolerant engine may be followed by one that tolerates crashes only."""
+    """Whether a crash-tolerant engine may replace a Byzantine fault-tolerant one."""
     allow_missing: bool = False
-    """Whether as many members as may be faulty need not be ready."""
+    """Whether the change may proceed although up to f members are not ready."""
     lasts: int = EXPIRES_AFTER
-    """Heights from now, or from the chosen end of the epoch, until the request lapses."""
+    """Number of heights until the request expires, counted from now or from the scheduled end of the epoch."""
 
 
 class SwapRequest(ChangeConditions, frozen=True, kw_only=True):
-    """The engine that a cluster is to run next, and the conditions."""
+    """A hot swap request: the new engine, its options, and the conditions for the change."""
 
     engine: str
     options: Mapping[str, Any] = {}
     fall_back_after_s: float = 0.0
-    """If the new engine decides nothing for this many seconds, the group returns to the present one; 0: never."""
+    """Revert to the current engine if the new one decides nothing for this many seconds; 0 disables the fallback."""
 
 
 NextConfig = Callable[[EpochConfig], EpochConfig]
-"""Returns the configuration of the next epoch, given the present one; raises Rejected where there can be none."""
+"""Maps the current epoch's configuration to the next one, or raises Rejected if the change is impossible."""
 
 
 class ChangePending(Rejected):
-    """A change is not live yet, and may still become so."""
+    """The reconfiguration has not taken effect yet, but still may."""
 
 
 class AlreadyDone(Rejected):
-    """The group has made this change before."""
+    """The group has already made this change."""
 
 
 def with_engine(
     config: EpochConfig, spec: EngineSpec, options: Mapping[str, Any] | None = None, fall_back_after_s: float = 0.0
 ) -> EpochConfig:
-    """Return the configuration of the next epoch with another engine, or the same one with other options.
+    """Return the next epoch's configuration with a different engine or different engine options.
 
-    Raises Rejected for options that the engine does not take, and for a fallback time out of range.
+    Raises Rejected if the options are invalid or the fallback timeout is out of range.
     """
     if not 0 <= fall_back_after_s <= LONGEST_WAIT_S:
-        raise Rejected(f"an epoch may decide nothing for 0 to {LONGEST_WAIT_S:,} s, not for {fall_back_after_s}")
+        raise Rejected(f"the fallback timeout must be between 0 and {LONGEST_WAIT_S:,} s, not {fall_back_after_s}")
     try:
         # Options from the command line are text, which `strict=False` converts to numbers.
         chosen = msgspec.convert(dict(options or {}), spec.options_type, strict=False)
     except msgspec.ValidationError as error:
-        raise Rejected(f"options of {spec.name}: {error}") from error
+        raise Rejected(f"invalid options for {spec.name}: {error}") from error
     fallback = current_engine_fallback(config, round(1_000 * fall_back_after_s)) if fall_back_after_s else None
     return config_after(config, spec, chosen, fallback)
 
@@ -99,30 +99,30 @@ def with_application_version(config: EpochConfig, version: int) -> EpochConfig:
     """
     if version <= config.application_version:
         kind = AlreadyDone if version == config.application_version else Rejected
-        raise kind(f"the group runs version {config.application_version} of its application already")
-    # The present engine orders this very change, so it is known to decide.
+        raise kind(f"the group already runs application version {config.application_version}")
+    # No fallback is needed: the engine stays the same, and ordering this change shows that it works.
     return msgspec.structs.replace(config, epoch=config.epoch + 1, application_version=version, fallback=None)
 
 
 def with_limits(config: EpochConfig, limits: Mapping[str, int]) -> EpochConfig:
-    """Return the configuration of the next epoch with other values for some limits; Rejected for an unknown name."""
+    """Return the next epoch's configuration with updated limits; raise Rejected for invalid or unchanged limits."""
     known = config.limits.__struct_fields__
     for name, value in limits.items():
         if name not in known:
-            raise Rejected(f"there is no limit {name!r}, only {', '.join(known)}")
+            raise Rejected(f"unknown limit {name!r}; choose from {', '.join(known)}")
         if type(value) is not int:
-            raise Rejected(f"{name} is a whole number, not {value!r}")
+            raise Rejected(f"{name} must be an integer, not {value!r}")
     raised = msgspec.structs.replace(config.limits, **limits)
     if raised == config.limits:
-        raise AlreadyDone("the group has these limits already")
+        raise AlreadyDone("the group already has these limits")
     return msgspec.structs.replace(config, epoch=config.epoch + 1, limits=raised, fallback=None)
 
 
 def change_to(config: EpochConfig, conditions: ChangeConditions, height: int, now_ms: int) -> Change:
-    """Return the change to a configuration, as operators sign it.
+    """Build the `Change` that operators sign to switch to `config`.
 
-    `height` is what the group has reached, `now_ms` the time in milliseconds since 1970. Raises Rejected for a height
-    out of range. Whether the group may make the change is up to `change_problem`.
+    `height` is the group's current height and `now_ms` is the Unix time in milliseconds. Raises Rejected if a height is
+    out of range. `change_problem` checks separately whether the change is allowed.
     """
     at, not_before_ms = conditions.at, 0
     if isinstance(at, datetime):
@@ -132,20 +132,20 @@ def change_to(config: EpochConfig, conditions: ChangeConditions, height: int, no
     # The request must not lapse before the height that was chosen for it.
     expires = max(height, at) + conditions.lasts
     if max(at, expires) > LAST_HEIGHT:
-        raise Rejected(f"no group gets beyond height {LAST_HEIGHT:,}")
+        raise Rejected(f"the change would expire after the maximum height of {LAST_HEIGHT:,}; choose a lower height")
     expires += max(0, not_before_ms - now_ms) // 1_000 * MOST_HEIGHTS_A_SECOND
     return Change(config, expires, at, conditions.allow_missing, conditions.allow_downgrade, not_before_ms)
 
 
 def milliseconds(time: datetime) -> int:
-    """Return a time in milliseconds since 1970; raises Rejected if it has no time zone."""
+    """Convert a datetime to Unix milliseconds; raise Rejected if it has no time zone."""
     if time.tzinfo is None:
         raise Rejected(f"{time.isoformat()} has no time zone")
     return round(time.timestamp() * 1_000)
 
 
 def date_of(time_ms: int) -> datetime:
-    """Return the date of a time in milliseconds since 1970."""
+    """Convert Unix milliseconds to a UTC datetime."""
     return datetime.fromtimestamp(time_ms / 1_000, UTC)
 
 
@@ -153,23 +153,23 @@ def date_of(time_ms: int) -> datetime:
 
 
 def operator_signatures(genesis: Genesis, statement: Statement, keys: Sequence[PrivateKey]) -> dict[bytes, bytes]:
-    """Return signatures by public key; raises Rejected if one of the keys belongs to no operator of the group."""
+    """Sign a statement and return the signatures by public key; raise Rejected if a key is not an operator key."""
     content = statement_bytes(genesis.domain(), statement)
     for key in keys:
         if key.public_key not in genesis.config.operators.keys:
-            raise Rejected(f"{key.public_key.hex()[:16]} is no operator's key of this group")
+            raise Rejected(f"{key.public_key.hex()[:16]} is not an operator key of this group")
     return {key.public_key: key.sign(content) for key in keys}
 
 
 def certificate_of(genesis: Genesis, statement: Statement, signatures: Mapping[bytes, bytes]) -> QuorumCertificate:
-    """Return operators' signatures as a certificate, whose bit map counts the operators of the configuration."""
+    """Combine operator signatures into a certificate whose bitmap is indexed by the configured operators."""
     operators = genesis.config.operators.keys
     numbered = {operators.index(public_key): signature for public_key, signature in signatures.items()}
     return QuorumCertificate.of(statement, numbered, len(operators))
 
 
 def signed_by(genesis: Genesis, statement: Statement, keys: Sequence[PrivateKey]) -> QuorumCertificate:
-    """Sign with operators' keys; raises as `operator_signatures` does."""
+    """Return a certificate signed with `keys`; raise Rejected if a key is not an operator key."""
     return certificate_of(genesis, statement, operator_signatures(genesis, statement, keys))
 
 
@@ -179,7 +179,7 @@ def prepare(genesis: Genesis, change: Change, keys: Sequence[PrivateKey]) -> Pro
 
 
 def cancel(genesis: Genesis, change: bytes, keys: Sequence[PrivateKey]) -> CancelChange:
-    """Return the signed command that takes back the change with this digest."""
+    """Return the signed command that cancels the change with this digest."""
     return CancelChange(genesis.config.epoch, change, signed_by(genesis, cancel_statement(change), keys))
 
 
@@ -187,7 +187,7 @@ def cancel(genesis: Genesis, change: bytes, keys: Sequence[PrivateKey]) -> Cance
 
 
 class EpochRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """One epoch of a group: live, or ordered for later."""
+    """A past, current or scheduled epoch of a group."""
 
     epoch: int
     engine: str
@@ -198,28 +198,28 @@ class EpochRecord(msgspec.Struct, frozen=True, kw_only=True):
     sealed_at: int
     """Last height of the previous epoch; 0 for the first epoch."""
     pause_ms: int | None = None
-    """How long callers had to wait, as the median of the replicas; None where no measurement is left, or there yet."""
+    """How long the transition delayed callers, as the median across replicas; None if no measurement is available."""
     handover_ms: int | None = None
-    """The part of that pause before the epoch began: the transition was being signed and made durable."""
+    """The part of `pause_ms` spent signing and persisting the transition, before the epoch began."""
     live: bool = True
     """Whether the epoch has begun; if not, `sealed_at` is still ahead."""
     from_time: datetime | None = None
-    """When the epoch begins, if it is not live and waits for a time; `sealed_at` is unknown until then."""
+    """The start time of an epoch that is scheduled by time. `sealed_at` is unknown until then."""
     signers: tuple[str, ...] = ()
     """Members of the previous epoch that have signed the transition."""
     given_up: bool = False
-    """Whether this epoch decided nothing, so that the group went on with another engine."""
+    """Whether the group abandoned this epoch and fell back to another engine because nothing was decided."""
 
 
 PAUSE_KNOWN_S = 10.0
-"""Longest wait for the pause of an epoch that has begun: a replica knows it only when it is over."""
+"""Maximum time to wait for a new epoch's pause measurement, which is available only after the pause ends."""
 
 Pause = tuple[int, int]
 """One replica's measurement at one epoch transition: pause and handover in milliseconds, see `EpochRecord`."""
 
 
 def epoch_record(config: EpochConfig, sealed_at: int, pauses: Collection[Pause] = (), **details: Any) -> EpochRecord:
-    """Describe an epoch by its configuration; `details` are further fields of the record."""
+    """Build an `EpochRecord` from a configuration; `details` supplies additional fields."""
     return EpochRecord(
         epoch=config.epoch,
         engine=config.engine,
@@ -236,7 +236,7 @@ def epoch_record(config: EpochConfig, sealed_at: int, pauses: Collection[Pause] 
 def epoch_records(
     first: Genesis, links: Sequence[EpochTransition], pauses: Mapping[int, Collection[Pause]]
 ) -> list[EpochRecord]:
-    """List the epochs of a group from the first one on; `pauses` has the replicas' measurements by epoch."""
+    """List all epochs of a group in order; `pauses` holds the replicas' measurements by epoch."""
     config, records = first.config, [epoch_record(first.config, first.start.height)]
     for link in links:
         members = config.membership()

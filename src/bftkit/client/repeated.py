@@ -1,7 +1,7 @@
-"""Repeat a command in a restored cluster, whose sessions are those of its backup.
+"""Repeat a command in a cluster that was restored from a backup.
 
-The signatures of the old cluster are not valid in the new one. So the client signs the command anew, under the session
-and the sequence that it had. If the backup holds its effect, the session prevents a second execution.
+Signatures for the original cluster are invalid in the restored one, so the client signs the command again with its
+original session id and sequence number. If the backup includes the command, the session prevents a second execution.
 """
 
 from collections.abc import Awaitable, Callable
@@ -17,49 +17,55 @@ from bftkit.errors import OutcomeUnknown, Rejected
 
 
 def require_session_in_backup(first: Genesis | None, command_id: CommandId) -> None:
-    """Raise Rejected or OutcomeUnknown unless the session of a command is older than the backup of a cluster."""
+    """Raise Rejected or OutcomeUnknown unless the command's session was opened before the backup was taken."""
     (opened_at, _), sequence = command_id
     if first is None or not first.is_restored or sequence < 1:
-        raise Rejected("only a cluster that was restored from a backup repeats commands, by the ids that they had")
+        raise Rejected("`repeating` requires a cluster that was restored from a backup, and the command's original id")
     if not opened_at:
         raise OutcomeUnknown(command_id, "its session was not open yet, so its id is not known", is_final=True)
     if block_count(opened_at) > block_count(first.start.height):
-        raise Rejected("the command is younger than the backup, so it has no effect in this cluster: submit it anew")
+        raise Rejected("the command is newer than the backup and never ran in this cluster; submit it as a new command")
 
 
 class EarlierSession(ClientSession):
-    """A session that another client with the same key has opened; it only repeats commands."""
+    """A session opened by an earlier client with the same key, used only to repeat commands."""
 
     id: SessionId
 
     def repeat(self, command_id: CommandId, command: bytes) -> CommandRun:
-        """Queue a command under its old id, and return its run; Rejected if it is under way already."""
+        """Queue a command under its original id and return its run; raise Rejected if it is already in flight."""
         self.id, sequence = command_id
         self.is_open = True
         if any(run.first == sequence for run in self.unfinished()):
-            raise Rejected("this command is being repeated already: `resubmit` waits for it")
+            raise Rejected("this command is already being repeated; use `resubmit` to wait for it")
         self.acknowledged: int = max(self.acknowledged, sequence - self._policy.window)
-        # As a part: its first envelope may have held more commands, so a refusal does not show that it has no effect.
+        # Mark the run as a part: the original envelope may have held more commands, so a refusal does not prove that
+        # the command never ran.
         run = CommandRun(self, sequence, [command], len(command), is_part=True)
         self._queue.append(run)
         return run
 
     def _resume(self, now: int) -> list[Transmit]:
-        # Sequences that are not repeated never get an outcome here, and their results would fill the budget for good.
+        # Skip sequence numbers that are not repeated. Their results would otherwise occupy the budget permanently.
         self.acknowledged = max(self.acknowledged, min(self._runs) - 1)
         return super()._resume(now)
 
     def _open_again(self, now: int) -> list[Transmit]:
-        """Go on under the same id: only the earlier client could open this session."""
+        """Continue under the same id, since only the earlier client could reopen this session."""
         return self._on_opened(self.id, now)
 
     def _on_evicted(self, run: CommandRun, reason: Reason, now: int) -> list[Transmit]:
-        """End the run: the earlier client may have moved the command to another session."""
+        """Finish the run with an unknown outcome, since the earlier client may have moved it to another session."""
         return self._finish(run, NoAnswer("its session was evicted before the backup"), now)
 
 
 class RepeatedCommand(TypedCalls):
-    """Submits or calls one command under the id that it had in the cluster of a backup: `Client.repeating`."""
+    """A handle that submits a command under the id that it had before a restore; see `Client.repeating`.
+
+    Args:
+        repeat: Submits a command under the original id, given a timeout in seconds.
+        client: The client that checks calls against the schema.
+    """
 
     def __init__(self, repeat: Callable[[bytes, float], Awaitable[Receipt]], client: TypedCalls) -> None:
         self._repeat = repeat
@@ -69,14 +75,34 @@ class RepeatedCommand(TypedCalls):
         await self._client._require_schema(procedure, call, timeout)
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
-        """Return the result that the backup holds for the command; if it holds none, execute the command now.
+        """Execute the command unless the backup already includes it.
 
-        Raises as `Client.submit`, and:
-            Rejected: the command is younger than the backup, and was not sent.
-            OutcomeUnknown: with `is_final`, if the backup holds its effect but not its result, or not its session.
+        Args:
+            command: The encoded command.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            A receipt with the result from the backup, or else the result of executing the command now.
+
+        Raises:
+            Rejected: The command was rejected, or was not sent because it is newer than the backup.
+            OutcomeUnknown: No result arrived in time. If `is_final` is set, the backup lacks the session, or includes
+                the command's effect but not its result.
+            ClientError: Any other error that `Client.submit` raises.
         """
         return await self._repeat(command, timeout)
 
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
-        """Raise Rejected: a query has no id."""
-        raise Rejected("only commands are repeated under their id")
+        """Reject a query, because only commands have ids and can be repeated.
+
+        Args:
+            request: Ignored.
+            timeout: Ignored.
+
+        Returns:
+            This method never returns.
+
+        Raises:
+            Rejected: Always.
+        """
+        raise Rejected("only commands can be repeated; send queries through the client itself")

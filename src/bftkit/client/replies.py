@@ -1,4 +1,4 @@
-"""Replies of replicas, decoded only as far as needed to count them: results stay encoded until a quorum agrees."""
+"""Decode replies lazily: results stay encoded until enough replicas agree on them."""
 
 from collections.abc import Callable
 
@@ -24,7 +24,7 @@ from bftkit.errors import CommandFailed, MalformedMessage, Rejected
 
 
 class ReplyHead(ReplyMessage, frozen=True, tag=1):
-    """A `Reply` with encoded results: of f + 1 equal replies, only one is decoded further."""
+    """A `Reply` whose results are still encoded. Only one of f + 1 matching replies needs to be fully decoded."""
 
     session: SessionId
     first: Number
@@ -43,7 +43,7 @@ _decode_results: Callable[[msgspec.Raw], Results] = msgspec.msgpack.Decoder(Resu
 
 
 def decode_reply(payload: bytes | memoryview) -> AnyReplyHead:
-    """Decode a reply; raises `MalformedMessage` for any other bytes."""
+    """Decode a reply; raise `MalformedMessage` if the payload is invalid."""
     try:
         head: AnyReplyHead = _decode_head(payload)
     except DECODE_ERRORS as error:
@@ -52,14 +52,14 @@ def decode_reply(payload: bytes | memoryview) -> AnyReplyHead:
 
 
 def value_of(result: Result) -> bytes:
-    """Return what the state machine has returned; raise `Rejected` or `CommandFailed` if it has raised."""
+    """Unwrap the state machine's return value, or raise its failure as `Rejected` or `CommandFailed`."""
     if not isinstance(result, CommandFailure):
         return result
     raise CommandFailed(result.kind, result.reason) if result.kind else Rejected(result.reason)
 
 
 def answer_in(body: bytes) -> bytes:
-    """Return the answer in a response to "query" or "read"; raise as `value_of`, or `MalformedMessage`."""
+    """Decode a query response and unwrap it with `value_of`; raise `MalformedMessage` if it is invalid."""
     try:
         return value_of(decode_result(body))
     except DECODE_ERRORS as error:

@@ -15,14 +15,14 @@ from bftkit.core.quorum import Quorum
 R = TypeVar("R")
 
 DISPUTED = "the replicas have different results: a command is not deterministic, see `bftkit check-app`"
-"""Why there is no result."""
+"""The error reported when correct replicas disagree about a result."""
 
 DIGEST_BYTES = 64
 """Length of a SHA-512 digest."""
 
 
 def reply_digest(payload: bytes | memoryview) -> bytes:
-    """Return what an encoded reply is compared by: its SHA-512 digest, or the reply itself if it is shorter than that.
+    """Return a reply's comparison key: its SHA-512 digest, or the reply itself if that is shorter.
 
     Byzantine replicas could otherwise fill the client's memory with long replies to its open requests.
     """
@@ -30,20 +30,20 @@ def reply_digest(payload: bytes | memoryview) -> bytes:
 
 
 def has_reply_quorum(replies: Mapping[int, R], reply: R, quorum: Quorum) -> bool:
-    """Return whether enough replicas sent a reply equal to this one; `replies` holds the newest of each replica."""
+    """Return whether enough replicas sent a matching reply; `replies` holds each replica's latest reply."""
     # `reply` is in `replies`, so it need not be compared where one is enough.
     return quorum.weak == 1 or sum(other == reply for other in replies.values()) >= quorum.weak
 
 
 def is_disputed(replies: Mapping[int, R], quorum: Quorum) -> bool:
-    """Return whether correct replicas have sent different replies, so that no quorum may ever come."""
+    """Return whether correct replicas have sent conflicting replies, so that a quorum may never form."""
     most_frequent = max(Counter(replies.values()).values(), default=0)
     byzantine = quorum.weak - 1
     return len(replies) - byzantine > most_frequent
 
 
 def has_refusal_quorum(refusals: Mapping[int, Busy], quorum: Quorum) -> bool:
-    """Return whether at least one correct replica refuses a request for good.
+    """Return whether at least one correct replica has permanently refused a request.
 
     Only the number counts: replicas may give different reasons.
     """
@@ -51,6 +51,6 @@ def has_refusal_quorum(refusals: Mapping[int, Busy], quorum: Quorum) -> bool:
 
 
 def refusal_reason(refusals: Mapping[int, Busy]) -> Reason:
-    """Return why replicas refuse a request for now: overload if one says so, because it passes, or the last reason."""
+    """Choose the refusal reason to report: overload if any replica reports it, otherwise the most recent reason."""
     *_, last = reasons = [busy.reason for busy in refusals.values()]
     return OVERLOADED if any(reason.code is RefusalCode.OVERLOADED for reason in reasons) else last

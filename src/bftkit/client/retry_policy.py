@@ -17,18 +17,21 @@ COMMAND_HEADER_BYTES = 5
 """Upper bound for the length prefix of a command."""
 
 AVOIDED_MS = 60_000
-"""How long a client avoids a replica that has kept a request without an answer."""
+"""How long a client avoids a replica that left a request unanswered."""
 AVOIDED_AT_OPENING_MS = 5_000
-"""The same for the request that opens a session. Its timeout is short, and a correct replica may miss it."""
+"""How long a client avoids a replica that left an `OpenSession` request unanswered.
+
+That request has a short timeout, which even a correct replica may miss.
+"""
 
 PROMPT_MS = 20
-"""A replica through which requests take no longer is never slow."""
+"""Latency at or below which a replica is never considered slow."""
 TIMES_AS_SLOW = 3
-"""A session leaves a replica through which requests take more than so many times as long as through another one."""
+"""A session switches replicas if its latency exceeds that of another replica by more than this factor."""
 TIMES_TO_RETURN = 2
-"""It returns to its own contact once requests take at most so many times as long there."""
+"""A session returns to its configured contact once the latency there is within this factor of its current latency."""
 SAMPLES = 5
-"""Successive requests whose median is the latency of a replica."""
+"""Number of consecutive requests over which a replica's median latency is measured."""
 FIRST_TRIAL_MS = 1_000
 """Pause before a session tries another replica; doubled after each trial, up to `AVOIDED_MS`."""
 
@@ -37,26 +40,35 @@ _MOST_DOUBLINGS = 16
 
 
 class SessionPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """Bounds and delays of a client session; clients of one group may use different ones."""
+    """Limits and retry delays of a client session. Clients of the same group may use different policies."""
 
     run_commands: int = 256
-    """Most commands in one envelope; more than 4,096 count as that."""
+    """Maximum number of commands per envelope, capped at 4,096."""
     run_bytes: int = 262_144
-    """Most bytes of commands in one envelope; a longer command is sent alone."""
+    """Maximum total size of the commands in an envelope, in bytes. A larger command is sent alone."""
     window: int = 65_536
-    """How far sequences may run ahead of the acknowledged ones; at most the group's `session_window`."""
+    """Maximum number of unacknowledged sequence numbers, capped at the group's `session_window`."""
     retry_after_ms: int = 2_000
-    """Least delay before a request without a reply is sent to all replicas; doubled each time."""
+    """Minimum delay before an unanswered request is retransmitted to all replicas. It doubles with each retry."""
     open_retry_ms: int = 250
-    """The first such delay for the request that opens the session."""
+    """Initial retransmission delay for the request that opens the session."""
     longest_retry_ms: int = 10_000
-    """Upper bound of all these delays."""
+    """Maximum retransmission delay."""
     confirm_after_ms: int = 10_000
-    """A session that has been idle for so long is confirmed before a command is signed in it. Earlier, its tombstone
-    is expected to be there if it was evicted."""
+    """Idle time after which the client confirms that the session still exists before signing another command.
+
+    A session that was evicted more recently is expected to still have its tombstone.
+    """
 
     def fitting(self, limits: Limits) -> "SessionPolicy":
-        """Return this policy within a group's limits: an envelope must fit into a batch and the session's window."""
+        """Clamp this policy so that an envelope fits into a batch and into the session window.
+
+        Args:
+            limits: The group's limits.
+
+        Returns:
+            The adjusted copy.
+        """
         window = min(self.window, limits.session_window)
         commands = min(self.run_commands, window, MAX_ENVELOPE_COMMANDS)
         room = max(1, limits.max_batch_bytes - ENVELOPE_BYTES - COMMAND_HEADER_BYTES * commands)
@@ -76,8 +88,8 @@ class RetransmissionTimer:
 
     def record_latency(self, latency_ms: int) -> None:
         """Add a measurement: the time from the first transmission of a request to its outcome."""
-        # The latency counts from the first transmission, also for a retransmitted request. RFC 6298 §3 excludes those,
-        # as TCP cannot know which transmission was acknowledged. Here the latency is an upper bound, which is safe.
+        # Latency is measured from the first transmission, even for retransmitted requests. RFC 6298 §3 excludes those
+        # because TCP cannot know which transmission was acknowledged. Here the result is an upper bound, which is safe.
         if not self._smoothed_ms:
             self._smoothed_ms, self._variation_ms = latency_ms, latency_ms / 2
             return
@@ -93,12 +105,12 @@ class RetransmissionTimer:
 
 
 class AvoidedReplicas(msgspec.Struct):
-    """The replicas that a client sends requests to only if no other is left; its sessions and reads share this."""
+    """Replicas that a client uses only as a last resort. Shared by all of its sessions and reads."""
 
     silent: dict[int, int] = {}
-    """Until when each replica is avoided that has kept a request without an answer."""
+    """Maps each replica that left a request unanswered to the time until which it is avoided."""
     unavailable: set[int] = set()
-    """Replicas that have said that they lag or are stalled, or have been away and have said nothing since."""
+    """Replicas that reported being behind or stalled, or that have not reported since they last disconnected."""
 
 
 class ReplicaSelector:
@@ -110,7 +122,7 @@ class ReplicaSelector:
         self._avoided = avoided or AvoidedReplicas()
 
     def first(self, is_suitable: Callable[[int], bool]) -> int | None:
-        """Return the first suitable reachable replica, from the preferred one on; None where there is none."""
+        """Return the first suitable reachable replica, starting with the preferred one; None if there is none."""
 
         # False sorts before True: silent replicas come last, before them unavailable ones, then smaller indices.
         def rank(replica: int) -> tuple[bool, bool, bool, int]:
@@ -134,7 +146,7 @@ class ReplicaSelector:
         return None if contact == self.preferred else contact
 
     def substitute(self, holders: set[int], refusers: Container[int]) -> tuple[int, ...]:
-        """Return an available replica, if there is one, for a request that only unavailable ones hold."""
+        """Choose an available replica, if any, for a request that is held only by unavailable replicas."""
         unavailable = self._avoided.unavailable
         if not holders or not holders <= unavailable:
             return ()
@@ -142,9 +154,9 @@ class ReplicaSelector:
         return () if contact is None else (contact,)
 
     def avoid(self, silent: Iterable[int], now: int, *, is_opening: bool = False) -> None:
-        """Avoid replicas for a while, so that a faulty one costs a client one timeout, and not each session.
+        """Avoid replicas temporarily, so that a faulty one costs one timeout per client instead of one per session.
 
-        Replicas that were avoided for so long get another chance.
+        This also removes expired entries.
         """
         avoided = self._avoided.silent
         for replica in [replica for replica, until in avoided.items() if until <= now]:
@@ -155,10 +167,11 @@ class ReplicaSelector:
 
 
 class ContactTrials:
-    """Moves a session's preference away from a replica that is much slower than another one, and back.
+    """Steers a session away from a slow replica, and back once that replica recovers.
 
-    A session sees only the latency through the replica that it uses. So it tries another one for a few requests, while
-    its own is not prompt or not its contact. The pauses between trials grow, which bounds their cost.
+    A session can measure only the replica that it uses. While that replica is slow or is not the configured contact,
+    the session periodically tries another one for a few requests. The interval between trials grows to limit their
+    cost.
     """
 
     def __init__(self, replicas: ReplicaSelector) -> None:
@@ -167,22 +180,22 @@ class ContactTrials:
         """The replica that the session prefers unless it is slow."""
         self._samples: deque[int] = deque(maxlen=SAMPLES)
         self._measured, self._since = -1, 0
-        """The replica that the samples are of, and when the first one was taken."""
+        """The replica being sampled, and the time of the first sample."""
         self._before: int | None = None
         """During a trial, the replica that was preferred before."""
         self._usual_ms = 0
-        """The latency without a trial, as of the last one."""
+        """The baseline latency, as of the most recent trial."""
         self._tried = self.contact
         self._pause_ms = FIRST_TRIAL_MS
 
     def prefer(self, contact: int) -> None:
-        """Begin anew with another contact."""
+        """Switch to a new contact and reset the trial state."""
         if contact != self.contact:
             self.contact = self._replicas.preferred = contact
             self._before, self._pause_ms = None, FIRST_TRIAL_MS
 
     def record_latency(self, replica: int, latency_ms: int, now: int) -> None:
-        """Add a measurement of the replica that gets the session's requests; this may change the preferred one."""
+        """Record a latency sample for the session's current replica. This may change the preferred replica."""
         samples, replicas = self._samples, self._replicas
         if replica != self._measured:
             self._measured, self._since = replica, now
@@ -199,7 +212,7 @@ class ContactTrials:
             is_worse = median_ms > max(PROMPT_MS, TIMES_AS_SLOW * self._usual_ms)
             if passed_ms >= (FIRST_TRIAL_MS if is_worse else self._pause_ms):
                 self._begin_trial(median_ms, now)
-        # The first requests find no queue of this session, so they are faster at any replica.
+        # A trial's first requests do not queue behind earlier ones, so they look fast at any replica.
         elif replica == replicas.preferred and (passed_ms >= self._usual_ms or median_ms > self._usual_ms):
             self._end_trial(self._before, median_ms)
 
@@ -223,10 +236,10 @@ class ContactTrials:
 
 
 def pause_after_refusals_ms(refusals: Iterable[Busy], quorum: Quorum, longest_ms: int) -> int:
-    """Return how long to wait after every reachable replica refused a request.
+    """Return how long to wait after every reachable replica has refused a request.
 
-    The result is at most what a correct replica asked for: of the requested pauses, f are skipped, the longest first.
-    With f refusals or fewer, all of them may come from Byzantine replicas; `longest_ms` bounds the pause in any case.
+    The f longest requested delays are ignored, so the result never exceeds what a correct replica asked for. With f or
+    fewer refusals, all of them may be Byzantine; `longest_ms` caps the delay in any case.
     """
     # Of the `weak` (f + 1) longest pauses at least one is from a correct replica, so the shortest of them is safe.
     waits_ms = sorted((busy.retry_after_ms for busy in refusals), reverse=True)
@@ -234,18 +247,19 @@ def pause_after_refusals_ms(refusals: Iterable[Busy], quorum: Quorum, longest_ms
 
 
 def refusal_error(reason: Reason, retry_after_ms: int) -> ClientError:
-    """Return what the callers get while all replicas that can be reached refuse commands for a reason."""
+    """Return the exception to raise while all reachable replicas refuse commands."""
     if reason.code in (RefusalCode.OVERLOADED, RefusalCode.SESSION_NOT_OPEN_YET):
-        return Overloaded("all replicas that can be reached refuse more work", retry_after_ms / 1000)
+        return Overloaded("all reachable replicas are overloaded", retry_after_ms / 1000)
     return NotReady(reason.text)
 
 
 def reopening_pause_ms(policy: SessionPolicy, losses: int, share: float) -> int:
-    """Return how long a client waits before it opens the successor of a lost session.
+    """Return the randomized backoff before a client reopens an evicted session.
 
-    `losses` counts the sessions in a row that were lost before they finished a request. `share` is a random number
-    from 0 to below 1. The pause matters where there are more clients than sessions, as every opening evicts another
-    client's session: without it, all clients would reopen at once and none would get a request through.
+    `losses` counts consecutive evictions without a completed request. `share` is a random number in [0, 1).
+
+    When clients outnumber session slots, every new session evicts another. Without backoff, all clients would reopen
+    immediately and none would complete a request.
     """
     longest = min(policy.longest_retry_ms, policy.open_retry_ms << min(losses, _MOST_DOUBLINGS))
     return int(share * longest)

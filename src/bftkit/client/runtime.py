@@ -1,4 +1,4 @@
-"""A client at work: it connects to all replicas, sends what callers submit, and retransmits."""
+"""The client runtime, which connects to all replicas, sends requests, and retransmits them."""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -53,10 +53,10 @@ from bftkit.protocol.wire.auth import SigningKey
 from bftkit.protocol.wire.trace_note import TraceNote, encode_note
 
 BEHIND_RETRY_MS = 100
-"""Delay before a request is repeated at a replica that does not know of raised limits yet."""
+"""Delay before retrying a request at a replica that has not yet applied an increase in the limits."""
 
 CLOSE_S = 1.0
-"""Longest time that a closing client waits for the end of its sessions."""
+"""Maximum time that a closing client waits for its sessions to close."""
 
 
 class ClientRuntime:
@@ -70,7 +70,10 @@ class ClientRuntime:
         self._clock = SystemClock()
         self._observer = connector.observer if isinstance(connector, ObserverConnector) else None
         self._seen_height = 0
-        """The greatest height in the observer's answers. After a restart it may be at a lower one for a while."""
+        """The greatest height that the observer has reported.
+
+        After a restart, the observer may briefly be behind it.
+        """
         self._epochs = EpochTracker(
             quorum, settings.genesis, self._use_quorum, self._use_members, settings.links, self._observer
         )
@@ -81,7 +84,7 @@ class ClientRuntime:
         self._replicas = Reachability(settings.names or [f"replica {index}" for index in range(quorum.members)])
         self._sessions = SessionPool(key, domain, quorum, settings, self._replicas)
         self.limits: Limits = settings.limits
-        """Those of the newest known epoch."""
+        """The limits of the latest known epoch."""
         self._follow_limits()
         self._tag: bytes | None = self._sessions.tag
         self._memory = ClientMemory(settings.max_pending_bytes)
@@ -101,16 +104,16 @@ class ClientRuntime:
         self.admin: ClientAdmin = ClientAdmin(
             self._queries, self._send_query, self._replicas, self._epochs, proofs, self._barrier, self.require_open
         )
-        """Sends the requests of tools."""
+        """Sends admin requests."""
         self.feed: Feed = Feed(self._queries, self._send_query, self.require_open, settings.genesis)
         """Serves the subscriptions."""
         self.failure: Exception | None = None
-        """The defect that has ended the client, if there was one."""
+        """The unexpected exception that terminated the client, if any."""
         self._outgoing: dict[int, list[bytes]] = {}
         self._leaders: list[int] = []
-        """The connected replicas that say that they lead, the latest last."""
+        """Connected replicas that claim to be the leader, with the most recent claim last."""
         self._troubles: dict[int, Reason | None] = {}
-        """Why each replica has last said that it is not available."""
+        """Each replica's last reported reason for being unavailable; None if it is available."""
         self._opened = anyio.Event()
         self._scope: anyio.CancelScope | None = None
         self._sessions_ended: anyio.Event | None = None
@@ -119,17 +122,17 @@ class ClientRuntime:
         """Why calls are refused; empty while the client is open."""
         self._is_closed = False
         self.opening: anyio.Event | None = None
-        """Exists while the client takes calls, but has not reached its group; they wait in `await_group`."""
+        """The event that `await_group` waits for while the client connects in the background; otherwise None."""
         self.not_introduced: str = ""
-        """Why the member that the user has named did not answer for this group."""
+        """Why the seed address did not answer for this group; empty if it did."""
 
     # -- tasks ------------------------------------------------------------------------------------
 
     async def run(self, *, in_background: bool = False, task_status: TaskStatus[None]) -> None:
-        """Connect and serve callers until cancelled; `task_status.started()` says that the client is open.
+        """Connect and serve callers until cancelled, calling `task_status.started()` once the client is open.
 
-        Raises NotReady if the cluster is not reached in time. Ends by itself if the client's certificate is revoked.
-        With `in_background` it is open at once, and tries to reach its group without a limit.
+        Raises NotReady if the cluster is not reached in time, and stops if the client's certificate is revoked. With
+        `in_background`, the client opens immediately and keeps trying to reach its group indefinitely.
         """
         self._home = Home("this client")
         problem, was_open = "", False
@@ -165,7 +168,7 @@ class ClientRuntime:
             tasks.start_soon(self._store.run)
 
     async def _open(self, tasks: TaskGroup) -> str:
-        """Start the tasks, and wait until the client is open; return why it is not, or nothing."""
+        """Start the tasks and wait until the client is open. Return the failure reason, or an empty string."""
         with anyio.move_on_after(self._settings.open_timeout_s):
             try:
                 await tasks.start(self._connector.run, self)
@@ -193,7 +196,7 @@ class ClientRuntime:
             await self._epochs.wait_until_known(by_all=False)
             if self._replicas.connected or self._replicas.all_tried:
                 return
-            # A later epoch has other members, and the handshakes with them are under way.
+            # A later epoch has different members, and their handshakes are still in progress.
             self._opened = anyio.Event()
             await self._opened.wait()
 
@@ -203,7 +206,7 @@ class ClientRuntime:
             opening.set()
 
     async def await_group(self, timeout: float) -> float:
-        """Wait for `opening`, and return the seconds that are left; raise NotReady after `timeout` seconds."""
+        """Wait until the group is reached and return the remaining seconds; raise NotReady on timeout."""
         with anyio.move_on_after(timeout) as scope:
             if self.opening is not None:
                 await self.opening.wait()
@@ -212,7 +215,7 @@ class ClientRuntime:
         raise NotReady(f"group {self._settings.group} was not reached{self.opening_problem(timeout)}")
 
     def opening_problem(self, waited_s: float) -> str:
-        """Return why the group is not reached, as the end of a sentence; or nothing."""
+        """Return an error message suffix that explains why the group was not reached; empty if it was."""
         if self._opened.is_set() if self._sessions else self._replicas.connected:
             return ""
         within = "" if self._opened.is_set() else f" within {waited_s:g} s"
@@ -250,12 +253,12 @@ class ClientRuntime:
         self.require_home()
 
     def require_home(self) -> None:
-        """Raise NotReady if the caller runs in another event loop than the client."""
+        """Raise NotReady unless the caller runs in the client's event loop."""
         if self._home is not None:
             self._home.require()
 
     def close(self, reason: str = "the client is closed") -> None:
-        """Refuse further calls, and end those that wait; only the first call has an effect."""
+        """Refuse new calls and fail pending ones. This method is idempotent."""
         if not self._is_closed:
             self._is_closed, self._refusal = True, reason
             self._end_opening()
@@ -264,9 +267,9 @@ class ClientRuntime:
             self._reads.close()
 
     async def end_sessions(self) -> None:
-        """Have the replicas remove the sessions for good; wait briefly, and only while a quorum is connected.
+        """Ask the replicas to close the sessions, and wait briefly as long as a quorum is connected.
 
-        A session that stays is evicted once the table is full.
+        A session that is left open is evicted once the session table is full.
         """
         if self._sessions and self._sessions_ended is None:
             self._sessions_ended = anyio.Event()
@@ -281,7 +284,7 @@ class ClientRuntime:
             self._sessions_ended.set()
 
     async def read(self, request: bytes, timeout: float, stale_ok: bool) -> QueryResult:
-        """Query the state machine, as `Client.read`."""
+        """Query the state machine; see `Client.read`."""
         check_query(request, self.limits)
         size = len(request) + ITEM_BYTES
         self._memory.take(size)
@@ -291,14 +294,14 @@ class ClientRuntime:
             self._memory.release(size)
 
     async def prove_row(self, row: bytes, timeout: float) -> RowEvidence:
-        """Return the evidence for a row, as `Client.prove`."""
+        """Fetch the evidence for a row; see `Client.prove`."""
         deadline = anyio.current_time() + timeout
         return await self._proofs.fetch_row(
             row, await self.admin.changed_height(timeout=timeout), deadline - anyio.current_time()
         )
 
     async def _read(self, request: bytes, timeout: float, stale_ok: bool) -> QueryResult:
-        """Ask the replicas directly, and order the read if that has no result."""
+        """Query the replicas directly, and fall back to an ordered read if they give no usable answer."""
         refusals, answer, began = deque[Reason](maxlen=1), None, anyio.current_time()
         with anyio.move_on_after(timeout) as scope:
             answer = await self._ask_directly(request, stale_ok, refusals.append)
@@ -343,25 +346,27 @@ class ClientRuntime:
             if answer is not None and answer.body.isdigit():
                 return QueryResult(answer.body, answer.height)
         self.require_open()
-        raise NotReady(f"no answer of the observer: {(refusals[0] if refusals else self._replicas.problem_of(0)).text}")
+        raise NotReady(
+            f"no answer from the observer: {(refusals[0] if refusals else self._replicas.problem_of(0)).text}"
+        )
 
     async def _ask_observer(
         self, operation: StaleQuery | GetChangedHeight, on_refusal: Callable[[Reason], None]
     ) -> AdminResponse | None:
-        """Return the observer's answer from a state that is no older than any that this client has seen."""
+        """Query the observer, retrying until its state is at least as recent as any that this client has seen."""
         least = self._seen_height
         while answer := await self._queries.first_reply(operation, self._send_query, on_refusal, lambda: True):
             if answer.refusal is not None or answer.height >= least:
                 self._seen_height = max(self._seen_height, answer.height)
                 break
-            on_refusal(Reason.unavailable(f"the observer is at height {answer.height}, and was at {least}"))
+            on_refusal(Reason.unavailable(f"the observer is at height {answer.height}, but earlier reported {least}"))
             await anyio.sleep(RETRY_S)
         return answer
 
     # -- replicas ---------------------------------------------------------------------------------
 
     def on_up(self, replica: int) -> None:
-        """Handle that a replica became reachable."""
+        """Handle a new connection to a replica."""
         self._replicas.on_up(replica)
         self._epochs.on_up(replica)
         self._listen(replica)
@@ -371,9 +376,9 @@ class ClientRuntime:
         self._send_open(self._ordered.on_connected(replica, now))
 
     def on_down(self, replica: int, reason: Reason) -> None:
-        """Handle that a replica became unreachable."""
+        """Handle a lost connection or a failed connection attempt."""
         self._disconnect(replica, reason)
-        # A revoked client gets no new lease, so it may need the word of a quorum.
+        # A revoked client cannot renew its lease. Without a lease, a full quorum must report the revocation.
         quorum, has_lease = self._epochs.quorum, self._gate.admits(replica, self._clock.now_ms())
         if len(revocations := self._replicas.revocations()) >= (quorum.weak if has_lease else quorum.quorum):
             self.close(revocations[0])
@@ -384,7 +389,7 @@ class ClientRuntime:
 
     def _disconnect(self, replica: int, reason: Reason) -> None:
         self._replicas.on_down(replica, reason)
-        # When it returns it must catch up first, and may be too busy even to say so.
+        # A reconnecting replica must catch up first, and may be too busy to report that.
         self._sessions.avoided.unavailable.add(replica)
         self._gate.take(replica)
         self._queries.on_down(replica)
@@ -426,7 +431,7 @@ class ClientRuntime:
             self._send_outgoing()
 
     def on_piece(self, replica: int) -> None:
-        """Keep waiting for a replica that sends a long reply."""
+        """Extend the timeouts for a replica that is sending a long reply."""
         self._queries.on_piece(replica)
 
     def on_answer(self, replica: int, answer: AdminResponse) -> None:
@@ -479,7 +484,7 @@ class ClientRuntime:
 
     @property
     def has_ready_observer(self) -> bool:
-        """Whether the client is connected to an observer, which says that it is ready."""
+        """Whether the client is connected to an observer that reports being ready."""
         return self._observer is not None and bool(self._replicas.connected) and self._troubles.get(0) is None
 
     @property
@@ -516,7 +521,7 @@ class ClientRuntime:
         self._prefer_leader()
 
     def _prefer_leader(self) -> None:
-        # A Byzantine member could say that it leads, and so draw all clients to itself.
+        # A Byzantine member could attract all clients by claiming to be the leader.
         self._sessions.prefer_leader(self._leaders[-1] if self._leaders and self._epochs.is_crash_tolerant() else None)
 
     def _check_opened(self) -> None:
@@ -538,7 +543,7 @@ class ClientRuntime:
             self._send_open(self._sessions.send_again(self._clock.now_ms()))
 
     def listen_to_all(self) -> None:
-        """Have the replicas send the replies of all clients with this key: this one uses an earlier one's session."""
+        """Subscribe to all replies for this key, which is necessary to use an earlier client's session."""
         if self._tag is not None:
             self._tag = None
             for replica in sorted(self._replicas.connected):
@@ -587,7 +592,7 @@ class ClientRuntime:
             self._connector.send(replica, requests)
 
     def _send_open(self, sends: Sequence[Transmit]) -> None:
-        """Send requests, and check from now on whether they are overdue."""
+        """Send requests and start the retransmission timer."""
         if sends and self._clock.now_ms() >= self._gate.lease.renew_at:
             self._epochs.renew()
         self._enqueue(sends)
@@ -596,7 +601,7 @@ class ClientRuntime:
 
 
 async def reach_any(groups: Sequence[ClientRuntime]) -> None:
-    """Wait until one of the clients that open in the background has reached its group; or raise NotReady."""
+    """Wait until any of the runtimes has reached its group; raise NotReady if none does in time."""
     timeout = groups[0]._settings.open_timeout_s
 
     def problem_of(group: ClientRuntime) -> str:

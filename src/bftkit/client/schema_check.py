@@ -15,7 +15,7 @@ from bftkit.errors import NotReady, Rejected
 
 
 class SchemaCheck:
-    """The schema of one group. It is read before the first call, after an upgrade, and before a call is refused."""
+    """Caches a group's schema, fetching it before the first call, after an upgrade, and before rejecting a call."""
 
     def __init__(self, query: Callable[..., Awaitable[bytes]], version: Callable[[], int]) -> None:
         """`query` is like `Client.query`, and `version` returns the newest known version of the application."""
@@ -23,21 +23,21 @@ class SchemaCheck:
         self._version = version
         self._lock = anyio.Lock()
         self._schema: Schema | None = None
-        """None if the application is not typed."""
+        """The cached schema; None if the application is not typed."""
         self._read_in: int | None = None
         """The version that was known when the schema was read."""
         self._reads = 0
         self._last_read = 0
-        """How many reads have begun, and the number of the last one that has succeeded."""
+        """The number of the last successful schema read, as counted by `_reads`."""
         self._matching: set[Procedure] = set()
-        """The methods of which the cluster accepts every call."""
+        """Methods that are known to be fully compatible with the cluster's schema."""
 
     async def require(self, procedure: Procedure, call: bytes, timeout: float, *, stale_ok: bool = False) -> None:
-        """Return if a call and its result mean the same to this client and to the cluster.
+        """Check that the client and the cluster agree on the types of a call and its result.
 
         Raises:
-            Rejected: They do not; the reason names the difference.
-            NotReady: The schema was not read within `timeout` seconds.
+            Rejected: The schemas are incompatible; the message describes the difference.
+            NotReady: The schema could not be fetched within `timeout` seconds.
         """
         if self._read_in == self._version() and (procedure in self._matching or not self._problem(procedure, call)):
             return
@@ -59,11 +59,11 @@ class SchemaCheck:
 
     @asynccontextmanager
     async def _locked(self, timeout: float) -> AsyncIterator[float]:
-        """Hold the lock, and yield the seconds that remain of the timeout."""
+        """Hold the lock and yield the remaining timeout in seconds."""
         with anyio.move_on_after(timeout) as waiting:
             await self._lock.acquire()
         if waiting.cancelled_caught:
-            raise NotReady(f"the cluster has not sent its schema within {timeout:g} s")
+            raise NotReady(f"the cluster did not send its schema within {timeout:g} s")
         try:
             yield max(0, round(waiting.deadline - anyio.current_time(), 2))
         finally:

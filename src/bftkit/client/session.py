@@ -1,11 +1,11 @@
-"""The protocol of one client session, sans-I/O: sequences, signed envelopes, retries and outcomes.
+"""The sans-I/O protocol of a client session: sequence numbers, signed envelopes, retries and outcomes.
 
-Commands are gathered into *runs*. A run is signed once, as one envelope, and is retransmitted as the same bytes, so
-each of its commands executes at most once. Methods take the time in milliseconds and return what to send to which
-replicas; the caller owns the sockets, the clock and the tasks that wait. `reply_quorum` decides when a reply counts.
+Commands are grouped into *runs*. A run is signed as one envelope and retransmitted unchanged, so each command executes
+at most once. Methods take the time in milliseconds and return the messages to send; the caller owns the sockets, the
+clock and the waiting tasks. `reply_quorum` decides when a reply is accepted.
 
-Replicas defer commands while the session has too many unacknowledged results. Those commands keep their sequences, and
-are signed again once all earlier ones have their outcome.
+Replicas defer commands while the session has too many unacknowledged results. Deferred commands keep their sequence
+numbers, and are signed again once all earlier commands have finished.
 """
 
 from abc import ABC, abstractmethod
@@ -51,13 +51,13 @@ from bftkit.core.statement import PrivateKey
 from bftkit.protocol.wire.trace_note import TraceContext
 
 RESUMED_AT_ONCE = 32
-"""Deferred runs that are sent again together. Replicas may defer all but the first once more."""
+"""Maximum number of deferred runs resent together. Replicas may defer all but the first again."""
 
-REFUSED_IN_DOUBT = "a check refuses the command now, but a replica that has not answered may have accepted it before"
-"""Why a run has no known outcome."""
+REFUSED_IN_DOUBT = "a check now rejects the command, but an unresponsive replica may have accepted it earlier"
+"""The reason reported when a check rejects a run that another replica may already have accepted."""
 
 NO_SESSION: SessionId = (0, 0)
-"""In place of the id of a session that has none yet."""
+"""Placeholder id for a session that has not been opened yet."""
 
 
 class RunExecuted(msgspec.Struct, frozen=True, gc=False):
@@ -87,15 +87,15 @@ class NotAccepted(msgspec.Struct, frozen=True, gc=False):
 
 
 class Split(msgspec.Struct, frozen=True):
-    """The commands of the run go on in several runs, under the same sequences as before.
+    """The run was split into smaller runs, whose commands keep their sequence numbers.
 
-    Either one command is refused, so each is sent alone, or the reply has results for the first commands only.
+    This happens when one command is refused and each must be sent alone, or when a reply has only the first results.
     """
 
     parts: tuple["CommandRun", ...]
 
     def locate(self, offset: int) -> tuple["CommandRun", int]:
-        """Return the part that has a command of the run, and its offset there."""
+        """Map an offset in the original run to the part that contains it and the offset within that part."""
         sequence = self.parts[0].first + offset
         part = self.parts[bisect_right(self.parts, sequence, key=lambda part: part.first) - 1]
         return part, sequence - part.first
@@ -105,7 +105,7 @@ Outcome = RunExecuted | RunRefused | NoAnswer | NotAccepted | Split
 
 
 class RequestInFlight(msgspec.Struct, eq=False, kw_only=True):
-    """A signed request that is sent as the same bytes until it has an outcome: a run of commands, or a read."""
+    """A signed run of commands or read, which is retransmitted unchanged until it has an outcome."""
 
     data: bytes = b""
     """The encoded, signed request; empty until it is signed."""
@@ -116,19 +116,19 @@ class RequestInFlight(msgspec.Struct, eq=False, kw_only=True):
     sent_to: set[int] = set()
     """Replicas that have the request and have not refused it."""
     open_sends: int = 0
-    """Transmissions that were not refused; the receiver of each may still have the request ordered."""
+    """Number of transmissions that were not refused. Each of them may still cause the request to be ordered."""
     retry_at: int = 0
     retry_ms: int = 0
     traces: tuple[TraceContext, ...] = ()
-    """The contexts of its sampled calls, which go with each transmission. The parts of a run inherit them all."""
+    """Trace contexts of the sampled calls, sent with every transmission and inherited by all parts of a split run."""
 
 
 class CommandRun(RequestInFlight, eq=False):
-    """Commands with successive sequences, signed together."""
+    """Commands with consecutive sequence numbers that are signed together."""
 
     session: "ClientSession"
     first: int
-    """Sequence of the first command."""
+    """Sequence number of the first command."""
     commands: list[bytes]
     size: int = 0
     """Total bytes of the commands."""
@@ -140,21 +140,21 @@ class CommandRun(RequestInFlight, eq=False):
     timed_out: dict[int, CommandId] = {}
     """Ids of the commands that a task has stopped waiting for, by offset; the session does not use it."""
     is_part: bool = False
-    """Whether it was split from an envelope that a replica may still order as a whole."""
+    """Whether the run was split from an envelope that a replica may still order as a whole."""
     sent_at: int = 0
-    """When it was sent for the first time, or after it was deferred."""
+    """When the run was first sent, or resent after being deferred."""
     acknowledged: int = 0
-    """What its envelope acknowledges."""
+    """The highest sequence number that the run's envelope acknowledges."""
     signed_in: SessionId | None = None
-    """The id of the session under which it is signed."""
+    """The session id under which the run was signed."""
 
     @property
     def last(self) -> int:
-        """Return the sequence of the last command."""
+        """The sequence number of the last command."""
         return self.first + len(self.commands) - 1
 
     def reset_transmission(self) -> None:
-        """Return to the state before signing, so that it can be signed under another id."""
+        """Reset the run to its unsigned state, so that it can be signed under a new session id."""
         self.data: bytes = b""
         self.signed_in = None
         for received in (self.replies, self.refusals, self.sent_to):
@@ -162,17 +162,17 @@ class CommandRun(RequestInFlight, eq=False):
         self.open_sends = self.sent_at = self.retry_at = self.retry_ms = 0
 
     def command_id(self, offset: int) -> CommandId:
-        """Return the permanent id of a command: its session and its sequence there.
+        """Return a command's permanent id, which consists of its session id and sequence number.
 
-        A session that is not open yet has no id. Its place is taken by height 0, at which no session is ever opened,
-        and a part of the nonce.
+        A session that is not open yet gets a placeholder id: height 0, which no real session has, and part of its
+        nonce.
         """
         known = self.signed_in or self.session.id
         return known if known[0] else (0, int.from_bytes(self.session.nonce[:8])), self.first + offset
 
 
 def _may_have_passed(run: CommandRun) -> bool:
-    """Return whether a check refuses a run of which another copy may have passed it, in an earlier state."""
+    """Return whether a check rejected the run while another copy may have passed the check in an earlier state."""
     is_checked = any(busy.reason.code is RefusalCode.CHECKED for busy in run.refusals.values())
     return is_checked and (run.open_sends > 0 or bool(run.sent_to))
 
@@ -189,11 +189,11 @@ R = TypeVar("R", bound=RequestInFlight)
 
 
 class RequestSender(ABC, Generic[R]):
-    """Sends each request to one replica, and to another when that one goes away; for sessions and ordered reads."""
+    """Base class for sessions and ordered reads, which send each request to one replica and fail over to another."""
 
     def __init__(self, quorum: Quorum, contact: int, avoided: AvoidedReplicas | None) -> None:
         self.quorum = quorum
-        """The thresholds for replies; the client replaces them when the group changes."""
+        """The reply thresholds, which the client updates after a reconfiguration."""
         self.replicas: ReplicaSelector = ReplicaSelector(contact % quorum.members, avoided)
 
     @abstractmethod
@@ -201,13 +201,13 @@ class RequestSender(ABC, Generic[R]):
         """Return the signed requests that have no outcome."""
 
     def on_connected(self, replica: int, now: int) -> list[Transmit]:
-        """Record that a replica is reachable, and send it the requests that no replica has."""
+        """Mark a replica as reachable and send it any requests that no replica holds."""
         self.replicas.reachable.add(replica)
         unsent = [each for each in self._open_requests() if not each.sent_to and replica not in each.refusals]
         return [send for request in unsent for send in self._send(request, (replica,), now)]
 
     def on_disconnected(self, replica: int, now: int) -> list[Transmit]:
-        """Record that a replica is unreachable, and send the requests that only it had to another one."""
+        """Mark a replica as unreachable and reroute the requests that no other replica holds."""
         self.replicas.reachable.discard(replica)
         sends: list[Transmit] = []
         for request in self._open_requests():
@@ -218,17 +218,17 @@ class RequestSender(ABC, Generic[R]):
         return sends
 
     def on_availability(self, now: int) -> list[Transmit]:
-        """Send the requests that only unavailable replicas have to an available one too."""
+        """Resend requests held only by unavailable replicas to an available replica."""
         moves = ((each, self.replicas.substitute(each.sent_to, each.refusals)) for each in self._open_requests())
         return [send for request, contact in moves if contact for send in self._send(request, contact, now)]
 
     def send_again(self, now: int) -> list[Transmit]:
-        """Send all requests again to the replicas that have them: their replies may have been too few."""
+        """Resend all pending requests to the replicas that hold them, to obtain fresh replies."""
         held = ((each, tuple(sorted(each.sent_to))) for each in self._open_requests() if each.sent_to)
         return [send for request, holders in held for send in self._send(request, holders, now)]
 
     def discard_replies(self, replica: int) -> None:
-        """Discard all replies of a replica: another member has its index now."""
+        """Discard a replica's replies because its index has been reassigned to another member."""
         for request in self._open_requests():
             request.replies.pop(replica, None)
             request.refusals.pop(replica, None)
@@ -243,22 +243,25 @@ class RequestSender(ABC, Generic[R]):
         return [Transmit(request.data, replicas, request.traces)] if replicas else []
 
     def _next_contact(self, request: R) -> tuple[int, ...]:
-        """Return the preferred replica that neither has the request nor refused it; empty where there is none."""
+        """Choose the best replica that neither holds nor has refused the request, if there is one."""
         contact = self.replicas.first(lambda other: other not in request.refusals and other not in request.sent_to)
         return () if contact is None else (contact,)
 
     def _accepts(self, request: R, replica: int, payload: bytes | memoryview) -> bool:
-        """Store a replica's newest reply; return whether enough replicas sent an equal one."""
+        """Store a replica's latest reply and return whether enough replies match it."""
         request.replies[replica] = digest = reply_digest(payload)
         return has_reply_quorum(request.replies, digest, self.quorum)
 
 
 class ClientSession(RequestSender[CommandRun]):
-    """One session of one client with all replicas of a group.
+    """A client's session with the replicas of one group.
 
-    `id` is `NO_SESSION` until the session is open; commands may be submitted before that, and wait. After an eviction
-    the session opens again, and gets another id; its sequences go on. A signed run is signed anew only if the reply
-    of the replicas is `EVICTED`: that follows from the log, and proves that it never ran and never can.
+    `id` is `NO_SESSION` until the session opens; commands submitted earlier are queued. After an eviction, the session
+    reopens under a new id and continues its sequence numbers.
+
+    A signed run moves to the new id only if the replicas reply `EVICTED`. That reply is derived from the log, and
+    proves that the run never executed under the old id and never will. Moving it on weaker evidence could execute it
+    twice.
     """
 
     def __init__(
@@ -273,10 +276,10 @@ class ClientSession(RequestSender[CommandRun]):
         holder: bytes = b"",
         avoided: AvoidedReplicas | None = None,
     ) -> None:
-        """Create a session that requests to be opened once a replica is connected.
+        """Create a session, which opens as soon as a replica is connected.
 
-        `contact` is the replica that requests are sent to first. `holder` is that of `OpenSession`. Sessions of one
-        client share `avoided`.
+        `contact` is the replica to try first. `holder` is passed to `OpenSession`. All sessions of a client share
+        `avoided`.
         """
         super().__init__(quorum, contact, avoided)
         self.id: SessionId = NO_SESSION
@@ -284,15 +287,15 @@ class ClientSession(RequestSender[CommandRun]):
         self.is_open: bool = False
         """False while the session waits to be opened, confirmed or closed."""
         self.is_closed: bool = False
-        """Whether the replicas have answered the request of `close`."""
+        """Whether the replicas have confirmed that the session is closed."""
         self.refusal: Reason | None = None
-        """Why replicas have refused the last request that one of them refused."""
+        """The reason for the most recent refusal by a replica."""
         self.acknowledged: int = 0
-        """Every sequence up to this one has its outcome."""
+        """The sequence number up to which all commands have an outcome."""
         self.finished: list[CommandRun] = []
-        """Runs whose outcome has come since the last `take_finished`."""
+        """Runs that have finished since the last call to `take_finished`."""
         self.congested_until: int = 0
-        """Until then all reachable replicas are expected to refuse new commands."""
+        """The time until which all reachable replicas are expected to refuse new commands."""
         self._key = key
         self._domain = domain
         self._policy = policy or SessionPolicy()
@@ -300,22 +303,22 @@ class ClientSession(RequestSender[CommandRun]):
         self.trials: ContactTrials = ContactTrials(self.replicas)
         """Chooses the preferred replica."""
         self._route = self.replicas.preferred
-        """The replica that the newest run went to first."""
+        """The replica to which the latest run was first sent."""
         self._served = (0, 0)
-        """First sequence and time of the last run that was executed."""
+        """The first sequence number and the completion time of the last executed run."""
         self._next_sequence = 1
         self._queue: list[CommandRun] = []
         self._runs: dict[int, CommandRun] = {}
-        """Signed runs without an outcome, by first sequence."""
+        """Signed runs without an outcome, keyed by their first sequence number."""
         self._deferred: set[int] = set()
-        """First sequences of those among them that wait for the outcomes of earlier ones, and are not sent."""
+        """Keys of the runs in `_runs` that are held back until earlier runs finish."""
         self._finished_ahead: dict[int, int] = {}
-        """First and last sequence of the runs that finished before an earlier one."""
+        """Maps the first to the last sequence number of each run that finished out of order."""
         self._unknown_session_at: set[int] = set()
         self._moving: list[CommandRun] = []
-        """Runs that never ran under the present id, and wait for the next one."""
+        """Runs that never executed under the evicted session id and are waiting for a new id."""
         self.is_evicted: bool = False
-        """Whether the present id is known to have ended."""
+        """Whether the current session id is known to have been evicted."""
         self._is_closing = False
         self._losses = 0
         """Evictions since the last run that was executed."""
@@ -327,7 +330,7 @@ class ClientSession(RequestSender[CommandRun]):
     # -- opening and closing ----------------------------------------------------------------------
 
     def _request(self, data: bytes, at: int) -> None:
-        """Let a request about the session itself be due at a time; no run is signed until it is answered."""
+        """Schedule an open or close request for time `at`. No runs are signed until it is answered."""
         self.is_open, self._opens_at = False, at
         self._opening = CommandRun(self, 0, [], data=data, retry_at=at, retry_ms=self._policy.open_retry_ms)
 
@@ -336,7 +339,7 @@ class ClientSession(RequestSender[CommandRun]):
         return self._send(self._opening, self._next_contact(self._opening), now)
 
     def _open_again(self, now: int) -> list[Transmit]:
-        """Ask for the id of the session: the replicas name the present one, or after an eviction a new one."""
+        """Resend the open request. The replicas return the current session id, or a new one after an eviction."""
         losses, self._losses = self._losses, self._losses + self.is_evicted
         if not (losses and self.is_evicted):
             return self._request_now(self._open_request, now)
@@ -380,7 +383,7 @@ class ClientSession(RequestSender[CommandRun]):
         return bool(self._runs or self._queue or not self.is_open) and not self.is_closed
 
     def submit(self, commands: Sequence[bytes]) -> list[tuple[CommandRun, int, int]]:
-        """Queue commands; return the runs that hold them, each with the offset and the number of commands there.
+        """Queue commands and return a (run, offset, count) tuple for each run that received some of them.
 
         The next `flush` signs and sends them, together with all other commands submitted until then.
         """
@@ -394,7 +397,7 @@ class ClientSession(RequestSender[CommandRun]):
         return places
 
     def submit_one(self, command: bytes) -> tuple[CommandRun, int]:
-        """Queue one command; return its run and its offset there."""
+        """Queue one command and return its run and its offset within the run."""
         run = self._open_run(len(command))
         run.commands.append(command)
         run.size += len(command)
@@ -427,7 +430,7 @@ class ClientSession(RequestSender[CommandRun]):
         return [*self._runs.values(), *self._moving, *self._queue]
 
     def take_finished(self) -> list[CommandRun]:
-        """Return the runs whose outcome has come since the last call."""
+        """Return the runs that have finished since the last call."""
         finished, self.finished = self.finished, []
         return finished
 
@@ -438,28 +441,28 @@ class ClientSession(RequestSender[CommandRun]):
         if not self.is_open:
             return []
         if self.is_evicted:
-            # The runs in flight get their answers first, under the id that they are signed with. So do deferred ones: a
+            # Resolve in-flight runs under their old session id before reopening. That includes deferred runs, because a
             # copy of them may have been executed.
             deferred, self._deferred = sorted(self._deferred), set()
             sends = [send for first in deferred for send in self._start(self._runs[first], now)]
             return sends if self._runs else self._open_again(now)
         if not self.replicas.reachable:
             return []
-        # Tombstones do not last. Without one, the outcome of a signed run would stay unknown.
+        # Confirm an idle session first. Tombstones expire, and without one a signed run's outcome would stay unknown.
         if self._queue and not self._runs and now >= self._confirmed_until:
             return self._open_again(now)
         sends = self._resume(now) if self._deferred else []
         # Replicas would defer later runs too.
         if self._deferred or not self._queue or (self._runs and self._is_moving()):
             return sends
-        # Replicas refuse sequences beyond the window for good, so later runs wait until earlier ones are acknowledged.
+        # Replicas permanently refuse sequence numbers beyond the window, so later runs must wait.
         while self._queue and self._queue[0].last <= self.acknowledged + self._policy.window:
             run = self._queue.pop(0)
             sends += self._start(run, now)
         return sends
 
     def _resume(self, now: int) -> list[Transmit]:
-        """Sign and send some deferred runs again, if all earlier ones have their outcome."""
+        """Sign and resend the next deferred runs, provided that all earlier runs have finished."""
         sends: list[Transmit] = []
         first = self.acknowledged + 1
         for _ in range(RESUMED_AT_ONCE):
@@ -471,7 +474,7 @@ class ClientSession(RequestSender[CommandRun]):
         return sends
 
     def _is_moving(self) -> bool:
-        """Return whether new runs would go to another replica than those in flight, and so could overtake them."""
+        """Return whether new runs would go to a different replica than in-flight runs, and could overtake them."""
         replicas = self.replicas
         # The runs of a replica that is not usable were sent to another one already.
         return replicas.first(lambda replica: True) != self._route and replicas.is_usable(self._route)
@@ -492,7 +495,7 @@ class ClientSession(RequestSender[CommandRun]):
         return canonical(SignedCommands(self.id, run.first, count, self.acknowledged, msgspec.Raw(encoded), signature))
 
     def on_connected(self, replica: int, now: int) -> list[Transmit]:
-        """Record that a replica is reachable, and send it the requests that no replica has."""
+        """Mark a replica as reachable and send it any requests that no replica holds."""
         self.congested_until = 0
         if not self.is_open and now < self._opens_at:
             self.replicas.reachable.add(replica)
@@ -500,7 +503,7 @@ class ClientSession(RequestSender[CommandRun]):
         return super().on_connected(replica, now) + self.flush(now)
 
     def discard_replies(self, replica: int) -> None:
-        """Discard all replies of a replica: another member has its index now."""
+        """Discard a replica's replies because its index has been reassigned to another member."""
         self._unknown_session_at.discard(replica)
         super().discard_replies(replica)
 
@@ -512,10 +515,13 @@ class ClientSession(RequestSender[CommandRun]):
         return list(self._runs.values()) if self.is_open else [self._opening]
 
     def on_tick(self, now: int) -> list[Transmit]:
-        """Retransmit overdue requests, to all replicas if one has them already; call it every few milliseconds."""
+        """Retransmit overdue requests. Call this every few milliseconds.
+
+        A request that some replica already holds is broadcast to all replicas.
+        """
         sends: list[Transmit] = []
         due = [run for run in self._open_requests() if self.replicas.reachable and self._is_due(run, now)]
-        # A replica that alone had a request may be withholding it. If several had it, the delay is no evidence.
+        # The sole holder of a request may be withholding it. With several holders, the delay implicates none of them.
         silent = (
             each for run in due if len(run.sent_to) == 1 and not self._is_queued(run, now) for each in run.sent_to
         )
@@ -523,7 +529,7 @@ class ClientSession(RequestSender[CommandRun]):
         for run in due:
             run.refusals.clear()  # Replicas that refused the run may accept it now.
             if not run.sent_to:
-                # No replica has it, so this is no retransmission: one replica is enough, as at first.
+                # No replica holds the run, so treat this as a first transmission and send it to one replica.
                 sends += self._send(run, self._next_contact(run), now)
                 continue
             run.retry_ms = min(2 * run.retry_ms, self._policy.longest_retry_ms)
@@ -531,7 +537,7 @@ class ClientSession(RequestSender[CommandRun]):
         return sends
 
     def _is_queued(self, run: CommandRun, now: int) -> bool:
-        """Return whether a late run only waits behind earlier ones, which its replica still gets executed."""
+        """Return whether an overdue run is merely queued behind earlier runs that are still making progress."""
         first, served_at = self._served
         return 0 < first < run.first and run.sent_at < served_at and now - served_at < run.retry_ms // 2
 
@@ -543,7 +549,7 @@ class ClientSession(RequestSender[CommandRun]):
     # -- replies ----------------------------------------------------------------------------------
 
     def on_reply(self, replica: int, reply: SessionReply, payload: bytes | memoryview, now: int) -> list[Transmit]:
-        """Handle one replica's reply and return what to send; `payload` is its encoding, which is compared."""
+        """Handle a replica's reply and return the messages to send. Replies are compared by their encoded `payload`."""
         match reply:
             case ReplyHead():
                 run = self._runs.get(reply.first)
@@ -580,7 +586,7 @@ class ClientSession(RequestSender[CommandRun]):
         return self._finish(run, RunExecuted(reply.height, results), now)
 
     def _split_off(self, run: CommandRun, count: int) -> CommandRun:
-        """Return the first commands of a run as a run of their own, and defer the others."""
+        """Split off and return the first `count` commands of a run, and defer the rest."""
         size = sum(map(len, run.commands[:count]))
         head = self._runs[run.first] = CommandRun(self, run.first, run.commands[:count], size)
         # The others count as sent: replicas may have executed some, and hold their results for the next reply.
@@ -594,7 +600,7 @@ class ClientSession(RequestSender[CommandRun]):
 
     def _on_deferred(self, replica: int, reply: Deferred, payload: bytes | memoryview, now: int) -> list[Transmit]:
         run = self._runs.get(reply.first)
-        # A Byzantine replica could order an older copy again and again. That must end in a retransmission to all.
+        # Ignore deferrals of older copies. A Byzantine replica could order them repeatedly to prevent a broadcast.
         if run is None or (reply.count, reply.acknowledged) != (len(run.commands), run.acknowledged):
             return []
         if not self._accepts(run, replica, payload):
@@ -613,7 +619,7 @@ class ClientSession(RequestSender[CommandRun]):
         return self._finish(run, RunRefused(refusal.reason.text), now)
 
     def _on_evicted(self, run: CommandRun, reason: Reason, now: int) -> list[Transmit]:
-        """Keep a run for the next id of the session if the replicated state proves that it never ran."""
+        """Handle an eviction. Move the run to the next session id only if the log proves that it never executed."""
         self.is_evicted = True
         if reason.code is not RefusalCode.EVICTED:
             return self._finish(run, NoAnswer(reason.text), now)
@@ -623,7 +629,7 @@ class ClientSession(RequestSender[CommandRun]):
         return self.flush(now)
 
     def _finish(self, run: CommandRun, outcome: Outcome, now: int) -> list[Transmit]:
-        """Set the outcome of a signed run, and send what the window has room for now."""
+        """Set a signed run's outcome, and send any queued runs that now fit into the window."""
         del self._runs[run.first]
         if self._deferred:
             self._deferred.discard(run.first)
@@ -658,7 +664,7 @@ class ClientSession(RequestSender[CommandRun]):
         if self.is_open and not busy.retry_after_ms and has_refusal_quorum(run.refusals, self.quorum):
             if not _may_have_passed(run):
                 return self._reject(run, busy.reason.text, now)
-            # Retransmissions go on: once a copy is executed, replicas answer it without a check.
+            # Keep retransmitting: once a copy has been executed, replicas reply without running the check.
             is_late = now - run.sent_at >= self._policy.longest_retry_ms
             return self._finish(run, NoAnswer(REFUSED_IN_DOUBT), now) if is_late else []
         if run.sent_to:
@@ -667,7 +673,7 @@ class ClientSession(RequestSender[CommandRun]):
         return self._send(run, contact, now) if contact else self._on_all_busy(run, now)
 
     def _reject(self, run: CommandRun, reason: str, now: int) -> list[Transmit]:
-        """Refuse a run of one command; split a longer one, to find out which command is refused."""
+        """Reject a single-command run, or split a longer run to find out which command was refused."""
         if len(run.commands) == 1:
             return self._finish(run, RunRefused(reason), now)
         del self._runs[run.first]
@@ -695,7 +701,7 @@ class ClientSession(RequestSender[CommandRun]):
         if self.is_open:
             return self._finish(run, outcome, now) if self._is_unaccepted(run) else []
         if self.id != NO_SESSION:
-            # The callers of a session that was open get the refusal at once, as if it had needed no confirmation.
+            # The session was only being confirmed, so report the refusal to waiting callers immediately.
             unsigned, self._moving, self._queue = self._moving + self._queue, [], []
             for waiting in unsigned:
                 self._runs[waiting.first] = waiting
@@ -711,6 +717,6 @@ class ClientSession(RequestSender[CommandRun]):
         return self.quorum.weak == 1 and run.open_sends <= 0 and not run.is_part
 
     def _lose(self, now: int) -> list[Transmit]:
-        """End the runs in flight: not even a tombstone of the session is left, so their outcome stays unknown."""
+        """Finish all in-flight runs with an unknown outcome, because even the session's tombstone is gone."""
         self.is_evicted, outcome = True, NoAnswer("the replicas have closed the session")
         return [send for run in list(self._runs.values()) for send in self._finish(run, outcome, now)]

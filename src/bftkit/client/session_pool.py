@@ -1,4 +1,4 @@
-"""The sessions of one client, sans-I/O: commands go to the least busy one."""
+"""A sans-I/O pool of client sessions that assigns commands to the least busy session."""
 
 import secrets
 from collections.abc import Callable
@@ -18,12 +18,14 @@ from bftkit.errors import NotReady
 from bftkit.protocol.wire.auth import SigningKey
 
 TURN_BYTES = 1_048_576
-"""Size of the commands, as `ClientMemory` counts it, from which on further ones go to another session. A replica makes
-one batch of what arrives together, and each batch costs every member a message and a record in its log."""
+"""Bytes of commands, as counted by `ClientMemory`, after which the pool switches to another session.
+
+A replica batches commands that arrive together, and each batch costs every member a message and a log record.
+"""
 
 
 class SessionPool:
-    """The sessions of one client; methods take milliseconds and return what to send, as those of a session do."""
+    """A client's sessions. Methods take the time in milliseconds and return the messages to send."""
 
     def __init__(
         self,
@@ -36,29 +38,29 @@ class SessionPool:
     ) -> None:
         self._random_bytes = random_bytes
         self.tag: bytes = random_bytes(TAG_BYTES)
-        """The end of all nonces of this client, by which members find its connections."""
+        """The suffix shared by this client's nonces, which members use to route replies to its connections."""
         self._key = key
         self._domain = domain
         self._quorum = quorum
         self._settings = settings
         self.limits: Limits = settings.limits
-        """Those of the newest epoch that the client knows."""
+        """The limits of the latest known epoch."""
         self._reachability = reachability
         self.avoided: AvoidedReplicas = AvoidedReplicas()
-        """The replicas that all sessions avoid; call `on_availability` after a change of the unavailable ones."""
+        """The replicas that all sessions avoid. Call `on_availability` after changing `avoided.unavailable`."""
         self._contact = settings.contact
         self._sessions = [self._new_session(place) for place in range(settings.sessions)]
         self._open: dict[SessionId, ClientSession] = {}
         self._earlier: dict[SessionId, EarlierSession] = {}
         """Sessions from the backup of a restored cluster, in which commands are repeated."""
         self._turn = 0
-        """The place of the session for the next commands."""
+        """Index of the session that receives the next commands."""
         self._turn_bytes = 0
-        """Size of the commands that this session has got in its turn."""
+        """Bytes assigned to the current session since it was selected."""
         self._finished: list[CommandRun] = []
 
     def new_nonce(self) -> bytes:
-        """Return the nonce for another session or read."""
+        """Return a fresh nonce for a session or read."""
         return self._random_bytes(NONCE_BYTES - TAG_BYTES) + self.tag
 
     def _new_session(self, place: int) -> ClientSession:
@@ -88,7 +90,7 @@ class SessionPool:
 
     @property
     def is_closed(self) -> bool:
-        """Return whether each session is closed, or all reachable replicas have refused that."""
+        """Whether every session is closed, or its close request was refused by all reachable replicas."""
         return all(session.is_closed or session.is_refused for session in self._sessions)
 
     def refusals(self) -> list[str]:
@@ -100,20 +102,20 @@ class SessionPool:
         return [run for session in self._all() for run in session.unfinished()]
 
     def take_finished(self) -> list[CommandRun]:
-        """Return the runs whose outcome has come since the last call."""
+        """Return the runs that have finished since the last call."""
         finished, self._finished = self._finished, []
         return finished
 
     # -- commands ---------------------------------------------------------------------------------
 
     def next_session(self, now: int, size: int) -> ClientSession:
-        """Return the session for the next commands, which have `size` bytes.
+        """Return the session for the next `size` bytes of commands.
 
-        All commands between two calls of `flush` get the same one, up to `TURN_BYTES`.
+        Commands submitted between two calls to `flush` share a session, up to `TURN_BYTES`.
 
         Raises:
-            NotReady: there is no session, or all replicas that can be reached refuse commands for another reason.
-            Overloaded: all replicas that can be reached refuse more work.
+            NotReady: The pool is empty, or all reachable replicas refuse commands for a reason other than overload.
+            Overloaded: All reachable replicas are overloaded.
         """
         if not self._sessions:
             raise NotReady("this client was opened with sessions=0 and cannot submit commands", is_final=True)
@@ -127,12 +129,12 @@ class SessionPool:
         return session
 
     def repeat(self, command_id: CommandId, command: bytes, now: int) -> CommandRun:
-        """Queue a command in the session of an earlier client; raises as `EarlierSession.repeat`."""
+        """Queue a command in an earlier client's session; raise Rejected if it is already in flight."""
         session = self._earlier.get(command_id[0])
         if session is None:
             session = EarlierSession(self._key, self._domain, b"", self._quorum, self._settings.policy)
             for replica in sorted(self._reachability.connected):
-                session.on_connected(replica, now)  # its request to be opened is not sent
+                session.on_connected(replica, now)  # discard the open request
             self._earlier[command_id[0]] = session
         return session.repeat(command_id, command)
 
@@ -143,10 +145,10 @@ class SessionPool:
         return sends
 
     def _take_turn(self) -> None:
-        """Choose the session for the next commands: the least busy one, and among equals the next in turn.
+        """Select the least busy session for the next commands, breaking ties round-robin.
 
-        A session waits for the replica that it prefers. If that one is slow, the others must not wait with it. A
-        session that is diverted to the replica of another one comes last: that replica would get twice the load.
+        This keeps one slow replica from delaying all commands. A session that has failed over to another session's
+        replica ranks last, because that replica would otherwise get twice the load.
         """
         if len(self._sessions) <= 1:
             self._turn_bytes = 0
@@ -167,43 +169,43 @@ class SessionPool:
     # -- replicas ---------------------------------------------------------------------------------
 
     def use_quorum(self, quorum: Quorum) -> None:
-        """Use other thresholds for replies."""
+        """Update the reply thresholds of all sessions."""
         self._quorum = quorum
         for session in self._all():
             session.quorum = quorum
 
     def prefer_leader(self, leader: int | None) -> None:
-        """Send later commands to the leader, which saves them a hop; with None, to the contact of the settings.
+        """Send future commands to the leader to save a hop, or to the configured contact if `leader` is None.
 
-        Several sessions stay where they are: they exist to spread the load.
+        This has no effect with multiple sessions, whose purpose is to spread the load.
         """
         if len(self._sessions) == 1:
             self._contact = self._settings.contact if leader is None else leader
             self._sessions[0].trials.prefer(self._contact % self._quorum.members)
 
     def on_connected(self, replica: int, now: int) -> list[Transmit]:
-        """Record that a replica is reachable, and send it the requests that no replica has."""
+        """Mark a replica as reachable and send it any requests that no replica holds."""
         return [send for session in self._all() for send in session.on_connected(replica, now)]
 
     def on_disconnected(self, replica: int, now: int) -> list[Transmit]:
-        """Record that a replica is unreachable, and send the requests that only it had to another one."""
+        """Mark a replica as unreachable and reroute the requests that no other replica holds."""
         return [send for session in self._all() for send in session.on_disconnected(replica, now)]
 
     def on_availability(self, now: int) -> list[Transmit]:
-        """Send the requests that only unavailable replicas have to an available one too."""
+        """Resend requests held only by unavailable replicas to an available replica."""
         return [send for session in self._all() for send in session.on_availability(now)]
 
     def send_again(self, now: int) -> list[Transmit]:
-        """Send all requests again to the replicas that have them."""
+        """Resend all pending requests to the replicas that hold them, to obtain fresh replies."""
         return [send for session in self._all() for send in session.send_again(now)]
 
     def discard_replies(self, replica: int) -> None:
-        """Discard all replies of a replica: another member has its index now."""
+        """Discard a replica's replies because its index has been reassigned to another member."""
         for session in self._all():
             session.discard_replies(replica)
 
     def on_reply(self, replica: int, reply: SessionReply, payload: bytes | memoryview, now: int) -> list[Transmit]:
-        """Pass a reply of one replica to the session that it is for; `payload` is its encoding."""
+        """Dispatch a replica's reply to its session; `payload` is the encoded reply."""
         if isinstance(reply, SessionOpened | SessionClosed):
             receivers = [session for session in self._sessions if session.nonce == reply.nonce]
         elif (known := self._open.get(reply.session) or self._earlier.get(reply.session)) is not None:

@@ -1,4 +1,4 @@
-"""Record spans through the API of OpenTelemetry. No other module imports it, and only `find_spans` imports this one."""
+"""Record OpenTelemetry spans. This is the only module that imports OpenTelemetry; `find_spans` loads it lazily."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -14,7 +14,7 @@ Step = tuple[str, int, int]
 """Name, start and end of a span; times are Unix nanoseconds."""
 
 _W3C = TraceContextTextMapPropagator()
-"""Not the program's propagator: the wire has one format, and no baggage."""
+"""The W3C propagator, used regardless of the program's settings because the wire format is fixed and has no baggage."""
 
 
 class Spans:
@@ -25,12 +25,12 @@ class Spans:
 
     @contextmanager
     def call(self, name: str) -> Iterator[TraceContext | None]:
-        """Record a call below the current span; yield the context for the members, or None if it is not sampled."""
+        """Record a call as a child span, and yield the context to send to members (None if it is not sampled)."""
         span = self._tracer.start_span(name, kind=SpanKind.CLIENT)
         try:
             yield _context_of(span) if span.get_span_context().trace_flags.sampled else None
         except Exception as error:
-            # Not its text, which may quote the application's data.
+            # Omit the exception message, which may contain application data.
             span.set_attribute("error.type", type(error).__name__)
             span.set_status(StatusCode.ERROR)
             raise
@@ -39,10 +39,10 @@ class Spans:
 
     @contextmanager
     def continuing(self, headers: Mapping[str, str]) -> Iterator[None]:
-        """Make the W3C context in the headers of a request the current one, if they have a valid one."""
+        """Activate the W3C trace context from a request's headers, if they contain a valid one."""
         own = get_current()
         sent = _W3C.extract(headers, own)
-        # The program around a mounted gateway may have begun a span of this trace, which is the better parent.
+        # An application that mounts the gateway may already have a span in this trace. Prefer that span as the parent.
         sent_id, own_id = (trace.get_current_span(each).get_span_context().trace_id for each in (sent, own))
         token = attach(own if sent_id == own_id else sent)
         try:
@@ -53,7 +53,7 @@ class Spans:
     def record_member(
         self, caller: TraceContext, steps: Sequence[Step], attributes: Mapping[str, str | int], problem: str
     ) -> None:
-        """Record afterwards what a member has done for a call: the first step as a span, and the others below it."""
+        """Record a member's completed work on a call. The first step becomes the parent span of the other steps."""
         parent = _W3C.extract({"traceparent": caller.traceparent, "tracestate": caller.tracestate}, Context())
         (name, start_ns, end_ns), *inner = steps
         whole = self._tracer.start_span(name, parent, SpanKind.SERVER, attributes, start_time=start_ns)
@@ -73,6 +73,6 @@ def _context_of(span: trace.Span) -> TraceContext | None:
 
 
 def spans_of_provider() -> Spans | None:
-    """Return what records spans with the program's tracer provider; None if it has none, or a disabled one."""
+    """Return a span recorder for the program's tracer provider; None if the provider is missing or disabled."""
     tracer = trace.get_tracer_provider().get_tracer("bftkit")
     return None if isinstance(tracer, trace.ProxyTracer | trace.NoOpTracer) else Spans(tracer)

@@ -10,9 +10,9 @@ if TYPE_CHECKING:
 
 
 def find_spans() -> "Spans | None":
-    """Return what records spans, or None if the program has no OpenTelemetry SDK.
+    """Return a span recorder, or None if the program has not configured an OpenTelemetry SDK.
 
-    A client or node asks once, when it starts. With None, the path of a command then calls nothing for traces.
+    Clients and nodes call this once at startup. If it returns None, commands incur no tracing overhead.
     """
     # Only a program that has imported the API can have set a provider; the API itself loads the one in this variable.
     is_named = "OTEL_PYTHON_TRACER_PROVIDER" in os.environ and find_spec("opentelemetry") is not None

@@ -106,7 +106,7 @@ async def test_a_client_that_keeps_its_key_repeats_commands_exactly_once(tmp_pat
             assert result(receipt.result).value == b"4"
         own = await client.submit(add(b"other", 1), timeout=60)
         for younger in (own.command_id, ((origin.height + 1, 0), 1)):
-            with pytest.raises(Rejected, match="younger than the backup"):
+            with pytest.raises(Rejected, match="newer than the backup"):
                 await client.repeating(younger).submit(add(b"n", 1))
         with pytest.raises(OutcomeUnknown, match="closed the session"):
             await client.repeating(((1, 99), 1)).submit(add(b"n", 1), timeout=60)

@@ -53,7 +53,7 @@ def test_the_request_and_its_signers_are_one_json_document(folder, capsys):
 
 def test_without_an_operators_key_nothing_is_signed(folder, capsys):
     assert run(["engine", "sign", "change.json", "--key", "eve.key", "--yes"]) == CHECK_FAILED
-    assert "no operator's key" in capsys.readouterr().err
+    assert "not an operator key" in capsys.readouterr().err
     assert run(["engine", "sign", "change.json", "--cluster", "net", "--yes"]) == USAGE
     assert "specify one with --key" in capsys.readouterr().err
 

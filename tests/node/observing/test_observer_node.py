@@ -183,7 +183,9 @@ async def test_a_client_never_reads_an_older_state_than_it_has_seen(tmp_path):
     async with observer(tmp_path, "o1") as older, AsyncExitStack() as stack:
         stack.push_async_callback(client.close)
         assert await older.call(Notes.get, "sky") == "blue"
-        await refusal_says(NotReady, "and was at", lambda seconds: client.within(seconds).call(Notes.get, "sky"), 0.5)
+        await refusal_says(
+            NotReady, "but earlier reported", lambda seconds: client.within(seconds).call(Notes.get, "sky"), 0.5
+        )
 
 
 async def test_rights_and_revocations_hold_at_observers(tmp_path):
@@ -218,7 +220,7 @@ async def test_a_client_trusts_only_the_observer_that_it_has_named(tmp_path):
         member = cluster_of(tmp_path).members[0].client_address
         for address, words in {
             f"o2@{first.address}": "'o1' answers at the address of 'o2'",
-            member: "no observer",
+            member: "not an observer",
         }.items():
             with pytest.raises(NotReady, match=words):
                 await Client.open(tmp_path, observer=address, sessions=0)
@@ -307,5 +309,5 @@ async def test_a_client_of_another_group_is_told_so(tmp_path):
     write_testnet(tmp_path, NewCluster(replicas=1, groups=2, engine="raft", base_port=0))
     address = new_observer(tmp_path / "o1", tmp_path, ["127.0.0.1:1"], group=1)
     async with ObserverNode.open(tmp_path / "o1", Notes()):
-        with pytest.raises(NotReady, match="it does not follow group 0 of this cluster"):
+        with pytest.raises(NotReady, match="the observer does not follow group 0 of this cluster"):
             await Client.open(tmp_path, observer=address, group=0, sessions=0, open_timeout_s=PATIENCE_S)

@@ -185,11 +185,11 @@ async def test_an_impossible_or_unauthorized_swap_is_rejected_with_the_reason():
         node = cluster.nodes[0]
         with pytest.raises(Rejected, match="does not tolerate Byzantine faults"):
             await swap_engine(node, "raft")
-        with pytest.raises(Rejected, match="no operator's key"):
+        with pytest.raises(Rejected, match="not an operator key"):
             await swap_engine(node, "hotstuff", keys=[SigningKey.generate()])
         with pytest.raises(Rejected, match="nonsense"):
             await swap_engine(node, "nonsense")
-        with pytest.raises(Rejected, match="options of hotstuff"):
+        with pytest.raises(Rejected, match="options for hotstuff"):
             await swap_engine(node, SwapRequest(engine="hotstuff", options={"view_timeout_ms": 0}))
         with pytest.raises(Rejected, match="decides alone"):
             await swap_engine(node, SwapRequest(engine="solo", allow_downgrade=True))
@@ -325,7 +325,7 @@ async def test_a_change_that_a_member_is_not_ready_for_is_taken_back_in_time(mon
         for at in (0, datetime.now(UTC) + timedelta(hours=1)):
             with pytest.raises(Rejected, match="members to be ready for epoch 1: n3; the change was cancelled"):
                 await swap(node, "hotstuff", timeout=0.2, at=at)
-        with pytest.raises(Rejected, match="may decide nothing for 0 to"):
+        with pytest.raises(Rejected, match="fallback timeout must be between 0 and"):
             await swap(node, "hotstuff", fall_back_after_s=math.inf)
         assert node.runtime.changes.phase() is None
         await swap(node, "hotstuff", timeout=20, allow_missing=True)

@@ -62,7 +62,7 @@ async def test_every_change_can_be_signed_by_several_operators_in_turn(tmp_path,
         assert changed.members[2].public_key != config.members[2].public_key
         assert changed.operators.keys == (third.public_key,)
         assert await command(net, "cluster", "weigh", "n1", 1) == CHECK_FAILED
-        assert "is no operator's key" in capsys.readouterr().err
+        assert "is not an operator key" in capsys.readouterr().err
         shutil.copy(net.folder / "operator-3" / "signing.key", net.folder / "operator" / "new.key")
         assert await command(net, "cluster", "weigh", "n1", 1) == FINE, "one key there is an operator's"
 

@@ -18,14 +18,14 @@ class Routed:
     """Base class for objects that accept calls on behalf of one group or of all groups."""
 
     _groups: Sequence[Self] = ()
-    """An object of the same kind for each group, by number."""
+    """One handle per group, indexed by group number; empty if this object represents a single group."""
     _count: int = 1
     """Number of groups in the whole cluster."""
     _program: Program | None = None
     """The typed program that a node runs."""
 
     async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
-        """Compare a call with the schema of one group. A node uses its program, which extends that schema."""
+        """Check a call against the group's schema. A node checks its own program, which extends that schema."""
         if self._program is not None:
             self._program.require_compatible(procedure)
 
@@ -33,11 +33,11 @@ class Routed:
         return self._groups[group_of(key, len(self._groups))] if self._groups else self
 
     def _for_call(self, procedure: Procedure, call: bytes) -> Self:
-        """Return the group of an encoded call; raise ConfigurationError if it has no key, and needs one."""
+        """Return the group that owns an encoded call; raise ConfigurationError if a required shard key is missing."""
         if not self._groups:
             return self
         if not procedure.shard_by:
-            other = ", or ask all with `query_all`" if procedure.is_query else ""
+            other = ", or query all groups with `query_all`" if procedure.is_query else ""
             raise ConfigurationError(f"{procedure.name} has no shard_by, and {self._needs_group()}{other}")
         return self._for_key(procedure.key_in(call))
 

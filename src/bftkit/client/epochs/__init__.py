@@ -1,1 +1,4 @@
-"""Which epoch a client trusts: `tracker` follows the chain, `gate` applies the lease, and `store` saves the epoch."""
+"""Client-side epoch tracking.
+
+Start with `tracker.py`, which verifies the epoch chain. `gate.py` enforces the lease and `store.py` saves the chain.
+"""

@@ -1,8 +1,8 @@
-"""The one place at which a client decides whether a member's word counts (decision 0099). Sans-I/O.
+"""Decide whether a client may trust a member's message (decision 0099). Sans-I/O.
 
-Replies, answers, blocks and proofs pass only while the client has a lease for its newest known epoch, and only from a
-member that has confirmed that epoch. Until then they are held. The client sends its requests at once in any case, so
-the confirmations travel in parallel with them.
+Replies, answers, blocks and proofs are accepted only while the client holds a lease on its latest known epoch, and only
+from members that have confirmed that epoch. Until then, the gate buffers them. Requests are never delayed, so the
+client collects confirmations in parallel with them.
 """
 
 from collections import Counter
@@ -13,10 +13,10 @@ from bftkit.core.ids import canonical
 from bftkit.protocol.reconfig.lease import EpochLease
 
 MAX_HELD_BYTES = 4 << 20
-"""Held bytes of one member from which on its further messages are dropped, and requested again later."""
+"""Buffer limit per member, in bytes. Messages beyond it are dropped and requested again later."""
 
 MESSAGE_BYTES = 256
-"""What a held message counts in addition to its length."""
+"""Overhead charged for each buffered message, in bytes."""
 
 UNCONFIRMED = Reason.unavailable("a quorum of the members has not confirmed the epoch")
 
@@ -25,10 +25,10 @@ Held = bytes | AdminResponse
 
 
 class EpochGate:
-    """The lease of one client, and the messages that wait for it."""
+    """A client's epoch lease, and the messages buffered until that lease is valid."""
 
     def __init__(self, lease: EpochLease, *, is_needed: bool) -> None:
-        """Without `is_needed` all messages pass: the epoch cannot end, or the client trusts one node anyway."""
+        """If `is_needed` is false, all messages pass, because the epoch cannot end or the client trusts one node."""
         self.lease = lease
         self.is_needed = is_needed
         self.lagging: set[int] = set()
@@ -37,11 +37,11 @@ class EpochGate:
         self._bytes = Counter[int]()
 
     def admits(self, member: int, now: int) -> bool:
-        """Return whether a message of a member counts now."""
+        """Return whether a member's messages can currently be trusted."""
         return not self.is_needed or (member in self.lease.confirmed and self.lease.is_valid(now))
 
     def hold(self, member: int, message: Held) -> bool:
-        """Keep a message that does not count yet; return False if it is dropped instead."""
+        """Buffer a message that cannot be trusted yet; return False if it is dropped instead."""
         if member in self.lagging or self._bytes[member] >= MAX_HELD_BYTES:
             return False
         self._bytes[member] += MESSAGE_BYTES + len(message if isinstance(message, bytes) else canonical(message))
@@ -49,6 +49,6 @@ class EpochGate:
         return True
 
     def take(self, member: int) -> list[Held]:
-        """Remove and return the held messages of a member, in the order of their arrival."""
+        """Remove and return a member's buffered messages, in arrival order."""
         del self._bytes[member]
         return self.held.pop(member, [])

@@ -14,13 +14,13 @@ from bftkit.protocol.reconfig.change import keys_of
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 
 SAVE_DELAY_S = 0.25
-"""Pause before a new epoch is stored. Calls resume meanwhile, and the addresses of new members arrive."""
+"""Delay before saving a new epoch, which lets calls resume and the addresses of new members arrive."""
 
 _log = logging.getLogger("bftkit")
 
 
 class EpochStore:
-    """Advances one `chain.json`, which any number of processes may share."""
+    """Appends verified epochs to a `chain.json` file, which several processes may share."""
 
     def __init__(self, path: Path, first: Genesis, links: Sequence[EpochTransition], book: AddressBook | None) -> None:
         """`links` is the list to which the client appends the transitions that it verifies."""
@@ -32,11 +32,11 @@ class EpochStore:
         self._changed = anyio.Event()
 
     def on_epoch(self) -> None:
-        """Have the new transitions stored soon."""
+        """Schedule a save of the new transitions."""
         self._changed.set()
 
     async def run(self) -> None:
-        """Store each new epoch until cancelled, and the last one then."""
+        """Save each new epoch until cancelled, and save once more on exit."""
         try:
             while True:
                 await self._changed.wait()
@@ -47,7 +47,7 @@ class EpochStore:
             await self.save()
 
     async def save(self) -> None:
-        """Write the transitions unless they are stored. A failure is logged: the client itself still has them."""
+        """Write any unsaved transitions. A failure is only logged, since the client still has them in memory."""
         links = tuple(self._links)
         if len(links) == self._stored:
             return
@@ -59,7 +59,7 @@ class EpochStore:
                 await anyio.to_thread.run_sync(advance_chain, self._path, chain)
         except ConfigurationError as error:
             _log.warning(
-                "epoch %d is not stored, so the next run of this client starts from an earlier trust anchor: %s",
+                "could not save epoch %d, so the next run of this client will start from an earlier trust anchor: %s",
                 config.epoch,
                 error,
             )

@@ -1,9 +1,7 @@
-"""Track the epochs of a group from a client: its members, and how many matching replies the client needs.
+"""Track a group's epochs, which determine its members and the number of matching replies that a client needs.
 
-The client polls the members for the chain of epochs and verifies it from the genesis that it has. So it finds new
-members and drops removed ones.
-
-The same requests carry the nonces of the epoch lease, for `bftkit.client.epochs.gate`.
+The client polls the members for the epoch chain and verifies it against its own genesis. This is how it discovers new
+members and drops removed ones. The same requests carry the lease nonces for `bftkit.client.epochs.gate`.
 """
 
 import math
@@ -40,20 +38,20 @@ POLL_S = 0.1
 """Pause before members that have not sent their epoch history are polled again; some may still be starting."""
 
 LONGEST_POLL_S = 1.0
-"""The pause doubles up to this value while the client waits in vain."""
+"""Maximum polling interval. The interval doubles after each unanswered poll."""
 
 RELAY_AFTER_S = 0.4
-"""Pause from which on the client also asks the members to relay confirmations."""
+"""Once the polling interval exceeds this value, the client also asks members to relay confirmations."""
 
 SETTLE_S = 0.5
 """How long a tool waits for the histories of all members."""
 
 FollowMembers = Callable[[Sequence[Member], Sequence[int]], None]
-"""Takes the members of a later epoch, by index, and the indices at which the member or its key changed."""
+"""Callback that receives a new epoch's members and the indices whose member or key changed."""
 
 
 class _Backoff:
-    """Allows one attempt at once, and further ones after growing pauses."""
+    """Exponential backoff that allows the first attempt immediately."""
 
     def __init__(self) -> None:
         self.pause_s, self.due_at = POLL_S, -math.inf
@@ -66,7 +64,7 @@ class _Backoff:
 
 
 class EpochTracker:
-    """The epochs of a group, as far as one client knows them."""
+    """A client's verified view of a group's epochs."""
 
     def __init__(
         self,
@@ -77,10 +75,10 @@ class EpochTracker:
         links: Sequence[EpochTransition] = (),
         observer: Member | None = None,
     ) -> None:
-        """Start from the first genesis and the transitions that are known; without a genesis, `quorum` stays.
+        """Start from the first genesis and the known transitions. Without a genesis, `quorum` never changes.
 
-        `on_quorum` is called when the thresholds change, `on_members` when the members do. A trusted `observer` takes
-        the place of the members in every epoch.
+        `on_quorum` is called when the thresholds change, and `on_members` when the membership changes. A trusted
+        `observer` replaces the members in every epoch.
         """
         self._initial_quorum = quorum
         self._observer = observer
@@ -89,7 +87,7 @@ class EpochTracker:
         self.genesis = genesis
         """Genesis of the first epoch; None if the client cannot follow epochs."""
         self.links: list[EpochTransition] = list(links)
-        """All known epoch transitions since then, verified."""
+        """All verified epoch transitions since the genesis."""
         self._newest = links[-1].genesis() if links else genesis
         self._members = self._newest.config.membership().members if self._newest is not None else ()
         self._members = self._members if observer is None else (observer,)
@@ -99,7 +97,7 @@ class EpochTracker:
         self.gate: EpochGate = EpochGate(lease, is_needed=is_needed)
         self._wants_lease = False
         self._due: set[int] = set()
-        """Members to poll at once."""
+        """Members to poll immediately."""
         self._relayed = Counter[int]()
         """How many relayed confirmations each member may still send. Each costs a verification."""
         self._connected: set[int] = set()
@@ -107,14 +105,14 @@ class EpochTracker:
         self._confirmed: set[int] = set()
         """Connected members that know of no later epoch than this client."""
         self._unresponsive: set[int] = set()
-        """Members for which a tool has waited in vain; the next call does not wait for them."""
+        """Members that timed out in `wait_until_known`. The next call does not wait for them."""
         self._changed = anyio.Event()
         self.quorum: Quorum = self._thresholds()
         """The thresholds for replies."""
         lease.enter_epoch(len(links), self.quorum.quorum)
 
     def is_crash_tolerant(self) -> bool:
-        """Return whether the newest known epoch trusts its members not to lie."""
+        """Return whether the latest known epoch tolerates only crash faults."""
         return self._newest is not None and self._newest.config.fault_model is FaultModel.CRASH
 
     def _thresholds(self) -> Quorum:
@@ -149,7 +147,7 @@ class EpochTracker:
         self._update()
 
     def on_history(self, replica: int, answer: AdminResponse) -> None:
-        """Verify and apply a member's epoch history; raises `MalformedMessage` if the chain does not hold."""
+        """Verify and apply a member's epoch history; raise `MalformedMessage` if the chain is invalid."""
         newest = self._newest
         if newest is None or answer.refusal is not None:
             return
@@ -198,7 +196,7 @@ class EpochTracker:
             self._update()
 
     def renew(self) -> None:
-        """Have the members confirm the epoch again."""
+        """Schedule a renewal of the epoch lease."""
         if self.gate.is_needed and not self._wants_lease:
             self._wants_lease = True
             self._update()
@@ -226,7 +224,7 @@ class EpochTracker:
             wants_lease = self._wants_lease = not is_fresh and (self._wants_lease or bool(self.gate.held))
             silent = (self._connected - self._confirmed) | (self._connected & self.gate.held.keys())
             due, self._due = self._due & self._connected, set()
-            # Separate pauses: a member that never answers must not delay a renewal.
+            # Use separate backoffs, so that a member that never answers cannot delay a renewal.
             renewals, reminders = _Backoff() if is_fresh else renewals, reminders if silent else _Backoff()
             if wants_lease and renewals.take_turn():
                 is_cut_off = len(self._members) - len(self._unreachable) < self.quorum.quorum
@@ -259,8 +257,8 @@ class EpochTracker:
     async def wait_until_known(self, *, by_all: bool = True) -> None:
         """Wait up to `SETTLE_S` until every member has confirmed the epoch or is known to be unreachable.
 
-        Once a quorum has confirmed it, the others get `LAST_REPLIES_S`. Members for which this has waited in
-        vain are not waited for again. Without `by_all`, it ends as soon as a quorum has confirmed the epoch.
+        Once a quorum has confirmed, the others get `LAST_REPLIES_S`. Later calls skip members that timed out. If
+        `by_all` is false, return as soon as a quorum has confirmed.
         """
         with anyio.move_on_after(SETTLE_S) as scope:
             while self._newest is not None and self._unconfirmed() - self._unresponsive:
@@ -278,7 +276,7 @@ class EpochTracker:
 
 
 def stable_indices(before: Sequence[Member], config: EpochConfig) -> tuple[Member, ...]:
-    """Return the members of an epoch by index; each keeps its previous index if the group still has that many."""
+    """Return an epoch's members by index, preserving each member's previous index if it is still in range."""
     # The client stores connections and replies by index. An epoch sorts its members by name, so one new member would
     # otherwise shift the indices of others and cost their connections.
     members = {member.name: member for member in config.membership().members}

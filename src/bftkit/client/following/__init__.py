@@ -1,1 +1,1 @@
-"""Subscriptions of clients and nodes: blocks, events and the answers to queries."""
+"""Subscriptions to blocks, events and query results, for clients and nodes. Start with `subscriptions.py`."""

@@ -1,7 +1,8 @@
-"""Which blocks a subscriber accepts, and when it stops waiting for them (decision 0075). Sans-I/O.
+"""Decide which blocks a subscriber accepts and when it stops waiting (decision 0075). Sans-I/O.
 
-A summary counts once f + 1 members list it at its height: one of them is correct. So f members can forge no block. Nor
-can they hide one, because the subscriber takes only the very next heights, and asks all members for them.
+A block summary is accepted once f + 1 members list it at the same height. At least one of them is correct, so f faulty
+members cannot forge a block. Nor can they hide one, because the subscriber asks all members and accepts only
+consecutive heights.
 """
 
 import math
@@ -15,28 +16,28 @@ from bftkit.core.quorum import Quorum
 from bftkit.errors import MalformedMessage
 
 MORE_BLOCKS_S = 0.25
-"""How long the other members are waited for if they may confirm more blocks than those so far."""
+"""Seconds to wait for the remaining members if they might confirm additional blocks."""
 LAST_MEMBERS_S = 1.0
-"""How long the other members are waited for once a quorum lacks the next block."""
+"""Seconds to wait for the remaining members once a quorum lacks the next block."""
 DOUBT_S = 10.0
-"""The same once f + 1 lack it. Only one of those need be correct, and it may have skipped the block alone."""
+"""Seconds to wait once f + 1 members lack the next block. Possibly only one correct member skipped it."""
 
 
 class BlockVerdict(msgspec.Struct, frozen=True):
-    """What the responses to one `GetBlocks` show."""
+    """The conclusion drawn from the responses to a `GetBlocks` request."""
 
     blocks: list[tuple[BlockSummary, list[int]]]
     """The next blocks, each with the members that list it."""
     patience_s: float = 0.0
-    """How long further responses are waited for."""
+    """Seconds to wait for more responses."""
     oldest: int | None = None
-    """Without blocks: the height at which the history goes on, if a correct member lacks the next block."""
+    """The height at which history resumes, if `blocks` is empty and a correct member lacks the next block."""
     refusal: str = ""
-    """Without blocks: why the members refuse, if a correct one does."""
+    """The reason for refusal, if `blocks` is empty and a correct member refused the request."""
 
 
 def judge(responses: Mapping[int, AdminResponse], after: int, quorum: Quorum) -> BlockVerdict:
-    """Judge the final responses of some members, by index, to a request for the blocks after a height."""
+    """Evaluate the final responses to `GetBlocks(after)`, which are keyed by member index."""
     lists, weak = _lists_in(responses), quorum.weak
     having = sum(bool(each.blocks) for each in lists.values())
     if blocks := _agreed(lists, after, weak):
@@ -50,7 +51,7 @@ def judge(responses: Mapping[int, AdminResponse], after: int, quorum: Quorum) ->
     else:
         patience_s = LAST_MEMBERS_S if lacking >= quorum.quorum else DOUBT_S if lacking >= weak else math.inf
     starts = sorted(each.oldest for each in lists.values() if not each.blocks and each.oldest > after + 1)
-    # From where f + 1 members have blocks; but the f highest may be lies, which would make the reader skip too much.
+    # Resume where f + 1 members have blocks. Ignore the f highest claims, which could make the reader skip too much.
     oldest = starts[min(max(0, weak - 1 - having), len(starts) - weak)] if len(starts) >= weak else None
     refusals = [each.refusal.text for each in responses.values() if each.refusal]
     return BlockVerdict([], patience_s, oldest, max(refusals, key=refusals.count) if len(refusals) >= weak else "")

@@ -1,7 +1,7 @@
-"""Fetch verified blocks from the members, and wait for another answer to a query.
+"""Fetch verified blocks from the members, and wait for query results to change.
 
-All members list the blocks after a height, as soon as they have one. A summary has the digest of the block's body, so
-one member suffices as the source of that (decision 0075).
+All members send block summaries as soon as they have a new block. A summary contains the digest of the block's body, so
+the body can be downloaded from any one member (decision 0075).
 """
 
 import math
@@ -21,7 +21,7 @@ from bftkit.core.epoch import Genesis
 from bftkit.errors import HistoryLost, HistoryTrimmed, Rejected
 
 BODIES_S = 1.0
-"""How long a member may take for a part of the bodies at first. It doubles whenever no member is quick enough."""
+"""Initial timeout for one `GetBodies` request. It doubles whenever no member delivers in time."""
 LONGEST_BODIES_S = 32.0
 
 
@@ -37,15 +37,15 @@ class Feed:
         self._send = send
         self._require_open = require_open
         self._spent_s = defaultdict[int, float](float)
-        """The time spent on the bodies of each member. The one with the least is next, so a slow one gets few."""
+        """Total download time per member. The member with the lowest total is asked next, which avoids slow members."""
 
     def refuse_later_generation(self, after: int) -> None:
-        """Raise HistoryLost if the cluster will never reach a height. The genesis decides this, and no member."""
+        """Raise HistoryLost if the height belongs to a later generation, according to the local genesis."""
         if self._start is not None and generation_of(after) > generation_of(self._start):
             raise HistoryLost(after + 1, self._start + 1, block_count(self._start))
 
     async def blocks_after(self, after: int, most: int = MAX_SUMMARIES) -> list[tuple[BlockSummary, bytes]]:
-        """Wait for the next blocks, and return at least one, with their bodies; raises as `Subscriptions.blocks`."""
+        """Wait for at least one new block and return summaries with bodies. See `Subscriptions.blocks` for errors."""
         self.refuse_later_generation(after)
         timeout = BODIES_S
         while True:
@@ -53,7 +53,7 @@ class Feed:
             ends = accumulate(summary.body_bytes for summary, _ in blocks)
             blocks = blocks[: max(1, sum(end <= BODIES_BYTES for end in ends))]
             summaries = [summary for summary, _ in blocks]
-            # One of those that list the last block is correct, and has the earlier ones too.
+            # At least one member that lists the last block is correct, and also has the earlier blocks.
             for member in sorted(blocks[-1][1], key=self._spent_s.__getitem__):
                 began = anyio.current_time()
                 bodies = await self._bodies(member, summaries, timeout)
@@ -84,7 +84,7 @@ class Feed:
             await anyio.sleep(LONGEST_AGAIN_S)
 
     async def _bodies(self, member: int, summaries: Sequence[BlockSummary], timeout: float) -> list[bytes]:
-        """Return the bodies of blocks from one member; none if it sends others, or is too slow."""
+        """Download block bodies from one member; return an empty list on a timeout or a digest mismatch."""
         data, ends = bytearray(), list(accumulate(summary.body_bytes for summary in summaries))
         while len(data) < ends[-1]:
             request = GetBodies(summaries[0].header.height, len(data), min(BODIES_BYTES, ends[-1] - len(data)))
@@ -100,7 +100,7 @@ class Feed:
         return bodies if is_intact else []
 
     async def await_change(self, query: bytes, answer: bytes) -> None:
-        """Wait until a correct member has another answer to a query. That may be an older one."""
+        """Wait until a correct member's answer to a query differs from `answer`. Its answer may be an older one."""
         queries, request = self._queries, AwaitChange(query, sha256(answer).digest())
         await queries.gather(
             request, self._send, self._require_open, lambda some: 0 if len(some) >= queries.quorum.weak else math.inf

@@ -1,4 +1,4 @@
-"""The timeout of a read that is repeated until it succeeds. With a fixed one, a slower read would fail for ever."""
+"""An adaptive timeout for retried reads. With a fixed timeout, a slow read would never succeed."""
 
 import logging
 import math
@@ -13,19 +13,22 @@ from bftkit.errors import NotReady, Overloaded
 T = TypeVar("T")
 
 PAUSE_S = 0.5
-"""Between a read that has failed and its repetition."""
+"""Delay before retrying a failed read, in seconds."""
 
 LONGEST_S = 60.0
-"""The timeout grows no further: a read that was lost in a long outage must be repeated soon after it."""
+"""Maximum timeout, so that a read lost during a long outage is retried soon after the outage ends."""
 
 WARN_S = 60.0
-"""How long attempts may fail before that is logged, and logged again."""
+"""Interval between warnings while reads keep failing, in seconds."""
 
 _log = logging.getLogger("bftkit")
 
 
 class ReadTimeout:
-    """Twice what the last attempt has taken, up to `LONGEST_S` and at least `shortest_s`; no failure shortens it."""
+    """A timeout of twice the last attempt's duration, between `shortest_s` and `LONGEST_S`.
+
+    Failures never shorten it.
+    """
 
     def __init__(self, shortest_s: float = 5.0) -> None:
         self._shortest_s = self._next_s = shortest_s
@@ -33,7 +36,7 @@ class ReadTimeout:
 
     @contextmanager
     def attempt(self) -> Iterator[float]:
-        """Give the seconds for the read in the block; its errors pass through."""
+        """Yield the timeout in seconds for one attempt, and measure its duration. Exceptions propagate."""
         began, least_s = anyio.current_time(), self._next_s
         self._warn_at = min(self._warn_at, began + WARN_S)
         try:
@@ -42,13 +45,13 @@ class ReadTimeout:
         except (NotReady, Overloaded) as error:
             if anyio.current_time() >= self._warn_at:
                 self._warn_at = math.inf
-                _log.warning("a read keeps failing, and is repeated: %s", error)
+                _log.warning("a read keeps failing and will be retried: %s", error)
             raise
         finally:
             self._next_s = max(least_s, min(2 * (anyio.current_time() - began), LONGEST_S))
 
     async def repeat(self, read: Callable[[float], Awaitable[T]], require_open: Callable[[], object]) -> T:
-        """Call `read` with its seconds until it raises neither NotReady nor Overloaded, or `require_open` raises."""
+        """Call `read(timeout)`, retrying on NotReady and Overloaded until it succeeds or `require_open` raises."""
         while True:
             require_open()
             with suppress(NotReady, Overloaded), self.attempt() as seconds:

@@ -1,4 +1,4 @@
-"""Follow a cluster: its blocks, the events in them, and the answer to a query."""
+"""Subscribe to a cluster's blocks, events and query results."""
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable
@@ -27,34 +27,44 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.01, 0.5
-"""Pause of a watch after a read that has brought nothing new: a member that lags reports a change at once."""
+"""Backoff range for a watch whose answer is unchanged. A lagging member would otherwise cause a busy loop."""
 
 _decode_body = msgspec.msgpack.Decoder(BlockBody).decode
 
 
 class Block(msgspec.Struct, frozen=True):
-    """An executed block, equal on all correct members."""
+    """An executed block, identical on all correct members."""
 
     height: int
     time: datetime
     """The agreed time, in UTC."""
     hash: bytes
-    """32 bytes that cover all other attributes."""
+    """The 32-byte block hash, which covers all other attributes."""
     parent: bytes
-    """Hash of the block before; the first block has the digest of the genesis."""
+    """Hash of the previous block, or the genesis digest for the first block."""
     origin: str
-    """Name of the member that made the block's batch."""
+    """Name of the member that created the block's batch."""
     commands: tuple[bytes, ...]
-    """The clients' commands that were executed, in their order, also those that raised."""
+    """The client commands in execution order, including those that raised an exception."""
     callers: tuple[bytes, ...]
-    """For each command the public key of its client."""
+    """The public key of each command's client."""
     results: tuple[bytes | CommandFailure, ...]
-    """For each command what it has returned, encoded, or what it has raised."""
+    """The encoded return value or the failure of each command."""
     events: tuple[BlockEvent, ...]
-    """What commands and hooks have emitted, in their order."""
+    """The events emitted by commands and hooks, in order."""
 
     def emitted(self, kind: type[R]) -> list[R]:
-        """Return the events of one class, or `bytes`; raise ApplicationError if one of its name has another form."""
+        """Decode this block's events of one type.
+
+        Args:
+            kind: The event class, or `bytes` for raw events.
+
+        Returns:
+            The matching events, in order.
+
+        Raises:
+            ApplicationError: An event has the name of `kind` but a different structure.
+        """
         return events_of(kind, self.events)
 
     @classmethod
@@ -66,11 +76,13 @@ class Block(msgspec.Struct, frozen=True):
 
 
 class Subscriptions(Routed, ABC):
-    """The methods `blocks`, `emitted` and `watch`, for nodes and clients.
+    """Mixin that provides `blocks`, `emitted` and `watch` for nodes and clients.
 
-    Each waits without a limit, also while the cluster is unreachable; leave the loop or cancel it to end it. Each
-    raises NotReady once its client or node is closed. In a sharded cluster `watch` finds its group as `call` does; the
-    others raise ConfigurationError, and are called on `group(number)`.
+    Subscriptions wait indefinitely, even while the cluster is unreachable. Break out of the loop or cancel the task to
+    end one. They raise `NotReady` once the client or node is closed.
+
+    In a sharded cluster, `watch` is routed like `call`. The other methods raise `ConfigurationError`; call them on
+    `group(number)`.
     """
 
     @abstractmethod
@@ -79,47 +91,93 @@ class Subscriptions(Routed, ABC):
 
     @abstractmethod
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
-        """Return the answer of the state machine."""
+        """Query the state machine.
+
+        Args:
+            request: The encoded query.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The state machine's answer.
+        """
 
     @abstractmethod
     async def newest_height(self, *, timeout: float = 5.0) -> int:
-        """Return a height that covers every command acknowledged before; NotReady after `timeout` seconds."""
+        """Fetch the current height.
+
+        Args:
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            A height that covers every command acknowledged before this call.
+
+        Raises:
+            NotReady: The request timed out.
+        """
 
     async def block_at(self, height: int, *, timeout: float = 5.0) -> Block:
-        """Return one block; raise NotReady if it does not come within `timeout` seconds, and else as `blocks`."""
+        """Fetch one block, waiting for it to be committed if necessary.
+
+        Args:
+            height: The block's height, starting at 1.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The verified block.
+
+        Raises:
+            NotReady: The block did not arrive in time.
+            HistoryTrimmed: The members no longer have the block.
+            Rejected: This client is not a reader.
+            ValueError: `height` is not a valid height.
+        """
         if type(height) is not int or not 1 <= height < LARGEST_NUMBER:
-            raise ValueError(f"a block has a height from 1, not {height!r}")
+            raise ValueError(f"height must be a positive integer, not {height!r}")
         with anyio.move_on_after(timeout):
             return Block._of(*(await self._feed().blocks_after(height - 1, most=1))[0])
         raise NotReady(
-            f"no block at height {height} within {timeout:g} s: it is not decided, or too few members answer"
+            f"no block at height {height} within {timeout:g} s: it is not committed yet, or too few members responded"
         )
 
     async def blocks(self, *, after: int = 0) -> AsyncGenerator[Block, None]:
-        """Yield every block after a height, once and in order, and wait for further ones.
+        """Follow the chain, waiting for new blocks as they are committed.
+
+        Args:
+            after: The height after which to start.
+
+        Yields:
+            Every later block, exactly once and in order.
 
         Raises:
-            HistoryTrimmed: the members no longer have the next block; `oldest` says where their history goes on.
-            HistoryLost: a subclass of HistoryTrimmed; `after` is of another generation, as after a restore.
-            Rejected: this client is no reader: see `bftkit clients add --reader`.
-            NotProved: a block does not follow the one before, so the members' states have differed.
-            ValueError: `after` is no height.
+            HistoryTrimmed: The members no longer have the next block; `oldest` is the first available height.
+            HistoryLost: `after` belongs to a different generation, for example after a restore. This is a subclass of
+                `HistoryTrimmed`.
+            Rejected: This client is not a reader; see `bftkit clients add --reader`.
+            NotProved: A block does not link to its predecessor, which means that the members' states diverged.
+            ValueError: `after` is not a valid height.
         """
         if type(after) is not int or not 0 <= after < LARGEST_NUMBER:
-            raise ValueError(f"`after` is a height, from 0, not {after!r}")
+            raise ValueError(f"`after` must be a non-negative integer height, not {after!r}")
         parent = None
         while True:
             for summary, body in await self._feed().blocks_after(after):
                 block = Block._of(summary, body)
                 if parent not in (None, block.parent):
-                    raise NotProved(f"the block at height {block.height} does not follow the one before it")
+                    raise NotProved(f"the block at height {block.height} does not link to the previous block")
                 after, parent = block.height, block.hash
                 yield block
 
     async def emitted(self, kind: type[R], *, after: int = 0) -> AsyncGenerator[R, None]:
-        """Yield the events of a class, or `bytes`, in the blocks after a height; raises as `blocks`.
+        """Follow the events of one type. This raises the same exceptions as `blocks`.
 
-        A program that resumes after its own restart needs heights: it reads `blocks`, and calls `Block.emitted`.
+        A program that must resume after a restart needs heights, and should use `blocks` with `Block.emitted`.
+
+        Args:
+            kind: The event class, or `bytes` for raw events.
+            after: The height after which to start.
+
+        Yields:
+            The matching events, in order.
         """
         require_event_class(kind)
         async with aclosing(self.blocks(after=after)) as blocks:
@@ -130,14 +188,23 @@ class Subscriptions(Routed, ABC):
     async def watch(
         self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
     ) -> AsyncGenerator[R, None]:
-        """Yield the answer of a query now, and whenever it has changed: ``client.watch(Dict.get, "sky")``.
+        """Follow the result of a query: ``client.watch(Dict.get, "sky")``.
 
-        Each answer is that of a linearizable read. One that lasts only briefly may be left out. A read that
-        times out is repeated with more time, up to a minute. Reads that fail for a minute are logged as a warning.
+        Each result comes from a linearizable read, so short-lived values may be skipped. A read that times out is
+        retried with a longer timeout, up to a minute. A warning is logged if reads keep failing for a minute.
+
+        Args:
+            method: The query method.
+            *args: The query's positional arguments.
+            **kwargs: The query's keyword arguments.
+
+        Yields:
+            The current result, then the new result whenever it changes.
 
         Raises:
-            TypeError: `method` is no query, or the arguments do not fit.
-            Rejected, CommandFailed: the query has raised.
+            TypeError: `method` is not a query, or the arguments do not match its signature.
+            Rejected: The query was rejected.
+            CommandFailed: The query raised an exception other than `Rejected`.
         """
         procedure = procedure_of(method)
         if not procedure.is_query:
@@ -150,7 +217,14 @@ class Subscriptions(Routed, ABC):
                 yield value_in(procedure, answer)
 
     async def watch_query(self, request: bytes) -> AsyncGenerator[bytes, None]:
-        """Yield the answers to a query of bytes, as `watch` does."""
+        """Follow the answer to a raw query, like `watch`.
+
+        Args:
+            request: The encoded query.
+
+        Yields:
+            The current answer, then the new answer whenever it changes.
+        """
         last, pause, timeout = None, FIRST_PAUSE_S, ReadTimeout()
         while True:
             answer = await timeout.repeat(lambda seconds: self.query(request, timeout=seconds), self._feed)

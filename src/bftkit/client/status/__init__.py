@@ -1,1 +1,1 @@
-"""The status reports of nodes, and their diagnosis. Start with `node_status.py`."""
+"""Node status reports and cluster diagnosis. Start with `node_status.py`."""

@@ -1,4 +1,4 @@
-"""Find out from the members' statuses whether a cluster can decide, and what keeps members from taking part."""
+"""Diagnose from member statuses whether a cluster can make progress, and why members are not participating."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from statistics import mode
@@ -17,33 +17,33 @@ NOT_DETERMINISTIC = "state machine is not deterministic: see check-app"
 CATCHING_UP = frozenset(
     (ActivityCode.REPLAYING, ActivityCode.FETCHING_SNAPSHOT, ActivityCode.CATCHING_UP, ActivityCode.IN_DOUBT)
 )
-"""The activities of a member that has not reached the state of its group."""
+"""Activities that indicate that a member is behind its group."""
 
 
 class Cause(NamedTuple):
-    """One problem of a cluster."""
+    """A problem found in a cluster."""
 
     text: str
-    """A clause that names the problem in its first words."""
+    """A human-readable clause that leads with the problem."""
     members: tuple[str, ...]
-    """The members that take part in no decision because of it; may be empty."""
+    """The members that this problem prevents from voting; may be empty."""
 
 
 class Diagnosis(NamedTuple):
     """The state of a cluster as a whole."""
 
     can_decide: bool
-    """Whether a quorum of members answers, is connected, and is able to vote."""
+    """Whether a quorum of members is responsive, connected and able to vote."""
     causes: tuple[Cause, ...]
-    """All problems; first those that alone leave no quorum."""
+    """All problems, starting with those that prevent a quorum on their own."""
     summary: str
-    """One line: the causes, then how many members are left, or what is pending."""
+    """A one-line summary of the causes, followed by the number of remaining members or the pending work."""
     tolerates: int
-    """How many more members may stop before too few are left to decide."""
+    """How many more members can fail without the group losing its quorum."""
 
 
 class Survey:
-    """The answers of all members to one request for their status."""
+    """The responses of all members to a status request."""
 
     def __init__(self, statuses: Sequence[NodeStatus | SilentNode]) -> None:
         self.names: list[str] = [status.id for status in statuses]
@@ -52,24 +52,27 @@ class Survey:
         self.running: dict[str, NodeStatus] = {status.id: status for status in self.answering if status.frozen is None}
         """The members that answer and are not frozen."""
         self.stalls: dict[str, str] = {name: status.stall for name, status in self.running.items() if status.stall}
-        """Why members are stalled. A member whose event loop is blocked sends that in place of its status."""
+        """Stall reasons by member name. A member with a blocked event loop sends the reason instead of its status."""
         self.stalls |= {status.id: status.error for status in self.silent if status.cause is Silence.STALLED}
         heard = {peer for status in self.running.values() for peer in set(status.peers) - set(status.silent_peers)}
         self.heard: set[str] = {each.id for each in self.silent if each.id in heard and each.id not in self.stalls}
-        """Members that do not answer the client, although other members hear them."""
+        """Members that do not answer the client although their peers still hear from them."""
         undialled = {each.id for each in self.silent if each.cause is Silence.NOT_DIALLED}
         self.hidden: set[str] = self.heard & undialled
-        """Those of them that the client cannot dial, as behind NAT. They vote; the others may have just hung."""
+        """Members in `heard` that the client cannot dial, for example behind NAT.
+
+        They count as voters, whereas the rest of `heard` may have only just hung.
+        """
         # The most frequent value: a single faulty member must not set it.
         self.quorum: int = mode(status.quorum for status in self.answering) if self.answering else len(statuses)
 
     def reaches_quorum(self, status: NodeStatus, among: Iterable[str]) -> bool:
-        """Return whether a member and the peers that it hears, counting only those `among` these, are a quorum."""
+        """Return whether a member and its responsive peers form a quorum, counting only the members in `among`."""
         return len({status.id, *status.peers}.difference(status.silent_peers).intersection(among)) >= self.quorum
 
 
 def diagnose(statuses: Sequence[NodeStatus | SilentNode]) -> Diagnosis:
-    """Return whether a cluster can decide, and why not; `statuses` has an entry for each member."""
+    """Diagnose whether a cluster can make progress and, if not, why; `statuses` has one entry per member."""
     survey = Survey(statuses)
     found = [cause for find in FINDERS for cause in find(survey)]
     # The sort is stable, so the order of `FINDERS` holds within both groups.
@@ -106,13 +109,13 @@ def tolerance_in(statuses: Sequence[NodeStatus | SilentNode]) -> Tolerance | Non
         ),
     )
     faults = Quorum.of(FaultModel.BYZANTINE, len(statuses) or 1).faults
-    # The first reports may be lies. The figures that follow from the epoch alone must also be those of f + 1 members.
+    # The best reports may be Byzantine, so f + 1 members must agree on the values that depend only on the epoch.
     facts = [(each.epoch, each.target, each.anchor_epoch) for each in reports]
     return next((each for at, each in enumerate(reports) if facts[: at + 1].count(facts[at]) > faults), None)
 
 
 def not_joined(statuses: Sequence[NodeStatus | SilentNode]) -> dict[str, str]:
-    """Return, by name, why members do not answer, are frozen, or are cut off from or still wait for others that run."""
+    """Return the reason, by name, for each member that is silent, frozen, cut off, or waiting for a running peer."""
     survey = Survey(statuses)
     reasons = {status.id: status.error for status in survey.silent if status.id not in survey.hidden}
     reasons |= {status.id: f"it is frozen, and waits for {status.waiting_for}" for status in _frozen_ones(survey)}
@@ -136,13 +139,13 @@ def refused_connections(statuses: Sequence[NodeStatus | SilentNode]) -> list[str
 
 
 def listed(names: Iterable[str]) -> str:
-    """Return names as in a sentence: "n0, n1 and n2"; there must be at least one."""
+    """Join one or more names for display, as in "n0, n1 and n2"."""
     *most, last = names
     return f"{', '.join(most)} and {last}" if most else last
 
 
 def grouped(values: Iterable[tuple[str, K]]) -> dict[K, list[str]]:
-    """Return the names that have each value."""
+    """Group names by their associated value."""
     groups: dict[K, list[str]] = {}
     for name, value in values:
         groups.setdefault(value, []).append(name)
@@ -153,7 +156,7 @@ def grouped(values: Iterable[tuple[str, K]]) -> dict[K, list[str]]:
 
 
 def _different_states(survey: Survey) -> Iterator[Cause]:
-    """No state has a quorum. If most members share one state, the others are named."""
+    """Report divergence in which no state has a quorum, naming the members outside the largest group if possible."""
     stopped = {name: status for name, status in survey.running.items() if status.different_states}
     if not stopped:
         return
@@ -169,10 +172,10 @@ def _different_states(survey: Survey) -> Iterator[Cause]:
 def _frozen(survey: Survey) -> Iterator[Cause]:
     for status in _frozen_ones(survey):
         if status.frozen is not None and status.frozen.forgot:
-            detail = "it is frozen, with votes forgotten: see cluster replace"
+            detail = "it is frozen, and its log is missing votes: see cluster replace"
             yield Cause(f"{status.id}'s disk was rolled back or emptied ({detail})", (status.id,))
         else:
-            detail = "it is frozen, with another state than the others"
+            detail = "it is frozen, and its state differs from the others"
             yield Cause(f"{status.id}'s {NOT_DETERMINISTIC} ({detail})", (status.id,))
 
 
@@ -191,14 +194,14 @@ def _without_signer(survey: Survey) -> Iterator[Cause]:
 
 
 def _stalled(survey: Survey) -> Iterator[Cause]:
-    """A disk hangs, an event loop is blocked, or a command does not return: then no leader could help."""
+    """Report members stalled by a hung disk, a blocked event loop, or a command that does not return."""
     statuses: list[NodeStatus | SilentNode] = [*survey.answering, *survey.silent]
     commands = {status.id: status.stalled_command for status in statuses if status.id in survey.stalls}
     for command, names in grouped(sorted(commands.items())).items():
         height, index = command or (0, 0)
         place = f"{height}/{index}"
         is_passed = any(status.applied >= height for status in survey.answering)
-        # Skipping loses a command, so the advice needs more members than may be faulty.
+        # Skipping discards a command, so recommend it only if more than f members report the stall.
         is_vouched_for = len(names) > len(survey.names) - survey.quorum
         # Members that still execute earlier commands will stop there too, unless the command hangs on some only.
         if command and is_vouched_for and not is_passed and len(set(commands.values()) - {None}) == 1:
@@ -210,7 +213,7 @@ def _stalled(survey: Survey) -> Iterator[Cause]:
 
 
 def _unheard(survey: Survey) -> Iterator[Cause]:
-    """Messages between two members that work are lost, although there is a connection."""
+    """Report message loss between running members that are connected to each other."""
     for name, status in survey.running.items():
         unheard = [peer for peer in status.silent_peers if peer in survey.running and peer not in survey.stalls]
         if unheard:
@@ -221,25 +224,25 @@ def _cut_off(survey: Survey) -> Iterator[Cause]:
     reasons = _cut_off_ones(survey)
     hubs = {name for name, status in survey.running.items() if survey.reaches_quorum(status, survey.running)}
     for words, names in grouped((name, words) for name, (words, _) in reasons.items()).items():
-        # A member still votes if it is connected to one that reaches a quorum, and that one leads.
+        # A member can still vote if it is connected to a leader that reaches a quorum.
         unable = tuple(name for name in names if hubs.isdisjoint(survey.running[name].peers))
         yield Cause(f"{listed(names)} {'is' if len(names) == 1 else 'are'} {words} ({reasons[names[0]][1]})", unable)
 
 
 def _catching_up(survey: Survey) -> Iterator[Cause]:
-    """A member that lacks the state or the epoch may vote, but answers no client and signs no checkpoint."""
+    """Report members that are catching up. They may vote, but cannot answer clients or sign checkpoints."""
     for name, status in survey.running.items():
         if status.activity is not None and status.activity.code in CATCHING_UP and not status.awaits_confirmation:
             yield Cause(f"{name} is still catching up ({status.activity.text})", ())
 
 
 def agreed_time_ahead(survey: Survey) -> Iterator[Cause]:
-    """Yield a cause if the agreed time is ahead of more clocks than may be faulty."""
+    """Report a problem if the agreed time is ahead of the clocks of more than f members."""
     reports = sorted((status.time_ahead_ms for status in survey.answering), reverse=True)
     # The f highest reports may be lies, or come from slow clocks.
     ahead_ms = max(reports[max(0, len(survey.names) - survey.quorum) :], default=0)
     if ahead_ms > TIME_AHEAD_MS:
-        detail = "timers and leases stand still: see snapshot restore --reset-time"
+        detail = "timers and leases are paused: see snapshot restore --reset-time"
         yield Cause(f"the agreed time is {ahead_ms // 1_000:,} s ahead of the clocks ({detail})", ())
 
 
@@ -263,7 +266,10 @@ def _silent(survey: Survey) -> Iterator[Cause]:
 
 
 def _unconfirmed(survey: Survey, causes: Sequence[Cause]) -> Iterator[Cause]:
-    """Members that have started and do not vote yet. It follows from other causes, or ends soon, so it stands last."""
+    """Report members that have started but do not vote yet.
+
+    This is listed last because it is a symptom or transient.
+    """
     named = {name for cause in causes for name in cause.members}
     waiting = [status for name, status in survey.running.items() if status.awaits_confirmation and name not in named]
     if waiting:
@@ -285,18 +291,18 @@ FINDERS: tuple[Callable[[Survey], Iterator[Cause]], ...] = (
     _catching_up,
     agreed_time_ahead,
 )
-"""One function for each kind of cause. A kind that can lead to others stands before them."""
+"""One detector per kind of problem, with root causes before their possible effects."""
 
 
 # -- parts --------------------------------------------------------------------------------------------
 
 
 def _is_connected_enough(survey: Survey, able: Sequence[NodeStatus]) -> bool:
-    """Return whether the members that can vote have the connections for a decision.
+    """Return whether the voting members are connected well enough to reach a decision.
 
-    With crash faults, one leader that hears a quorum decides. With Byzantine faults, each member of that quorum must
-    itself hear a quorum (PBFT §4.2), so a star decides nothing. Where each position has its own view, only the leaders
-    collect votes, and two successive ones that hear a quorum may be enough (Jolteon Fig. 2).
+    With crash faults, it is enough for one leader to reach a quorum. With Byzantine faults, each member of that quorum
+    must also reach a quorum (PBFT §4.2), so a star topology makes no progress. If each position has its own view, only
+    leaders collect votes, and two consecutive leaders that reach a quorum may be enough (Jolteon Fig. 2).
     """
     voters = {*(status.id for status in able), *survey.hidden}
     hubs = [status for status in able if survey.reaches_quorum(status, voters)]
@@ -313,7 +319,7 @@ def _frozen_ones(survey: Survey) -> list[NodeStatus]:
 
 
 def _cut_off_ones(survey: Survey) -> dict[str, tuple[str, str]]:
-    """Return the members that reach no quorum and miss a connection to one that runs: how they miss it, and why."""
+    """Map each member that lacks a quorum and a connection to a running peer to ("refused" or "cut off", reason)."""
     found: dict[str, tuple[str, str]] = {}
     for name, status in survey.running.items():
         # A missing connection is ascribed to the end that has fewer peers.
@@ -324,7 +330,7 @@ def _cut_off_ones(survey: Survey) -> dict[str, tuple[str, str]]:
         ]
         if not missed or survey.reaches_quorum(status, survey.names):
             continue
-        # An end knows only of the attempts that it has made, so both ends are consulted.
+        # Each side knows only about its own connection attempts, so check both.
         failures = [
             (link.refused, f"{one.id} to {another.id}: {link.reason}")
             for other in missed
@@ -338,7 +344,7 @@ def _cut_off_ones(survey: Survey) -> dict[str, tuple[str, str]]:
 
 
 def _pending(able: Sequence[NodeStatus]) -> str:
-    """Say what the members of a cluster that can decide wait for."""
+    """Describe what the members are waiting for in a cluster that can make progress."""
     waiting = [status for status in able if status.waiting_for]
     if not waiting:
         low, high = min(status.height for status in able), max(status.height for status in able)

@@ -1,6 +1,6 @@
-"""The groups and machines of a sharded cluster at a glance, from the statuses of their replicas.
+"""Summarize the groups and machines of a sharded cluster from their replicas' statuses.
 
-A faulty member may report any figure. So each figure is a median, or what most members of its group say.
+A faulty member can report anything, so each value is the median or the most common value within the group.
 """
 
 from collections.abc import Sequence
@@ -15,28 +15,28 @@ from bftkit.protocol.reconfig.tolerance import Tolerance
 
 
 class GroupRow(msgspec.Struct, frozen=True, kw_only=True):
-    """One group. Engine, epoch and height are null if no member answers."""
+    """Summary of one group. Engine, epoch and height are null if no member answers."""
 
     group: int
     health: Literal["healthy", "degraded", "no_quorum"]
     summary: str
     can_decide: bool
     tolerates: int
-    """How many more members may stop."""
+    """How many more members can fail without the group losing its quorum."""
     tolerance: Tolerance | None
-    """The Byzantine faults that it tolerates right now; null if too few members answer."""
+    """The group's current Byzantine fault tolerance; null if too few members answer."""
     engine: str | None
     epoch: int | None
     height: int | None
     leader: str | None
-    """Null without a quorum, and where leaders rotate."""
+    """The leader's name; null if there is no quorum or leaders rotate."""
     leaders_rotate: bool
     members: list[str]
     answering: list[str]
 
 
 class MachineRow(msgspec.Struct, frozen=True):
-    """One machine, with the groups that it is a member of, answers in, and leads."""
+    """Summary of one machine: the groups that it belongs to, responds in, and leads."""
 
     id: str
     groups: list[int]
@@ -45,7 +45,7 @@ class MachineRow(msgspec.Struct, frozen=True):
 
 
 def group_row(group: int, statuses: Sequence[NodeStatus | SilentNode]) -> GroupRow:
-    """Return the row of a group; `statuses` has an entry for each member."""
+    """Summarize a group; `statuses` has one entry per member."""
     survey, diagnosis = Survey(statuses), diagnose(statuses)
     answering = survey.answering
     kinds = [(status.engine, status.epoch, status.view_for_each_position) for status in answering]
@@ -69,7 +69,7 @@ def group_row(group: int, statuses: Sequence[NodeStatus | SilentNode]) -> GroupR
 
 
 def machine_rows(rows: Sequence[GroupRow]) -> list[MachineRow]:
-    """Return a row for each machine that is in any of these groups, in the order of their names."""
+    """Summarize each machine in these groups, sorted by name."""
     return [
         MachineRow(
             name,
@@ -82,7 +82,7 @@ def machine_rows(rows: Sequence[GroupRow]) -> list[MachineRow]:
 
 
 def overall(rows: Sequence[GroupRow]) -> str:
-    """Return one sentence about all groups."""
+    """Summarize the health of all groups in one sentence."""
     words = {"no_quorum": "without a quorum", "degraded": "degraded", "healthy": "healthy"}
     counts = {word: sum(row.health == health for row in rows) for health, word in words.items()}
     subject = f"Group {rows[0].group} alone" if len(rows) == 1 else f"{len(rows)} groups"

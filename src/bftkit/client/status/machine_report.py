@@ -6,27 +6,27 @@ from bftkit.core.bounds import Integer, LongText
 
 
 class DiskUse(msgspec.Struct, frozen=True, kw_only=True):
-    """The disk of one node, in bytes."""
+    """A node's disk usage, in bytes."""
 
     free_bytes: Integer
     used_bytes: Integer
-    """What log and snapshots take."""
+    """Space used by the log and snapshots."""
     state_bytes: Integer
     """Size of the newest snapshot."""
 
 
 class MachineReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to the admin request "machine"."""
+    """The response to the `GetMachine` admin request."""
 
     time_ms: Integer
-    """The wall clock, in milliseconds since 1970, UTC."""
+    """The wall-clock time, in Unix milliseconds."""
     host: LongText
-    """A digest that is equal for nodes on one machine, also in different containers."""
+    """A digest that identifies the machine, even across containers."""
     failure_domain: LongText
-    """The setting of that name; empty if the operator has given none."""
+    """The node's `failure_domain` setting; empty if unset."""
     certificate_days: Integer | None
     """Whole days until the certificate in use expires; None without TLS."""
     max_log_bytes: Integer | None
-    """The setting of that name; None for auto."""
+    """The node's `max_log_bytes` setting; None if it is automatic."""
     disk: DiskUse | None
-    """None if the node does not measure its disk."""
+    """Disk usage; None if the node does not measure it."""

@@ -1,4 +1,4 @@
-"""The status of a node, as its program, operators' tools and `bftkit cluster status --json` get it."""
+"""The node status reported to embedding programs, operator tools and `bftkit cluster status --json`."""
 
 from enum import StrEnum
 from typing import Annotated, Literal
@@ -15,30 +15,30 @@ from bftkit.protocol.reconfig.tolerance import Tolerance
 _ENTRIES = Meta(max_length=4_096)
 
 TIME_AHEAD_MS = 10_000
-"""An agreed time that is further ahead of a clock is reported as a problem."""
+"""How far the agreed time may be ahead of a node's clock before a problem is reported."""
 
 Sentences = Annotated[tuple[LongText, ...], _ENTRIES]
 """Lines of a diagnosis."""
 
 Outcome = Literal["certified", "frozen", "other"]
-"""The state that a second execution ends in: the certified one, that of the frozen node, or another one."""
+"""The state reached by replaying the log: the certified state, the frozen node's state, or a third one."""
 
 
 class Stage(msgspec.Struct, frozen=True, kw_only=True):
-    """Numbers of one stage; all but the depths are sums since the start. None if the stage does not count it."""
+    """Statistics for one pipeline stage. All but `depth` are totals since startup; None means not measured."""
 
     name: LongText
-    """Name of its code area, or "workers"."""
+    """The stage's name, such as "workers"."""
     depth: Integer
-    """Items that wait now."""
+    """Number of items currently queued."""
     items: Integer | None = None
-    """Items taken."""
+    """Number of items dequeued."""
     lists: Integer
-    """Lists in which the items were taken."""
+    """Number of batches in which the items were dequeued."""
     waited_us: Integer | None = None
-    """Upper bound of the microseconds for which the first item of each list has waited."""
+    """Upper bound on the total queueing time of each batch's first item, in microseconds."""
     worked_us: Integer | None = None
-    """Microseconds for which the stage worked, or waited for room in the next one."""
+    """Time spent working or blocked on the next stage, in microseconds."""
 
 
 class FirstDifference(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,9 +46,9 @@ class FirstDifference(msgspec.Struct, frozen=True, kw_only=True):
 
     outcome: Outcome | Literal["unknown"]
     first_height: Integer = 0
-    """Lowest height at which the divergence can have begun."""
+    """Lowest height at which the divergence may have begun."""
     last_height: Integer = 0
-    """Highest such height; often the same."""
+    """Highest height at which the divergence may have begun; often equal to `first_height`."""
     key: LongText | None = None
     """The first differing key, if the state machine has `digests`."""
     problem: LongText = ""
@@ -61,10 +61,10 @@ class FirstDifference(msgspec.Struct, frozen=True, kw_only=True):
                 place = f"at height {first}" if first == last else f"between heights {first} and {last}"
                 return f"Its state first differs {place}{'' if self.key is None else f', key {self.key}'}."
             case "frozen":
-                return "Here the same commands lead to the same state again: compare its bundle on another machine."
+                return "Replay on this machine gives the same state again: compare its bundle on another machine."
             case "other":
-                return "The same commands lead to a third state: the application depends on more than the log."
-        return f"Its commands cannot be executed again here: {self.problem}."
+                return "Replay gives a third state: the application depends on more than the log."
+        return f"Its commands cannot be replayed on this machine: {self.problem}."
 
 
 class Freeze(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,32 +73,32 @@ class Freeze(msgspec.Struct, frozen=True, kw_only=True):
     forgot: bool = False
     """Whether the log lacks votes that the node has cast."""
     life: Integer | None = None
-    """The run of the node whose newest record is missing, if it `forgot`."""
+    """The node incarnation whose latest record is missing, if `forgot` is set."""
     records: Integer | None = None
-    """How many records that run had written."""
+    """Number of records that the incarnation in `life` had written."""
     position: Integer | None = None
     """The position at which the state differs from the certified one."""
     height: Integer | None = None
     state_root: LongText | None = None
     certified_state_root: LongText | None = None
     bundle: LongText | None = None
-    """Path of the evidence, once it is complete."""
+    """Path of the evidence bundle, once it is complete."""
     problem: LongText | None = None
-    """Why there is no evidence."""
+    """Why the evidence bundle could not be written."""
     difference: FirstDifference | None = None
 
 
 class AuditHead(msgspec.Struct, frozen=True):
-    """The end of a node's audit log."""
+    """The latest entry in a node's audit log."""
 
     sequence: Integer
     digest: LongText
     waiting: Integer
-    """Entries that are not durable yet."""
+    """Number of entries that are not yet durable."""
 
 
 class Versions(msgspec.Struct, frozen=True, kw_only=True):
-    """The release of a node, and the versions that it speaks and writes; `str` returns them in one line."""
+    """A node's release, protocol and file format versions; `str` formats them on one line."""
 
     release: LongText
     protocol: Integer
@@ -118,13 +118,13 @@ class MissingLink(msgspec.Struct, frozen=True):
     """Why a node has no connection to a member."""
 
     reason: LongText
-    """How the last connection, or the last attempt of this node to make one, has ended."""
+    """Why the last connection, or this node's last connection attempt, ended."""
     refused: bool
-    """Whether one of the two has refused the other in that attempt."""
+    """Whether either side refused the last connection attempt."""
 
 
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node does, and what it waits for."""
+    """A snapshot of a node's progress, connections and health."""
 
     id: LongText
     """The node's name."""
@@ -133,18 +133,18 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     engine: LongText
     epoch: Integer
     application: LongText
-    """Name of the application: the one that it declares, or else that of its class."""
+    """The application's declared name, or else its class name."""
     application_version: Integer
     change: LongText | None
     """Phase of a pending reconfiguration."""
     view: Integer
     """The engine's view, term or round."""
     mode: LongText
-    """What the engine does, in a word or two; "frozen" for a frozen node."""
+    """The engine's current mode, in a word or two; "frozen" for a frozen node."""
     leader: LongText | None
-    """The member that a quorum backs, as in the last `LeaderChanged`."""
+    """The leader backed by a quorum, as of the last `LeaderChanged` event."""
     activity: Activity | None = None
-    """What the node does while it is not ready; None if it is ready, so that a read succeeds."""
+    """What the node is doing while it is not ready; None once it can serve reads."""
     tolerance: Tolerance | None = None
     """The Byzantine faults that the group tolerates right now, as far as this node knows."""
     position: Integer
@@ -152,96 +152,96 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     height: Integer
     """Height of the last decided batch."""
     applied: Integer
-    """Height of the last executed batch: that of the roots."""
+    """Height of the last executed batch, to which `state_root` and `sessions_root` refer."""
     stable: Integer
     """Position of the last certified checkpoint."""
     state_root: LongText
     sessions_root: LongText
     quorum: Integer
-    """Number of members that decide."""
+    """Number of members needed for a decision."""
     waiting_for: LongText | None
     """What must happen before the next commit; None if nothing is pending."""
     waiting_on: Names
-    """Members whose message is missing for it."""
+    """Members whose messages the node is waiting for."""
     peers: Names
     """Connected members."""
     unconnected: Annotated[dict[Name, MissingLink], _ENTRIES]
-    """The other members by name, as far as this node knows why they are not connected."""
+    """The reason for each missing connection, by member name, where known."""
     awaits_confirmation: bool
-    """Whether the node casts no vote until members in `waiting_on` confirm that its log lacks none of its votes."""
+    """Whether the node is abstaining until the members in `waiting_on` confirm that its log contains all its votes."""
     disk_full: bool
     different_states: LongText | None
-    """Why the node takes no commands, if so many members have different states that none gets a quorum."""
+    """Why the node refuses commands, if the members have diverged so that no state has a quorum."""
     address: LongText | None = None
-    """Where the node announces that members reach it; None if it announces no address."""
+    """The address that the node advertises to peers, if any."""
     client_address: LongText | None = None
-    """The same for clients."""
+    """The address that the node advertises to clients, if any."""
     peer_addresses: Annotated[dict[Name, Text], _ENTRIES] = {}
-    """The newest address that the node has of each other member."""
+    """The latest known address of each peer."""
     clients: Integer
-    """Connected clients."""
+    """Number of connected clients."""
     counters: Annotated[dict[Name, Integer], _ENTRIES]
-    """Sums since the start, by name."""
+    """Totals since startup, by counter name."""
     stages: Annotated[tuple[Stage, ...], _ENTRIES]
-    """The queues that a request passes."""
+    """Statistics for the stages that a request passes through."""
     last_rejection: LongText | None
-    """The last message of a peer that was not valid, and why."""
+    """The most recent invalid peer message, and why it was rejected."""
     last_refusal: LongText | None
-    """Why the last request of a client was refused."""
+    """The reason for the most recent refusal of a client request."""
     audit: AuditHead | None
     damage: LongText | None
-    """Damage that was found on the disk at the start, and how it is repaired."""
+    """Disk corruption found at startup, and how it is being repaired."""
     refusals: Sentences
-    """The last refused connections."""
+    """The most recently refused connections."""
     insecure: bool | None
     tls: bool | None
-    """Whether connections use TLS; None if the node has none over a network."""
+    """Whether connections use TLS; None if the node does not use a network."""
     frozen: Freeze | None
     stall: LongText | None = None
-    """The work that has not ended for seconds: a sync or a command. The roots are empty if they wait for it."""
+    """The disk sync or command that has been stuck for several seconds. The roots are empty if it blocks them."""
     stalled_command: tuple[Integer, Integer] | None = None
-    """Height and index of the command, if `stall` is about one."""
+    """Height and index of the stuck command, if a command caused the stall."""
     silent_peers: Names = ()
     """Connected members that have not answered for seconds."""
     fault_model: FaultModel = FaultModel.BYZANTINE
     """The faults that the engine tolerates."""
     view_for_each_position: bool = False
-    """Whether `view` rises with the log, and not only when a leader fails."""
+    """Whether `view` advances with every log position, rather than only when a leader fails."""
     decided_batches: Integer = 0
-    """How many batches that this node has made were decided since its start."""
+    """Number of this node's own batches decided since startup."""
     deciding_ms: Integer = 0
-    """The sum of their times from the making to the decision."""
+    """Total time from creation to decision for the batches in `decided_batches`."""
     signer: LongText | None = None
-    """The state of its signer: "ready", "silent" or "refusing"; None if the node holds its key itself."""
+    """The remote signer's state: "ready", "silent" or "refusing"; None if the node holds its own key."""
     signer_problem: LongText | None = None
     """Why the signer is not ready."""
     signer_refusals: Integer = 0
-    """Statements that the signer's guard has refused since the node's start."""
+    """Number of statements that the signer's guard has refused since the node started."""
     generation: Integer = 0
-    """Rises with each restore from a backup; 0 in a cluster that was not restored."""
+    """Increases with each restore from a backup; 0 if the cluster was never restored."""
     time_ahead_ms: Integer = 0
     """How far the agreed time is ahead of the node's clock; 0 if it is not ahead."""
 
 
 class Silence(StrEnum):
-    """Why a node has given no status."""
+    """Why a node did not report its status."""
 
     NO_ANSWER = "no_answer"
-    """It has not answered in time."""
+    """The node did not respond in time."""
     NOT_DIALLED = "not_dialled"
-    """Its port for clients could not be reached at all."""
+    """The node's client port was unreachable."""
     STALLED = "stalled"
-    """Its event loop is blocked."""
+    """The node's event loop is blocked."""
     OTHER = "other"
-    """For example, it has refused the connection or the request, or its answer cannot be read."""
+    """Any other failure, such as a refused connection, a refused request, or a malformed response."""
 
 
 class SilentNode(msgspec.Struct, frozen=True):
-    """A node that has not answered a request for its status, or not with a valid one."""
+    """A node that did not return a valid status."""
 
     id: str
     error: str
-    """What has happened, for people."""
+    """A human-readable description of the failure."""
     cause: Silence = Silence.OTHER
     stalled_command: tuple[int, int] | None = None
     """Height and index of the command that does not return, if that is why the node is stalled."""
