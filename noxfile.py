@@ -33,7 +33,7 @@ PURE = ["core", "app", "protocol"]
 """Test directories that also run on other interpreters, because they are fast and the most version-sensitive."""
 JOBS = [("tests",), ("lint", "typing", "examples"), ("docs", "package", "pure")]
 """Jobs run in parallel, and the sessions within a job run in sequence, so `examples` reuses the cache of `typing`."""
-HUNT = "tests/mutants/test_mutants.py::test_a_mutant_is_found_by_a_rule"
+MUTANT_TEST = "tests/mutants/test_mutants.py::test_a_mutant_is_found_by_a_rule"
 """The test that duplicates the `mutants` session."""
 
 NIGHTLY = "0:10000"
@@ -153,8 +153,8 @@ def full(session: nox.Session) -> None:
 
     with ThreadPoolExecutor(len(JOBS)) as threads:
         passed = dict(zip(JOBS, threads.map(passes, JOBS), strict=True))
-    if red := [" or ".join(job) for job in JOBS if not passed[job]]:
-        session.error(f"failed: {'; '.join(red)}")
+    if failed := [" or ".join(job) for job in JOBS if not passed[job]]:
+        session.error(f"failed: {'; '.join(failed)}")
 
 
 def run_tests(session: nox.Session, processes: int, *arguments: str) -> None:
@@ -207,7 +207,7 @@ def outside(session: nox.Session) -> None:
 def thorough(session: nox.Session) -> None:
     """Run the slow tests: long runs and more seeds, engines, sizes and event loops. Mutants have their own session."""
     synchronize(session)
-    run_tests(session, 2, "-m", "slow", f"--deselect={HUNT}", *session.posargs)
+    run_tests(session, 2, "-m", "slow", f"--deselect={MUTANT_TEST}", *session.posargs)
 
 
 def is_installed(python: str) -> bool:
@@ -312,26 +312,26 @@ def campaign(session: nox.Session) -> None:
     session.notify("mutants", posargs=[])
     seeds, *options = session.posargs or [NIGHTLY]
     folder = Path(session.create_tmp()).resolve()
-    red = []
+    failed = []
     for name, words in campaign_runs(seeds, options).items():
         with (folder / f"{name}.json").open("w") as document:
             try:
                 session.run("bftkit", *words, "--json", stdout=document, stderr=sys.stderr)
             except CommandFailed:
-                red.append(name)
+                failed.append(name)
     first, end = map(int, seeds.split(":"))
     for engine in SIZES:
         try:
             session.run("python", "-m", "tests.batteries.schedules", engine, f"{first}:{min(end, first + 2_000)}")
         except CommandFailed:
-            red.append(f"batteries with {engine}")
+            failed.append(f"batteries with {engine}")
     try:
         session.run("python", "-m", "tests.trust", f"{first}:{min(end, first + 500)}")
     except CommandFailed:
-        red.append("what clients accept")
+        failed.append("what clients accept")
     session.log(f"the results are in {folder}")
-    if red:
-        session.error(f"failed: {', '.join(red)}")
+    if failed:
+        session.error(f"failed: {', '.join(failed)}")
 
 
 def search(session: nox.Session, model: Path, switches: list[str]) -> bool:
@@ -361,11 +361,11 @@ def model(session: nox.Session) -> None:
     if shutil.which("spin") is None:
         session.run("apt-get", "update", "--quiet", external=True)
         session.run("apt-get", "install", "--quiet", "--yes", "spin", external=True)
-    folder, red = session.create_tmp(), list[str]()
+    folder, failed = session.create_tmp(), list[str]()
     for path, sound, broken in ((MODEL, SOUND, BROKEN), (TRUST_MODEL, TRUST_SOUND, TRUST_BROKEN)):
         shutil.copy(path, folder)
         with session.chdir(folder):
-            red += [name for name, switches in sound.items() if not search(session, path, [*switches])]
-            red += [name for name, besides in broken.items() if search(session, path, [name, *besides])]
-    if red:
-        session.error(f"failed: {', '.join(red)}")
+            failed += [name for name, switches in sound.items() if not search(session, path, [*switches])]
+            failed += [name for name, besides in broken.items() if search(session, path, [name, *besides])]
+    if failed:
+        session.error(f"failed: {', '.join(failed)}")

@@ -197,10 +197,10 @@ async def test_a_replica_that_is_still_reading_keeps_the_read(monkeypatch):
         monkeypatch.setattr(admin_queries, "NEXT_REPLICA_S", 1_000_000)
         queries.on_answer(replica, AdminResponse(request.id, refusal=STILL_READING))
         await anyio.wait_all_tasks_blocked()
-        assert queries._pending[request.id].patience.deadline > anyio.current_time() + 10_000
+        assert queries._pending[request.id].timeout_scope.deadline > anyio.current_time() + 10_000
         monkeypatch.setattr(admin_queries, "NEXT_REPLICA_S", 10**9)
         queries.on_piece(replica)
-        assert queries._pending[request.id].patience.deadline > anyio.current_time() + 10**8
+        assert queries._pending[request.id].timeout_scope.deadline > anyio.current_time() + 10**8
         queries.on_answer(replica, AdminResponse(request.id, b"a"))
     assert len(sent) == 1
 
@@ -343,8 +343,8 @@ async def test_only_the_first_request_waits_for_a_replica_that_has_become_silent
         return True
 
     async with anyio.create_task_group() as tasks:
-        for patience_s in (0.01, math.inf):
-            monkeypatch.setattr(admin_queries, "LAST_REPLIES_S", patience_s)
+        for wait_s in (0.01, math.inf):
+            monkeypatch.setattr(admin_queries, "LAST_REPLIES_S", wait_s)
             assert (await queries.ask_all(GetStatus(), send, math.inf))[3] is None
 
 

@@ -292,7 +292,7 @@ class Operator:
 
     async def lacks_key(self, name: str, change: Change) -> bool:
         """Return whether a member answers that it lacks the key which a change gives it; Rejected if it refuses."""
-        answers = await self._replicas.ask_patiently((name,), TryChange(change), anyio.current_time() + ANSWER_S)
+        answers = await self._replicas.ask_until((name,), TryChange(change), anyio.current_time() + ANSWER_S)
         result, problem = read_answer(answers[name], DryRun)
         if result is None and answers[name].is_final:
             raise Rejected(f"{name} cannot be asked for its new key: {problem}")

@@ -117,7 +117,7 @@ class ClientAdmin:
 
         async def ask(name: str) -> None:
             with suppress(NotReady):  # the client is closed: raised below, outside the task group
-                answers.update(await self.ask_patiently((name,), GetStatus(), deadline))
+                answers.update(await self.ask_until((name,), GetStatus(), deadline))
             if not _busy(answers):
                 tasks.cancel_scope.cancel()
 
@@ -242,9 +242,9 @@ class ClientAdmin:
             responses = await self._queries.ask_all(operation, self._send, deadline - anyio.current_time())
         answers = {name: each or self._failed(name) for name, each in zip(self.names, responses, strict=True)}
         late = [name for name, each in zip(self.names, responses, strict=True) if each is None and name in expected]
-        return answers | await self.ask_patiently(late, operation, deadline)
+        return answers | await self.ask_until(late, operation, deadline)
 
-    async def ask_patiently(
+    async def ask_until(
         self, names: Collection[str], operation: AdminOperation, deadline: float
     ) -> dict[str, AdminResponse]:
         """Retry a request until each named replica responds or proves unreachable, allowing for pending handshakes.

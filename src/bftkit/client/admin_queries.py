@@ -30,7 +30,7 @@ NEXT_REPLICA_S = 0.5
 LAST_REPLIES_S = 0.25
 """Minimum time to wait for the remaining replicas after a quorum has responded."""
 
-LONGEST_AGAIN_S = 1.0
+MAX_RETRY_S = 1.0
 """Maximum delay before retrying a subscription at a replica that is unreachable or temporarily refuses it."""
 
 SendQuery = Callable[[int, AdminRequest], bool]
@@ -46,14 +46,14 @@ class _PendingQuery:
         """Replicas that have the request and have not responded."""
         self.responses: dict[int, AdminResponse] = {}
         self.changed = anyio.Event()
-        self.patience: anyio.CancelScope | None = None
+        self.timeout_scope: anyio.CancelScope | None = None
         """The timeout for the current replica, extended whenever the replica reports progress."""
         self.on_refusal: Callable[[Reason], None] = lambda reason: None
 
-    def wait_on(self) -> None:
+    def extend_timeout(self) -> None:
         """Restart the timeout for the current replica."""
-        if self.patience is not None:
-            self.patience.deadline = anyio.current_time() + NEXT_REPLICA_S
+        if self.timeout_scope is not None:
+            self.timeout_scope.deadline = anyio.current_time() + NEXT_REPLICA_S
 
     def notify(self) -> None:
         """Wake the task that waits for responses."""
@@ -102,7 +102,7 @@ class AdminQueries:
             return
         if answer.refusal is not None and answer.refusal.code is RefusalCode.STILL_READING:
             query.on_refusal(answer.refusal)
-            query.wait_on()
+            query.extend_timeout()
         else:
             query.missing.discard(replica)
             query.responses[replica] = answer
@@ -112,7 +112,7 @@ class AdminQueries:
         """Extend the timeout for a replica that is sending a long reply, since responses may be queued behind it."""
         for query in self._pending.values():
             if replica in query.missing:
-                query.wait_on()
+                query.extend_timeout()
 
     def on_down(self, replica: int) -> None:
         """Stop waiting for a replica that became unreachable."""
@@ -173,7 +173,7 @@ class AdminQueries:
         operation: AdminOperation,
         send: SendQuery,
         require_open: Callable[[], object],
-        patience_s: Callable[[dict[int, AdminResponse]], float],
+        wait_s: Callable[[dict[int, AdminResponse]], float],
     ) -> dict[int, AdminResponse]:
         """Keep a request open at all replicas, and return their final responses.
 
@@ -188,12 +188,12 @@ class AdminQueries:
                 query.responses = {
                     replica: each for replica, each in query.responses.items() if each.is_final and replica in members
                 }
-                if now >= (end_at := min(end_at, now + patience_s(query.responses))):
+                if now >= (end_at := min(end_at, now + wait_s(query.responses))):
                     return query.responses
                 wake_at = end_at
                 for replica in (each for each in members if each not in query.missing and each not in query.responses):
                     if now >= send_at.get(replica, now):
-                        send_at[replica] = now + min(RETRY_S + now - began, LONGEST_AGAIN_S)
+                        send_at[replica] = now + min(RETRY_S + now - began, MAX_RETRY_S)
                         if send(replica, AdminRequest(number, operation)):
                             query.missing.add(replica)
                             continue
@@ -267,7 +267,7 @@ class AdminQueries:
                 if replica not in query.missing and send(replica, AdminRequest(number, operation)):
                     query.missing.add(replica)
                 if replica in query.missing:
-                    with anyio.move_on_after(NEXT_REPLICA_S) as query.patience:
+                    with anyio.move_on_after(NEXT_REPLICA_S) as query.timeout_scope:
                         while replica in query.missing and not query.responses:
                             await query.changed.wait()
                 for other, response in query.responses.items():

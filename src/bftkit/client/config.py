@@ -47,10 +47,10 @@ from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.protocol.wire.handshake import OTHER_GENESIS, OTHER_ROLE, LocalIdentity
 
-DIALS_AT_ONCE = 4
+MAX_CONCURRENT_DIALS = 4
 """Maximum number of concurrent handshakes per member, shared by clients with the same event loop and certificate."""
 
-_TURNS: RunVar[dict[tuple[bytes, bytes], anyio.Semaphore]] = RunVar("bftkit_turns_to_dial")
+_DIAL_SEMAPHORES: RunVar[dict[tuple[bytes, bytes], anyio.Semaphore]] = RunVar("bftkit_dial_semaphore")
 
 
 class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -298,7 +298,7 @@ class _ObserverDialer(_Dialer, frozen=True):
 
     async def __call__(self, member: Member) -> FramedConnection:
         (name, _, address), roles = member.name.rpartition("@"), frozenset({"observer"})
-        async with _turns_to_dial(member, self.credentials):
+        async with _dial_semaphore(member, self.credentials):
             endpoint = Authenticator(lambda: self.identity, {}, credentials=self.credentials, accepted_roles=roles)
             try:
                 return await dial_address(endpoint, address, name or None)
@@ -341,17 +341,17 @@ def parts_with_key(parts: dict[str, Any], key: SigningKey, links: Sequence[Epoch
     return parts_for_observer(further, connector.observer.name) if isinstance(connector, ObserverConnector) else further
 
 
-def _turns_to_dial(member: Member, credentials: CredentialFiles | None) -> anyio.Semaphore:
+def _dial_semaphore(member: Member, credentials: CredentialFiles | None) -> anyio.Semaphore:
     """Return the semaphore that limits this event loop's concurrent handshakes with a member.
 
     A member accepts only a few concurrent handshakes per address. Each certificate has its own semaphore, because a
     member delays a refused certificate for several seconds.
     """
-    turns = _TURNS.get(None)
-    if turns is None:
-        _TURNS.set(turns := {})
-    return turns.setdefault(
-        (member.public_key, credentials.digest if credentials else b""), anyio.Semaphore(DIALS_AT_ONCE)
+    semaphores = _DIAL_SEMAPHORES.get(None)
+    if semaphores is None:
+        _DIAL_SEMAPHORES.set(semaphores := {})
+    return semaphores.setdefault(
+        (member.public_key, credentials.digest if credentials else b""), anyio.Semaphore(MAX_CONCURRENT_DIALS)
     )
 
 
@@ -359,7 +359,7 @@ async def _dial(
     book: AddressBook, identity: LocalIdentity, credentials: CredentialFiles | None, member: Member
 ) -> FramedConnection:
     """Connect to a member at one of its known addresses. Errors from `MemberSearch.run` propagate."""
-    async with _turns_to_dial(member, credentials):
+    async with _dial_semaphore(member, credentials):
         endpoint = Authenticator(lambda: identity, {member.name: member.public_key}, credentials=credentials)
         connection = await MemberSearch(
             endpoint, member.name, partial(book.candidates, member.name, member.public_key)

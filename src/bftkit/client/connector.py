@@ -175,8 +175,8 @@ class RemoteConnector:
         """
         self.book = book
         """The known member addresses."""
-        self._guides = [learner for learner in learners if learner.name in book.peers]
-        self._untried = {member.name for member in (*members, *self._guides)}
+        self._seed_learners = [learner for learner in learners if learner.name in book.peers]
+        self._untried = {member.name for member in (*members, *self._seed_learners)}
         self._informed: anyio.Event | None = None
         """Set once a replica has sent its address records, or none is expected to do so soon."""
         self.dial: Dial = dial
@@ -193,7 +193,7 @@ class RemoteConnector:
             await introduce(sink)
         async with anyio.create_task_group() as tasks:
             self._tasks, self._sink, self._informed = tasks, sink, anyio.Event()
-            for learner in self._guides:
+            for learner in self._seed_learners:
                 tasks.start_soon(self._ask_for_records, learner)
             self.follow(self._members, range(len(self._members)))
             task_status.started()

@@ -61,7 +61,7 @@ async def connect_to_first(endpoint: Authenticator, addresses: Sequence[str]) ->
     """Connect to the first address that works; if all fail, raise the last error."""
     address, *others = addresses
     try:
-        return await _dial_until_room(endpoint, address)
+        return await _dial_with_retry(endpoint, address)
     except HandshakeRefused as error:
         if others:
             return await connect_to_first(endpoint, others)
@@ -69,12 +69,12 @@ async def connect_to_first(endpoint: Authenticator, addresses: Sequence[str]) ->
             raise
     try:
         # This was the peer port. By default, the client port is one higher.
-        return await _dial_until_room(endpoint, next_port(address))
+        return await _dial_with_retry(endpoint, next_port(address))
     except HandshakeRefused as error:
         raise HandshakeRefused("this is the peer port; use the member's `client_address`") from error
 
 
-async def _dial_until_room(endpoint: Authenticator, address: str) -> FramedConnection:
+async def _dial_with_retry(endpoint: Authenticator, address: str) -> FramedConnection:
     """Dial an address, retrying while the replica has no capacity for another handshake."""
     while True:
         try:

@@ -27,7 +27,7 @@ from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 
 EXPIRES_AFTER = 100_000
 """Default number of heights after which a request expires, unless the end of the epoch has been ordered."""
-MOST_HEIGHTS_A_SECOND = 2_000
+MAX_HEIGHTS_PER_SECOND = 2_000
 """Assumed peak rate of heights, used to extend the expiry of a change that is scheduled for a future time."""
 LAST_HEIGHT = 10**15
 """Maximum height in a request. Genesis files have the same limit."""
@@ -133,7 +133,7 @@ def change_to(config: EpochConfig, conditions: ChangeConditions, height: int, no
     expires = max(height, at) + conditions.lasts
     if max(at, expires) > LAST_HEIGHT:
         raise Rejected(f"the change would expire after the maximum height of {LAST_HEIGHT:,}; choose a lower height")
-    expires += max(0, not_before_ms - now_ms) // 1_000 * MOST_HEIGHTS_A_SECOND
+    expires += max(0, not_before_ms - now_ms) // 1_000 * MAX_HEIGHTS_PER_SECOND
     return Change(config, expires, at, conditions.allow_missing, conditions.allow_downgrade, not_before_ms)
 
 

@@ -26,16 +26,16 @@ That request has a short timeout, which even a correct replica may miss.
 
 PROMPT_MS = 20
 """Latency at or below which a replica is never considered slow."""
-TIMES_AS_SLOW = 3
+SWITCH_FACTOR = 3
 """A session switches replicas if its latency exceeds that of another replica by more than this factor."""
-TIMES_TO_RETURN = 2
+RETURN_FACTOR = 2
 """A session returns to its configured contact once the latency there is within this factor of its current latency."""
 SAMPLES = 5
 """Number of consecutive requests over which a replica's median latency is measured."""
 FIRST_TRIAL_MS = 1_000
 """Pause before a session tries another replica; doubled after each trial, up to `AVOIDED_MS`."""
 
-_MOST_DOUBLINGS = 16
+_MAX_DOUBLINGS = 16
 """Bounds the shift in `reopening_pause_ms`; every policy reaches its longest pause earlier."""
 
 
@@ -209,7 +209,7 @@ class ContactTrials:
         median_ms, passed_ms = sorted(samples)[SAMPLES // 2], now - self._since
         if self._before is None:
             # The last trial says nothing about a replica that has become much slower since.
-            is_worse = median_ms > max(PROMPT_MS, TIMES_AS_SLOW * self._usual_ms)
+            is_worse = median_ms > max(PROMPT_MS, SWITCH_FACTOR * self._usual_ms)
             if passed_ms >= (FIRST_TRIAL_MS if is_worse else self._pause_ms):
                 self._begin_trial(median_ms, now)
         # A trial's first requests do not queue behind earlier ones, so they look fast at any replica.
@@ -227,9 +227,9 @@ class ContactTrials:
 
     def _end_trial(self, before: int, tried_ms: int) -> None:
         self._before, self._pause_ms = None, min(2 * self._pause_ms, AVOIDED_MS)
-        if self._tried == self.contact and tried_ms <= max(PROMPT_MS, TIMES_TO_RETURN * self._usual_ms):
+        if self._tried == self.contact and tried_ms <= max(PROMPT_MS, RETURN_FACTOR * self._usual_ms):
             self._usual_ms = tried_ms
-        elif TIMES_AS_SLOW * tried_ms < self._usual_ms:
+        elif SWITCH_FACTOR * tried_ms < self._usual_ms:
             self._usual_ms, self._pause_ms = tried_ms, 2 * FIRST_TRIAL_MS
         else:
             self._replicas.preferred = before
@@ -261,5 +261,5 @@ def reopening_pause_ms(policy: SessionPolicy, losses: int, share: float) -> int:
     When clients outnumber session slots, every new session evicts another. Without backoff, all clients would reopen
     immediately and none would complete a request.
     """
-    longest = min(policy.longest_retry_ms, policy.open_retry_ms << min(losses, _MOST_DOUBLINGS))
+    longest = min(policy.longest_retry_ms, policy.open_retry_ms << min(losses, _MAX_DOUBLINGS))
     return int(share * longest)

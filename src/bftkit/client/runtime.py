@@ -112,7 +112,7 @@ class ClientRuntime:
         self._outgoing: dict[int, list[bytes]] = {}
         self._leaders: list[int] = []
         """Connected replicas that claim to be the leader, with the most recent claim last."""
-        self._troubles: dict[int, Reason | None] = {}
+        self._unavailable_reasons: dict[int, Reason | None] = {}
         """Each replica's last reported reason for being unavailable; None if it is available."""
         self._opened = anyio.Event()
         self._scope: anyio.CancelScope | None = None
@@ -221,7 +221,7 @@ class ClientRuntime:
         within = "" if self._opened.is_set() else f" within {waited_s:g} s"
         reasons = [*dict.fromkeys(self._sessions.refusals()), *self._problems()]
         for replica in sorted(self._replicas.connected):
-            if (trouble := self._troubles.get(replica)) is not None:
+            if (trouble := self._unavailable_reasons.get(replica)) is not None:
                 reasons.append(f"{self._replicas.names[replica]}: {trouble.text}")
         return f"{within}: {'; '.join(reasons) or 'no replica answers'}"
 
@@ -441,7 +441,7 @@ class ClientRuntime:
         elif answer.id == LEADERSHIP:
             self._on_leadership(replica, leads=answer.refusal is None)
         elif answer.id == AVAILABILITY:
-            self._troubles[replica] = answer.refusal
+            self._unavailable_reasons[replica] = answer.refusal
             self._on_availability(replica, is_available=answer.refusal is None)
         elif self._gate.admits(replica, self._clock.now_ms()) or not self._queries.needs_lease(answer):
             self._queries.on_answer(replica, answer)
@@ -485,7 +485,9 @@ class ClientRuntime:
     @property
     def has_ready_observer(self) -> bool:
         """Whether the client is connected to an observer that reports being ready."""
-        return self._observer is not None and bool(self._replicas.connected) and self._troubles.get(0) is None
+        return (
+            self._observer is not None and bool(self._replicas.connected) and self._unavailable_reasons.get(0) is None
+        )
 
     @property
     def links(self) -> Sequence[EpochTransition]:

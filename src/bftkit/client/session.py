@@ -50,7 +50,7 @@ from bftkit.core.quorum import Quorum
 from bftkit.core.statement import PrivateKey
 from bftkit.protocol.wire.trace_note import TraceContext
 
-RESUMED_AT_ONCE = 32
+MAX_RESUMED_RUNS = 32
 """Maximum number of deferred runs resent together. Replicas may defer all but the first again."""
 
 REFUSED_IN_DOUBT = "a check now rejects the command, but an unresponsive replica may have accepted it earlier"
@@ -465,7 +465,7 @@ class ClientSession(RequestSender[CommandRun]):
         """Sign and resend the next deferred runs, provided that all earlier runs have finished."""
         sends: list[Transmit] = []
         first = self.acknowledged + 1
-        for _ in range(RESUMED_AT_ONCE):
+        for _ in range(MAX_RESUMED_RUNS):
             if first not in self._deferred:
                 break
             self._deferred.remove(first)

@@ -49,7 +49,7 @@ class SessionPool:
         self.avoided: AvoidedReplicas = AvoidedReplicas()
         """The replicas that all sessions avoid. Call `on_availability` after changing `avoided.unavailable`."""
         self._contact = settings.contact
-        self._sessions = [self._new_session(place) for place in range(settings.sessions)]
+        self._sessions = [self._new_session(index) for index in range(settings.sessions)]
         self._open: dict[SessionId, ClientSession] = {}
         self._earlier: dict[SessionId, EarlierSession] = {}
         """Sessions from the backup of a restored cluster, in which commands are repeated."""
@@ -63,9 +63,9 @@ class SessionPool:
         """Return a fresh nonce for a session or read."""
         return self._random_bytes(NONCE_BYTES - TAG_BYTES) + self.tag
 
-    def _new_session(self, place: int) -> ClientSession:
+    def _new_session(self, index: int) -> ClientSession:
         about = (self.new_nonce(), self._quorum, self._settings.policy)
-        contact, holder = self._contact + place, self._settings.holder
+        contact, holder = self._contact + index, self._settings.holder
         return ClientSession(self._key, self._domain, *about, contact=contact, holder=holder, avoided=self.avoided)
 
     def _all(self) -> list[ClientSession]:
@@ -120,7 +120,7 @@ class SessionPool:
         if not self._sessions:
             raise NotReady("this client was opened with sessions=0 and cannot submit commands", is_final=True)
         if self._turn_bytes >= TURN_BYTES:
-            self._take_turn()
+            self._select_session()
         session = self._sessions[self._turn]
         wait_ms = session.congested_until - now if session.congested_until else 0
         if wait_ms > 0 and session.refusal is not None:
@@ -141,10 +141,10 @@ class SessionPool:
     def flush(self, now: int) -> list[Transmit]:
         """Sign the commands that were submitted since the last call, as far as the windows allow."""
         sends = [send for session in self._all() for send in session.flush(now)]
-        self._take_turn()
+        self._select_session()
         return sends
 
-    def _take_turn(self) -> None:
+    def _select_session(self) -> None:
         """Select the least busy session for the next commands, breaking ties round-robin.
 
         This keeps one slow replica from delaying all commands. A session that has failed over to another session's
@@ -155,8 +155,8 @@ class SessionPool:
             return
         preferred = {session.replicas.preferred for session in self._sessions}
 
-        def rank(place: int) -> tuple[bool, int]:
-            session = self._sessions[place]
+        def rank(index: int) -> tuple[bool, int]:
+            session = self._sessions[index]
             return session.replicas.diverted_to() in preferred, session.open_runs
 
         chosen = min(range(self._turn + 1 - len(self._sessions), self._turn + 1), key=rank)

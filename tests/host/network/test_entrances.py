@@ -9,7 +9,7 @@ from functools import partial
 import anyio
 import pytest
 
-from bftkit.client.introduction import _dial_until_room
+from bftkit.client.introduction import _dial_with_retry
 from bftkit.errors import HandshakeRefused
 from bftkit.host.network.authenticator import Authenticator
 from bftkit.host.network.claim import NO_ROOM, Claim, server_name
@@ -198,4 +198,4 @@ async def test_while_workers_have_all_their_places_an_operator_gets_in_and_a_wor
             entrance.release(places[0], is_authenticated=True)
 
         tasks.start_soon(make_room)
-        await close(await _dial_until_room(worker, listener.address))
+        await close(await _dial_with_retry(worker, listener.address))

@@ -28,7 +28,7 @@ class BlockVerdict(msgspec.Struct, frozen=True):
 
     blocks: list[tuple[BlockSummary, list[int]]]
     """The next blocks, each with the members that list it."""
-    patience_s: float = 0.0
+    wait_s: float = 0.0
     """Seconds to wait for more responses."""
     oldest: int | None = None
     """The height at which history resumes, if `blocks` is empty and a correct member lacks the next block."""
@@ -47,14 +47,14 @@ def judge(responses: Mapping[int, AdminResponse], after: int, quorum: Quorum) ->
         return BlockVerdict(blocks, MORE_BLOCKS_S if may_grow else 0.0)
     lacking = len(responses) - having
     if len(responses) >= quorum.members:
-        patience_s = 0.0
+        wait_s = 0.0
     else:
-        patience_s = LAST_MEMBERS_S if lacking >= quorum.quorum else DOUBT_S if lacking >= weak else math.inf
+        wait_s = LAST_MEMBERS_S if lacking >= quorum.quorum else DOUBT_S if lacking >= weak else math.inf
     starts = sorted(each.oldest for each in lists.values() if not each.blocks and each.oldest > after + 1)
     # Resume where f + 1 members have blocks. Ignore the f highest claims, which could make the reader skip too much.
     oldest = starts[min(max(0, weak - 1 - having), len(starts) - weak)] if len(starts) >= weak else None
     refusals = [each.refusal.text for each in responses.values() if each.refusal]
-    return BlockVerdict([], patience_s, oldest, max(refusals, key=refusals.count) if len(refusals) >= weak else "")
+    return BlockVerdict([], wait_s, oldest, max(refusals, key=refusals.count) if len(refusals) >= weak else "")
 
 
 def _lists_in(responses: Mapping[int, AdminResponse]) -> dict[int, BlockList]:

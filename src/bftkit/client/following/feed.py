@@ -14,7 +14,7 @@ import anyio
 
 from bftkit.app.execution.blocks import BlockSummary
 from bftkit.client.admin_messages import BODIES_BYTES, MAX_SUMMARIES, AwaitChange, GetBlocks, GetBodies
-from bftkit.client.admin_queries import LONGEST_AGAIN_S, AdminQueries, SendQuery
+from bftkit.client.admin_queries import MAX_RETRY_S, AdminQueries, SendQuery
 from bftkit.client.following.agreement import judge
 from bftkit.core.checkpoint import block_count, generation_of
 from bftkit.core.epoch import Genesis
@@ -61,7 +61,7 @@ class Feed:
                 if bodies:
                     return list(zip(summaries, bodies, strict=True))
             timeout = min(2 * timeout, LONGEST_BODIES_S)
-            await anyio.sleep(LONGEST_AGAIN_S)
+            await anyio.sleep(MAX_RETRY_S)
 
     async def _agreed_after(self, after: int) -> list[tuple[BlockSummary, list[int]]]:
         queries = self._queries
@@ -70,7 +70,7 @@ class Feed:
                 GetBlocks(after),
                 self._send,
                 self._require_open,
-                lambda some: judge(some, after, queries.quorum).patience_s,
+                lambda some: judge(some, after, queries.quorum).wait_s,
             )
             verdict = judge(responses, after, queries.quorum)
             if verdict.blocks:
@@ -81,7 +81,7 @@ class Feed:
                 raise HistoryTrimmed(after + 1, verdict.oldest)
             if verdict.refusal:
                 raise Rejected(verdict.refusal)
-            await anyio.sleep(LONGEST_AGAIN_S)
+            await anyio.sleep(MAX_RETRY_S)
 
     async def _bodies(self, member: int, summaries: Sequence[BlockSummary], timeout: float) -> list[bytes]:
         """Download block bodies from one member; return an empty list on a timeout or a digest mismatch."""

@@ -118,8 +118,8 @@ def not_joined(statuses: Sequence[NodeStatus | SilentNode]) -> dict[str, str]:
     """Return the reason, by name, for each member that is silent, frozen, cut off, or waiting for a running peer."""
     survey = Survey(statuses)
     reasons = {status.id: status.error for status in survey.silent if status.id not in survey.hidden}
-    reasons |= {status.id: f"it is frozen, and waits for {status.waiting_for}" for status in _frozen_ones(survey)}
-    reasons |= {name: reason for name, (_, reason) in _cut_off_ones(survey).items()}
+    reasons |= {status.id: f"it is frozen, and waits for {status.waiting_for}" for status in _frozen_members(survey)}
+    reasons |= {name: reason for name, (_, reason) in _cut_off_members(survey).items()}
     present = survey.running.keys() - reasons.keys()
     return reasons | {
         name: f"it waits for {status.waiting_for}"
@@ -170,7 +170,7 @@ def _different_states(survey: Survey) -> Iterator[Cause]:
 
 
 def _frozen(survey: Survey) -> Iterator[Cause]:
-    for status in _frozen_ones(survey):
+    for status in _frozen_members(survey):
         if status.frozen is not None and status.frozen.forgot:
             detail = "it is frozen, and its log is missing votes: see cluster replace"
             yield Cause(f"{status.id}'s disk was rolled back or emptied ({detail})", (status.id,))
@@ -221,7 +221,7 @@ def _unheard(survey: Survey) -> Iterator[Cause]:
 
 
 def _cut_off(survey: Survey) -> Iterator[Cause]:
-    reasons = _cut_off_ones(survey)
+    reasons = _cut_off_members(survey)
     hubs = {name for name, status in survey.running.items() if survey.reaches_quorum(status, survey.running)}
     for words, names in grouped((name, words) for name, (words, _) in reasons.items()).items():
         # A member can still vote if it is connected to a leader that reaches a quorum.
@@ -314,11 +314,11 @@ def _is_connected_enough(survey: Survey, able: Sequence[NodeStatus]) -> bool:
     return any(survey.reaches_quorum(status, voters) for status in hubs)
 
 
-def _frozen_ones(survey: Survey) -> list[NodeStatus]:
+def _frozen_members(survey: Survey) -> list[NodeStatus]:
     return [status for status in survey.answering if status.frozen is not None]
 
 
-def _cut_off_ones(survey: Survey) -> dict[str, tuple[str, str]]:
+def _cut_off_members(survey: Survey) -> dict[str, tuple[str, str]]:
     """Map each member that lacks a quorum and a connection to a running peer to ("refused" or "cut off", reason)."""
     found: dict[str, tuple[str, str]] = {}
     for name, status in survey.running.items():
