@@ -418,7 +418,7 @@ async def test_invalid_queries_are_rejected(request_):
 async def test_an_exception_in_a_query_reaches_the_client():
     client, _, _ = make()
     async with client:
-        with pytest.raises(CommandFailed, match="has raised ValueError"):
+        with pytest.raises(CommandFailed, match="raised ValueError"):
             await client.query(BAD)
         assert (await client.submit(b"a")).result == b"0"
 
