@@ -201,16 +201,9 @@ def client_parts(
 ) -> dict[str, Any]:
     """Load the `Client` constructor arguments from a client or testnet directory.
 
-    Args:
-        where: The directory.
-        address: A replica to ask first for the members and their addresses. In a sharded cluster, this is the machine's
-            base address, which is that of group 0.
-        as_operator: Whether to present the operator certificate, if the directory has one.
-        group: The group to connect to in a sharded cluster.
-        cluster: The result of `cluster_of`, if the caller already has it.
-
-    Raises:
-        ConfigurationError: A file is missing or invalid, or the address is malformed.
+    `address`, `as_operator` and `group` are as in `Client.open`. In a sharded cluster, `address` is the machine's base
+    address, which is that of group 0. `cluster` is the result of `cluster_of`, if the caller already has it.
+    Raises `ConfigurationError` if a file is missing or invalid, or if the address is malformed.
     """
     if (problem := optional_address_rule(address)) is not None:
         raise ConfigurationError(f"{address!r}: {problem}")
