@@ -103,7 +103,7 @@ async def test_commands_that_are_missing_or_of_another_client_have_no_proof(tmp_
         words = ["prove", str(receipt.height), "put", "a", "1", "--out", str(tmp_path / "a.json")]
         assert await anyio.to_thread.run_sync(run, [*words, "--cluster", str(net.folder)]) == FINE
         assert judge_proof(read_proof(tmp_path / "a.json"), None).place == 0
-        with pytest.raises(Rejected, match="heights count from 1"):
+        with pytest.raises(Rejected, match="height must be at least 1"):
             await client.admin.prove((0, b"x"))
         with pytest.raises(Rejected, match="without the cluster's genesis"):
             unknowing = EpochTracker(client._runtime._epochs.quorum, None, lambda _: None)
@@ -148,7 +148,7 @@ async def test_a_trimmed_height_cannot_be_proved():
         for number in range(24):
             receipt = await node.submit(put(b"k", b"%d" % number))
         answer = await admin_answer(node, AdminRequest(1, ProveBatch(1)))
-        assert answer.refusal == Reason.invalid("height 1 is trimmed from the log")
+        assert answer.refusal == Reason.invalid("height 1 has been trimmed from the log")
         answer = await admin_answer(node, AdminRequest(1, ProveBatch(receipt.height + 1)))
         assert answer.refusal.code is RefusalCode.UNAVAILABLE
 

@@ -326,4 +326,4 @@ def test_a_misspelled_variable_is_logged_at_the_start(tmp_path, table):
     with run(folder, **{f"BFTKIT_{table}_LOG_LEVEL": "debug"}) as (node,):
         node.until("listening")
     (line,) = (line for line in node.said if line["event"] == "variable_ignored")
-    assert line["detail"] == f"ignores BFTKIT_{table}_LOG_LEVEL: did you mean BFTKIT_{table}__LOG_LEVEL?"
+    assert line["detail"] == f"ignoring BFTKIT_{table}_LOG_LEVEL: did you mean BFTKIT_{table}__LOG_LEVEL?"

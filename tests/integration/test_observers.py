@@ -110,7 +110,7 @@ def test_an_observer_follows_one_group_of_several_and_starts_again_as_a_machine(
         bftkit(net, "cluster", "add", "o1", "--timeout", PATIENCE_S)
         cluster.stop("o1")
         cluster.start("o1")
-        while "listens for the groups" not in cluster.log("o1"):
+        while "listening for groups" not in cluster.log("o1"):
             assert cluster.exit_codes()["o1"] is None, cluster.log("o1")
             time.sleep(0.1)
 

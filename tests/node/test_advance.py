@@ -80,12 +80,12 @@ async def test_advance_says_why_it_cannot():
         with pytest.raises(ConfigurationError, match="clock_ms is 0"):
             await cluster.advance(timedelta(seconds=1))
     async with Cluster.in_memory(3, LateSum, engine="raft") as cluster:
-        for wrong, words in ((timedelta(days=-1), "not negative"), (5, "a timedelta"), (timedelta.max, "year 9999")):
+        for wrong, words in ((timedelta(days=-1), "non-negative"), (5, "timedelta"), (timedelta.max, "year 9999")):
             with pytest.raises(ConfigurationError, match=words):
                 await cluster.advance(wrong)  # type: ignore[arg-type]
         await cluster.stop("n1")
         await cluster.stop("n2")
-        with pytest.raises(NotReady, match="have not reached"):
+        with pytest.raises(NotReady, match="did not reach"):
             await cluster.advance(timedelta(days=1), timeout=0.05)
 
 

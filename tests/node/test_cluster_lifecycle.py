@@ -19,7 +19,7 @@ async def test_a_cluster_that_is_not_entered_starts_nothing():
 async def test_a_cluster_that_is_entered_again_goes_on_and_says_why_it_refuses():
     async with four() as cluster:
         await cluster.submit(b"1")
-        with pytest.raises(NotReady, match="is running already; close it first"):
+        with pytest.raises(NotReady, match="is already running; close it first"):
             await cluster
         assert (await cluster.submit(b"1")).result == b"2"
 
@@ -47,9 +47,9 @@ async def test_a_cluster_passes_calls_to_its_first_running_node():
 
 async def test_only_members_are_started_and_only_running_nodes_are_stopped():
     async with four() as cluster:
-        with pytest.raises(ConfigurationError, match="n9 is no member"):
+        with pytest.raises(ConfigurationError, match="n9 is not a member"):
             await cluster.start("n9")
-        with pytest.raises(ConfigurationError, match="n9 is no member"):
+        with pytest.raises(ConfigurationError, match="n9 is not a member"):
             await cluster.stop("n9")
         await cluster.stop("n0")
         with pytest.raises(ConfigurationError, match="n0 is not running"):

@@ -84,7 +84,7 @@ def test_an_edited_engine_does_not_change_the_first_epoch(tmp_path):
     (folder / "genesis.toml").write_text(genesis.replace('engine = "pbft"', 'engine = "hotstuff"'))
     assert node_parts(str(folder / "bftkit.toml")).settings.genesis == first
     (folder / "genesis.toml").write_text(genesis.replace("checkpoint_interval = 128", "checkpoint_interval = 64"))
-    with pytest.raises(ConfigurationError, match=r"limits\.checkpoint_interval is 64 in .*, and was 128 when n0 first"):
+    with pytest.raises(ConfigurationError, match=r"limits\.checkpoint_interval is 64 in .*, but was 128 when n0 first"):
         node_parts(str(folder / "bftkit.toml"))
 
 
@@ -114,7 +114,7 @@ def test_a_later_member_starts_from_a_chain_file_that_lists_it(tmp_path):
     with pytest.raises(ConfigurationError, match="begins with another genesis"):
         node_parts(str(file))
     write_chain(file.with_name("chain.json"), first, ())
-    with pytest.raises(ConfigurationError, match="no epoch up to there has a member n4"):
+    with pytest.raises(ConfigurationError, match="none of its epochs has a member n4"):
         node_parts(str(file))
 
 
@@ -148,5 +148,5 @@ def test_the_chain_must_begin_with_the_same_genesis(tmp_path):
     assert node_parts(str(file)).settings.genesis == first
     other = replace(first, config=replace(first.config, engine="hotstuff"))
     write_chain(file.with_name("chain.json"), other, ())
-    with pytest.raises(ConfigurationError, match=r"begins with another epoch than .*genesis\.toml"):
+    with pytest.raises(ConfigurationError, match=r"does not begin with the genesis in .*genesis\.toml"):
         node_parts(str(file))

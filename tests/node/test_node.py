@@ -216,7 +216,7 @@ async def test_a_cancelled_node_closes_its_disk_and_streams():
             scope.cancel()
             await anyio.sleep_forever()
     with anyio.fail_after(60):
-        assert [event async for event in events][-1] == Stopped("its program has stopped it")
+        assert [event async for event in events][-1] == Stopped("shutdown requested")
         await node.run_until_stopped()
     again, _ = lone(storage=storage)
     async with again:

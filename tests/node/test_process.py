@@ -26,9 +26,9 @@ def test_an_application_is_loaded_by_name():
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        ("no_such_module:Thing", f"there is no module no_such_module, neither in the folder {Path.cwd()} nor"),
+        ("no_such_module:Thing", f"there is no module no_such_module in the directory {Path.cwd()} or"),
         ("bftkit.batteries.dictionary:Nothing", "Nothing"),
-        ("bftkit.batteries.ledger:Transfer", "cannot be made"),
+        ("bftkit.batteries.ledger:Transfer", "cannot load the application"),
         ("bftkit.core.epoch:Limits", "has no apply"),
     ],
 )

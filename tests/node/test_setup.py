@@ -70,11 +70,11 @@ def test_members_accept_each_other_however_they_are_described(tmp_path):
     ("changes", "problem"),
     [
         ({"name": "n7"}, "n7 is not a member"),
-        ({"key": SigningKey.generate()}, "another public key for n0"),
-        ({"addresses": {}}, "no address of n0"),
+        ({"key": SigningKey.generate()}, "does not match the public key for n0"),
+        ({"addresses": {}}, "no entry for n0"),
         ({"engine": "nonsense"}, "nonsense"),
         ({"options": {"heartbeat_ms": "soon"}}, "heartbeat_ms"),
-        ({"operators": Operators((bytes(32),))}, "an operator: the public key is a point of small order"),
+        ({"operators": Operators((bytes(32),))}, "invalid operator key: the public key is a point of small order"),
         ({"engine": "pbft"}, "at least 4 members"),
     ],
 )

@@ -171,7 +171,7 @@ class ApplyLoop:
         if not jobs:
             return
         commands = self._next_commands(jobs) if self._is_waiting and not self._stopped else 0
-        # More commands take several calls, and `run` lets other tasks have their turn between them.
+        # Larger backlogs take several calls, and `run` yields to other tasks between them.
         if 0 < commands < self.reply_threshold and self._worker.runs_inline(commands) and has_stack_room():
             taken = list(jobs)
             jobs.clear()
@@ -191,12 +191,12 @@ class ApplyLoop:
         while waiting and not self._stopped:
             waiting -= await self._do_next(min(waiting, MAX_JOBS_PER_CALL))
         self.is_replaying = self.held_to > 0
-        self.times.first()  # the jobs that have come meanwhile wait from now on
+        self.times.first()  # jobs queued during the replay start their wait time now
 
     async def _do_next(self, limit: int) -> int:
         """Run up to `limit` queued jobs and return how many were dequeued."""
         taken = [self._jobs.popleft() for _ in range(min(len(self._jobs), limit))]
-        count, times = len(taken), StageTimes() if self.is_replaying else self.times  # a replay counts nothing
+        count, times = len(taken), StageTimes() if self.is_replaying else self.times  # replay is not measured
         times.take(count)
         while (taken or self._written) and not self._stopped:
             taken, self._written = self._written + taken, []
@@ -207,7 +207,7 @@ class ApplyLoop:
             else:
                 result = await self._worker.do_in_thread(self.work, taken)
             taken = result.undone
-            times.done()  # before `_done`: handling the result counts for the member
+            times.done()  # before `_done`, whose time is attributed to the member
             self._done(result)
             if result.is_full:
                 # Nothing is lost. Try again until there is space, but spend little time on the attempts.
@@ -233,7 +233,7 @@ class ApplyLoop:
                 if commands >= max(self.reply_threshold, self._quick_commands):
                     return commands
                 commands += max_commands(ref)
-            # Queries run in the thread: the time of commands says nothing about theirs.
+            # Queries run in the thread, because command timings do not predict their duration.
             if job.roots or job.snapshot or job.reads:
                 return 0
         return max(1, commands)
@@ -297,7 +297,7 @@ class ApplyLoop:
                 result.undone = jobs[number:]
                 break
             if type(job) is Execute and job.snapshot:
-                # Report each kept state at once: later ones would displace it before the replica could have it saved.
+                # Report each checkpoint state immediately, or later ones could evict it before it is saved.
                 result.undone = jobs[number + 1 :]
                 break
         result.applied = self.executor.applied - applied
@@ -345,7 +345,7 @@ class ApplyLoop:
                 continue
             if self._stopped:
                 return False
-            # Replies leave before a commit, and the next call makes it in the worker thread.
+            # Send pending replies first; the next call then commits in the worker thread.
             is_commit_due = self.state.is_commit_due
             if self._must_answer(result.commands) or (is_commit_due and result.commands):
                 if offset:
@@ -389,7 +389,7 @@ class ApplyLoop:
         for ref in job.reads:
             body = self._payloads.get(ref.digest)
             if body is None:
-                continue  # a snapshot has overtaken the position, and its client has other members' answers
+                continue  # a snapshot superseded this position; other members answer the client
             answers = self._run_entry(self.executor.height, READS, job, ref, body[1])
             if answers is None:
                 result.invalid.append((self.executor.height, BatchBody(ref, *body)))
@@ -400,7 +400,7 @@ class ApplyLoop:
         self, height: int, index: int, job: Execute, ref: BatchRef, blob: bytes | memoryview
     ) -> list[Answer] | None:
         """Execute a batch of commands or reads. On failure, the error identifies the log entry for operators."""
-        # A process that is killed, or hangs in C code, writes nothing afterwards.
+        # Log before executing: a process that is killed or hangs in C code cannot log afterwards.
         if is_logged := _logger.isEnabledFor(logging.DEBUG):
             _logger.debug("executing %s", format_entry(height, index), extra={"event": "executing"})
         try:
@@ -408,11 +408,11 @@ class ApplyLoop:
                 return self.executor.read(ref, blob, is_verified=job.trusts_members)
             answers = self.executor.execute(ref, blob, height, is_verified=job.trusts_members)
             if is_logged and self.is_replaying:
-                self.executor.roots()  # else a state that cannot be encoded would fail many batches later
+                self.executor.roots()  # detect an unencodable state now, not many batches later
         except (BftkitError, OSError):
             raise
         except Exception as error:
-            failure = f"the execution of {format_entry(height, index)} has raised {shown(error)}"
+            failure = f"executing {format_entry(height, index)} raised {shown(error)}"
             raise ApplicationError(f"{failure}. {skip_advice(height, index)}") from error
         return answers
 
@@ -442,7 +442,7 @@ class ApplyLoop:
             return ChunksLost(now, head)
         if certificate.checkpoint.height < self.executor.height and not job.replaces_log:
             snapshots.refuse(incoming)
-            return SnapshotInstalled(now, certificate, head, "this replica is further already", is_outdated=True)
+            return SnapshotInstalled(now, certificate, head, "this replica is already past it", is_outdated=True)
         self.executor.sync_blocks()
         self.executor.discard_blocks(job.certified_height)
         self._hit("application.before_install")

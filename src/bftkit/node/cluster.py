@@ -168,18 +168,18 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         """
         if callable(members):
             raise ConfigurationError(
-                "the number of members comes first, then the class of the state machine: Cluster.in_memory(4, Counter)"
+                "pass the number of members first, then the state machine class: Cluster.in_memory(4, Counter)"
             )
         if (hasattr(factory, "__bftkit_name__") or hasattr(factory, "apply")) and not isinstance(factory, type):
             kind = type(factory).__name__
-            raise ConfigurationError(f"each node needs a state machine of its own: write {kind}, not {kind}()")
+            raise ConfigurationError(f"each node needs its own state machine: pass {kind}, not {kind}()")
         spec = load_engine(engine)
         if members < spec.min_members:
             raise ConfigurationError(f"{engine} needs at least {spec.min_members} members, not {members}")
         try:
             chosen = msgspec.convert(options or {}, spec.options_type)
         except msgspec.ValidationError as error:
-            raise ConfigurationError(f"options of {engine}: {error}") from error
+            raise ConfigurationError(f"invalid options for {engine}: {error}") from error
         bounds = limits or Limits()
         for name, problem in limits_problems(bounds):
             raise ConfigurationError(f"{name}: {problem}")
@@ -213,7 +213,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
     def _divided(self, count: int) -> Self:
         """Split this cluster, which must not have run yet, into `count` groups on the same machines."""
         if not 1 <= count <= MAX_GROUPS:
-            raise ConfigurationError(f"a cluster has from 1 to {MAX_GROUPS} groups, not {count}")
+            raise ConfigurationError(f"a cluster must have from 1 to {MAX_GROUPS} groups, not {count}")
         replace, first = msgspec.structs.replace, self.genesis
         alone = [replace(first, config=replace(first.config, group=number)) for number in range(count)]
         digests = tuple(each.cluster_digest() for each in alone)
@@ -237,7 +237,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             NotReady: The cluster is already running. It keeps running.
         """
         if self._home is not None:
-            raise NotReady("this cluster is running already; close it first, or create another one")
+            raise NotReady("this cluster is already running; close it first, or create another one")
         self._home = Home("this cluster")
         try:
             for group in self._groups:
@@ -258,7 +258,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         try:
             await node.ready()
         except NotReady:
-            # Its failure is raised when it is stopped, as a later one would be.
+            # Like any later failure, this one is raised when the node is stopped.
             if node.runtime.failure is None:
                 raise
 
@@ -302,11 +302,11 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         """
         self._require_running()
         if name in [node.name for node in self._nodes]:
-            raise ConfigurationError(f"{name} is running already")
+            raise ConfigurationError(f"{name} is already running")
         spec = load_engine(self.genesis.config.engine)
         own = self.genesis.config.membership().index(name)
         if own is None:
-            raise ConfigurationError(f"{name} is no member")
+            raise ConfigurationError(f"{name} is not a member of this cluster")
         settings = ReplicaSettings(own, spec, self.genesis, self._options, self.tuning)
         parts = NodeComponents(
             settings=settings,
@@ -335,7 +335,9 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         self._require_running()
         node = next((node for node in self._nodes if node.name == name), None)
         if node is None:
-            raise ConfigurationError(f"{name} is {'not running' if name in self._keys else 'no member'}")
+            raise ConfigurationError(
+                f"{name} is {'not running' if name in self._keys else 'not a member of this cluster'}"
+            )
         self._nodes.remove(node)
         await node.close()
 
@@ -358,14 +360,14 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             return
         settings = self._first_node().runtime.replica.settings
         if not isinstance(cast("object", by), timedelta) or by < timedelta():
-            raise ConfigurationError(f"time advances by a timedelta that is not negative, not by {by!r}")
+            raise ConfigurationError(f"`by` must be a non-negative timedelta, not {by!r}")
         if not settings.limits.clock_ms:
             raise ConfigurationError("this cluster has no agreed time, because its limit clock_ms is 0")
         running = [node.runtime for node in self._nodes if node.runtime.is_running]
         if max(runtime.changes.shown_ms() for runtime in running) + by // timedelta(milliseconds=1) > MAX_TIME_MS:
-            raise ConfigurationError(f"{by} from now is after the year 9999")
+            raise ConfigurationError(f"cannot advance by {by}: the time would be after the year 9999")
         self._ahead += by
-        # `adapt` may have given members wrong clocks. This is the latest time that enough of them show.
+        # `adapt` may have skewed some clocks. Use the latest time that a clock quorum has reached.
         time_ms = sorted(runtime.changes.shown_ms() for runtime in running)[-settings.membership.quorum.clocks :][0]
         for runtime in running:
             runtime.driver.handle(TimeWanted(0, time_ms))
@@ -374,7 +376,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
                 await anyio.sleep(_POLL_S)
             self._first_node()  # raises if all of them have failed
             return
-        raise NotReady(f"the agreed time and its timers have not reached {date_of(time_ms)} within {timeout} s")
+        raise NotReady(f"the agreed time and its timers did not reach {date_of(time_ms)} within {timeout} s")
 
     def signed_by(self, key: SigningKey) -> TypedCalls:
         """Make calls as the client that owns a key.

@@ -133,11 +133,12 @@ class NodeComponents(msgspec.Struct, kw_only=True):
         key = next((key for key in own_keys if key.public_key == registered), None)
         if key is None and self.signer is not None:  # the next start waits for the signer
             raise NotReady(
-                f"its signer has not certified this run with {registered.hex()}, its key in epoch {settings.epoch}"
+                f"the signer has not certified this run with the key {registered.hex()} for epoch {settings.epoch}"
             )
         if key is None:
             raise ConfigurationError(
-                f"epoch {settings.epoch} knows {settings.name} by the key {registered.hex()}, which is not here"
+                f"epoch {settings.epoch} lists the key {registered.hex()} for {settings.name}, "
+                "but this node does not have its private key"
             )
         return key
 

@@ -141,7 +141,7 @@ class MachineDriver(Generic[M]):
         try:
             self._turn()
         except BaseException as error:
-            # It stays in this turn for good: effects were lost, and further ones could contradict them.
+            # Leave `_is_turning` set permanently: effects were lost, and later effects could contradict them.
             self._on_failure(error)
         else:
             self._is_turning = False
@@ -158,7 +158,7 @@ class MachineDriver(Generic[M]):
             self._flush()
             if self._wanted_sync is not None:
                 self._begin_sync(self._wanted_sync)
-            # Last, because this may execute batches in place: votes must leave before.
+            # This may execute batches inline, so it must come after the votes are sent.
             if not self._has_results:
                 self._application.resume()
         deadline = member.deadline()
@@ -167,7 +167,7 @@ class MachineDriver(Generic[M]):
         if deadline <= now:
             self._next_turn.schedule()
         elif not (self._next_turn.is_delayed and now < self._wakes_at <= deadline):
-            # Else the planned turn finds this deadline. By the member's clock that turn may have come too early.
+            # No turn is scheduled before this deadline, or it fired too early by the member's clock.
             self._wakes_at = min(deadline, now + MAX_SLEEP_MS)
             self._next_turn.schedule_after((self._wakes_at - now) / 1_000)
 
@@ -261,7 +261,7 @@ class MemberDriver(MachineDriver[MemberMachine]):
 
     def on_link(self, peer: str, *, is_up: bool) -> None:
         """Notify the member that a peer connected or disconnected, after any frames received earlier."""
-        if not is_up:  # else that turn could pause the new connection for the frames of the old one
+        if not is_up:  # drain the old connection's frames, so that they cannot pause the new connection
             self.turn()
         self.member.link(peer, is_up=is_up)
         self.handle()
@@ -291,7 +291,7 @@ class MemberDriver(MachineDriver[MemberMachine]):
 
     def _append(self, output: outputs.Append) -> None:
         self._disk.append(output)
-        # An old body that is written once more is no new batch.
+        # Rewriting an old body does not count as a new batch.
         if output.ref is not None and output.payload and output.ref.origin == self.member.context.settings.own:
             self._made[output.ref.digest] = self.member.context.now
             if len(self._made) > OWN_BATCHES_TIMED:

@@ -146,7 +146,7 @@ class StatesDiffer(_Event, frozen=True):
     reason: str
 
     def __str__(self) -> str:
-        return f"takes no commands: {self.reason}"
+        return f"rejecting commands: {self.reason}"
 
 
 class FellBehind(_Event, frozen=True):
@@ -185,14 +185,14 @@ class SignerLost(_Event, frozen=True):
     reason: str
 
     def __str__(self) -> str:
-        return f"gets no signatures: {self.reason}"
+        return f"signer unavailable: {self.reason}"
 
 
 class SignerBack(_Event, frozen=True):
     """The node's signer is available again."""
 
     def __str__(self) -> str:
-        return "gets signatures again"
+        return "signer available again"
 
 
 class DiskScarce(_Event, frozen=True):
@@ -204,7 +204,7 @@ class DiskScarce(_Event, frozen=True):
 
     def __str__(self) -> str:
         return (
-            f"the disk has only {self.free_bytes >> 20:,} MiB free: the node takes snapshots earlier, and may take "
+            f"the disk has only {self.free_bytes >> 20:,} MiB free: the node takes snapshots earlier and may accept "
             f"commands more slowly. Free {(self.missing_bytes >> 20) + 1:,} MiB, or lower max_log_bytes in [storage]"
         )
 
@@ -215,7 +215,7 @@ class DiskFull(_Event, frozen=True):
     level: ClassVar[int] = logging.ERROR
 
     def __str__(self) -> str:
-        return "the disk is full: the node waits for space"
+        return "the disk is full: waiting for free space"
 
 
 class DiskHasSpace(_Event, frozen=True):
@@ -251,7 +251,7 @@ class AgreedTimeAhead(_Event, frozen=True):
     def __str__(self) -> str:
         return (
             f"the agreed time is {self.ahead_ms // 1_000:,} s ahead of this node's clock; if the clock is right, "
-            "timers and leases stand still for that long: see `bftkit doctor`"
+            "timers and leases are delayed for that long: see `bftkit doctor`"
         )
 
 
@@ -262,7 +262,7 @@ class PeerSilent(_Event, frozen=True):
     peer: str
 
     def __str__(self) -> str:
-        causes = "its disk hangs, its process stands still, or messages are lost"
+        causes = "its disk or process may be stalled, or messages are being lost"
         return f"{self.peer} is connected but does not answer: {causes}; see its log"
 
 
@@ -302,7 +302,7 @@ class CertificateRenewed(_Event, frozen=True):
     expires_at: datetime
 
     def __str__(self) -> str:
-        return f"uses a new certificate, which is valid until {self.expires_at:%Y-%m-%d %H:%M} UTC"
+        return f"loaded a new certificate, valid until {self.expires_at:%Y-%m-%d %H:%M} UTC"
 
 
 class CertificateRefused(_Event, frozen=True):
@@ -312,7 +312,7 @@ class CertificateRefused(_Event, frozen=True):
     reason: str
 
     def __str__(self) -> str:
-        return f"keeps its old certificate: {self.reason}"
+        return f"keeping the old certificate: {self.reason}"
 
 
 class Frozen(_Event, frozen=True):
@@ -322,7 +322,7 @@ class Frozen(_Event, frozen=True):
     reason: str
 
     def __str__(self) -> str:
-        return f"frozen, until an operator stops it: {self.reason}"
+        return f"frozen until an operator stops it: {self.reason}"
 
 
 class EvidenceFound(_Event, frozen=True):
@@ -341,7 +341,7 @@ class Missed(_Event, frozen=True):
     events: int
 
     def __str__(self) -> str:
-        return f"{self.events} events are missing here"
+        return f"{self.events} events were dropped because the listener was too slow"
 
 
 class Stopped(_Event, frozen=True):

@@ -106,7 +106,7 @@ def node_parts(path: str | Path, clock: Clock | None = None, group: int | None =
 def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
     """Build a node's components from a loaded configuration. Raises the same errors as `node_parts`."""
     if (Path(config.node.data) / ABSENT_FILE).is_file():
-        raise ConfigurationError(f"group {config.genesis.cluster.group} is on other machines than {config.node.name}")
+        raise ConfigurationError(f"group {config.genesis.cluster.group} does not run on machine {config.node.name}")
     prepare_data_folder(Path(config.node.data))  # before `_first_genesis` writes there
     first_start = _first_start(config)
     keys = own_keys(config)
@@ -122,7 +122,7 @@ def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
         settings = _first_settings(config)
         first = settings.genesis
         if chain and chain.genesis != first:
-            raise ConfigurationError(f"{config.node.chain} begins with another epoch than {config.node.genesis}")
+            raise ConfigurationError(f"{config.node.chain} does not begin with the genesis in {config.node.genesis}")
     _require_own_key(config, settings, key)
     hints = chain.addresses if chain else None
     parts = connected_parts(config, settings, first, key, _credentials(config, clock), clock, hints, keys.later)
@@ -167,8 +167,8 @@ def own_keys(config: NodeConfig) -> KeyFiles | SignerLink:
     first = Path(config.keys.consensus)
     if config.signer.address and first.exists():
         raise ConfigurationError(
-            f"{config.node.name} has a signer, and yet its key is in {first}: delete that copy if the signer has run, "
-            "or else delete the signer's folder and repeat `bftkit signer init`"
+            f"{config.node.name} uses a signer, but its key is in {first}: delete that copy if the signer has run, "
+            "or else delete the signer's directory and rerun `bftkit signer init`"
         )
     return SignerLink(config) if config.signer.address else KeyFiles(first)
 
@@ -189,7 +189,7 @@ def _require_own_key(config: NodeConfig, settings: ReplicaSettings, key: Private
         place = "signer.public_key" if config.signer.address else config.keys.consensus
         raise ConfigurationError(
             f"{place} is not the key that the genesis names for {config.node.name}: "
-            f"its public key begins with {key.public_key.hex()[:16]}, and not with {named.hex()[:16]}"
+            f"its public key begins with {key.public_key.hex()[:16]}, expected {named.hex()[:16]}"
         )
 
 
@@ -219,7 +219,7 @@ def connected_parts(
     addresses = AddressExchange(book, config.node.name, key, (own.address, own.client_address), files)
     tuning = NetworkTuning(outbox_bytes=config.runtime.outbox_bytes)
     transport = TcpTransport(hello, own.listen, addresses, members, credentials=credentials, tuning=tuning, clock=clock)
-    # Not with `tuning`: the outbox of a peer would be too large for each of a thousand clients.
+    # Do not pass `tuning`: the outbox size for peers does not suit clients.
     port = ClientListener(
         hello,
         own.client_listen,
@@ -318,7 +318,7 @@ def links_until_joined(chain: ChainFile, config: NodeConfig) -> tuple[EpochTrans
         if keys_of(epoch.members + epoch.learners).get(name) == keys.first.public_key:
             return chain.links[:number]
     raise ConfigurationError(
-        f"{config.node.chain} ends with epoch {len(chain.links)}, and no epoch up to there has a member {name} with "
+        f"{config.node.chain} ends with epoch {len(chain.links)}, and none of its epochs has a member {name} with "
         "this key: add it with `bftkit cluster add`, then write a new chain with `bftkit engine history --export`"
     )
 
@@ -354,7 +354,7 @@ def _genesis_in_force(config: NodeConfig) -> GenesisConfig:
         if key == _APPLICATION_NAME and (name := first.cluster.required_application()):
             remedy = f"Write application_name = {before[key]} in [cluster]. {declare_name(name)}."
         raise EditedGenesis(
-            f"{key} is {now.get(key, 'missing')} in {config.node.genesis}, and was {before.get(key, 'missing')} when "
+            f"{key} is {now.get(key, 'missing')} in {config.node.genesis}, but was {before.get(key, 'missing')} when "
             f"{config.node.name} first started. {remedy}"
         )
     return genesis
@@ -403,7 +403,7 @@ def hello_of(
     settings = {name: value.encode() for name, value in consensus_settings(config.genesis)}
     # Signatures name the version of the engine, so members with different ones would reject all of each other's votes.
     settings["engine_version"] = str(genesis.config.engine_version).encode()
-    # Members compare this one across epochs, so it has the same form in all of them.
+    # Members compare the skip list across epochs, so its encoding must not depend on the epoch.
     skip = {SKIP_SETTING: config.node.skipped_text().encode()}
     first = LocalIdentity(
         cluster=config.genesis.cluster.id,

@@ -66,7 +66,7 @@ class BlockingWorker:
         """
         if may_inline and self.runs_inline(size):
             await anyio.lowlevel.checkpoint()
-            # Another task may have started a piece in a thread during the checkpoint, and pieces must not overlap.
+            # Another task may have started a job in a thread during the checkpoint, and jobs must not overlap.
             if not self._limiter.borrowed_tokens:
                 return self.do_inline(function, *arguments)
         return await self.do_in_thread(self.do_inline, function, *arguments)

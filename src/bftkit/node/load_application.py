@@ -47,10 +47,10 @@ def load_application(name: str, data: Path | None = None) -> StateMachine:
             make = partial(make.in_folder, data)
         application = make()
     except (Exception, SystemExit) as error:
-        # Any other exception may be that of a database or a service that the application opens.
+        # Other exceptions may be transient, such as errors from a database that the application opens.
         is_defect = isinstance(error, TypeError | NameError | AttributeError | ImportError | ConfigurationError)
         kind = ConfigurationError if is_defect else TemporaryProblem
-        raise kind(f"the application {name} cannot be made: {error!r}") from error
+        raise kind(f"cannot load the application {name}: {error!r}") from error
     machine = state_machine_of(application)
     require_machine(machine)
     return machine
@@ -82,18 +82,18 @@ def import_application(name: str) -> Any:
     """Import and return the class "package.module:Class". Raises ConfigurationError if the import fails."""
     module, _, attribute = name.partition(":")
     if not (module and attribute):
-        raise ConfigurationError(f"the application {name!r} cannot be made: name it as package.module:Class")
+        raise ConfigurationError(f"cannot load the application {name!r}: use the form package.module:Class")
     if "" not in sys.path:
-        # As with `python -m`, the application may lie in the working directory.
+        # As with `python -m`, the application may be in the working directory.
         sys.path.insert(0, "")
     try:
         return getattr(importlib.import_module(module), attribute)
     except ModuleNotFoundError as error:
         missing = error.name or module
-        hint = "" if missing in module else f", which {module} imports"
+        hint = "" if missing in module else f" (imported by {module})"
         raise ConfigurationError(
-            f"the application {name} cannot be imported: there is no module {missing}{hint}, neither in the folder "
-            f"{Path.cwd()} nor among the installed packages"
+            f"the application {name} cannot be imported: there is no module {missing}{hint} in the directory "
+            f"{Path.cwd()} or among the installed packages"
         ) from error
     except (Exception, SystemExit) as error:
-        raise ConfigurationError(f"the application {name} cannot be made: {error!r}") from error
+        raise ConfigurationError(f"cannot load the application {name}: {error!r}") from error

@@ -96,13 +96,13 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
         ConfigurationError: The node's files are invalid, or `adapt` or `clock` was passed for an observer or a sharded
             machine.
     """
-    parse_failpoints(os.environ.get(VARIABLE, ""))  # for its error, also where only workers use them
+    parse_failpoints(os.environ.get(VARIABLE, ""))  # validate early, even if only workers use the failpoints
     settings = _load_settings(Path(path))
     _warn_of_misspelled_variables(settings)
     is_adapted = adapt is not None or clock is not None
     if isinstance(settings, ObserverFile):
         if is_adapted:
-            raise ConfigurationError("`adapt` and `clock` are for members, and this is an observer")
+            raise ConfigurationError("`adapt` and `clock` are not supported for observers; omit them")
         own = settings.observer
         prepare_data_folder(Path(own.data))
         application = load_application(load_genesis(own.genesis, load_engines()).cluster.application, Path(own.data))
@@ -110,7 +110,7 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
         make_role = partial(_observer, Path(path), application)
     elif settings.genesis.groups:
         if is_adapted:
-            raise ConfigurationError("`adapt` and `clock` cannot reach worker processes: use Node.open with `group`")
+            raise ConfigurationError("`adapt` and `clock` do not apply to worker processes: use Node.open with `group`")
         _set_log_level(settings)
         make_role = partial(_machine, settings)
     else:
@@ -130,7 +130,7 @@ def _warn_of_misspelled_variables(settings: NodeConfig | ObserverFile) -> None:
     """Warn about misspelled environment variables, since `doctor` rarely runs in the service's environment."""
     own, layout = (settings.observer, ObserverFile) if isinstance(settings, ObserverFile) else (settings.node, NodeFile)
     for wrong, right in misspelled_variables(layout).items():
-        log_event(_LOGGER, logging.WARNING, own.name, "variable_ignored", f"ignores {wrong}: did you mean {right}?")
+        log_event(_LOGGER, logging.WARNING, own.name, "variable_ignored", f"ignoring {wrong}: did you mean {right}?")
 
 
 def _set_log_level(settings: NodeConfig | ObserverFile) -> None:
@@ -142,8 +142,8 @@ async def reloaded_settings(name: str, path: Path) -> NodeConfig | ObserverFile 
     """Reload a running node's settings and apply the log level. If they are invalid, log why and return None."""
     try:
         settings = await anyio.to_thread.run_sync(_load_settings, path, abandon_on_cancel=True)
-    except Exception as error:  # no file may end a node that runs
-        log_event(_LOGGER, logging.ERROR, name, "not_reloaded", f"keeps its settings: {error}", defect_in(error))
+    except Exception as error:  # an invalid file must not stop a running node
+        log_event(_LOGGER, logging.ERROR, name, "not_reloaded", f"settings not reloaded: {error}", defect_in(error))
         return None
     _set_log_level(settings)
     return settings
@@ -204,7 +204,7 @@ def propose_changes(tasks: anyio.abc.TaskGroup, node: Node, config: NodeConfig) 
 
 
 def _member(config: NodeConfig, application: StateMachine, adapt: CustomizeComponents, clock: Clock | None) -> _Role:
-    # This process has no other work than the node.
+    # The node has this process to itself, so it may block the event loop.
     parts = adapt(msgspec.structs.replace(node_parts(config.path, clock), may_block=True))
     node = Node(parts, application)
     runtime, port = node.runtime, parts.port
@@ -220,9 +220,9 @@ def _member(config: NodeConfig, application: StateMachine, adapt: CustomizeCompo
         if runtime.awaited_signer:  # a signal has ended the wait
             return
         propose_changes(tasks, node, config)
-        text = "takes the calls of its own program"
+        text = "accepting in-process calls only"
         if port is not None:
-            text = f"{'listens for' if port.is_open else 'waits until it can serve'} clients at {port.address}"
+            text = f"{'listening for' if port.is_open else 'waiting to listen for'} clients at {port.address}"
         _log_listening(node, text, engine=runtime.settings.spec.name, clients=port and port.address)
 
     async def reload(new: NodeConfig) -> None:
@@ -238,7 +238,7 @@ def _machine(config: NodeConfig) -> _Role:
 
     async def begin(tasks: anyio.abc.TaskGroup) -> None:
         groups = list(await node.status())
-        _log_listening(node, f"listens for the groups {groups}", groups=groups)
+        _log_listening(node, f"listening for groups {groups}", groups=groups)
 
     return _Role(node, node.why_not_ready, begin, lambda new: node.reload())
 
@@ -252,7 +252,7 @@ def _observer(path: Path, application: StateMachine) -> _Role:
         return (await node.status()).problem or ""
 
     async def begin(tasks: anyio.abc.TaskGroup) -> None:
-        _log_listening(node, f"listens for clients and observers at {node.address}", clients=node.address)
+        _log_listening(node, f"listening for clients and observers at {node.address}", clients=node.address)
 
     return _Role(node, why_not_ready, begin)
 
@@ -268,7 +268,7 @@ async def _serve(make_role: Callable[[], _Role], path: Path, settings: NodeConfi
     give_up = partial(_stop_if_frozen, node)
     async with anyio.create_task_group() as tasks:
         try:
-            # Handle signals before the start, which may take long: it executes the log again.
+            # Install signal handlers first, because replaying the log may take a long time.
             await tasks.start(_stop_on_signal, node)
             await tasks.start(_reload_on_signal, role, path, settings)
             tasks.start_soon(report_readiness, node.name, node.ready, role.why_not_ready, has_started, give_up)
@@ -277,7 +277,7 @@ async def _serve(make_role: Callable[[], _Role], path: Path, settings: NodeConfi
                 with suppress(NotReady):  # a signal has stopped it already
                     await role.begin(tasks)
                 has_started.set()
-                # The first sign of life arms the watchdog, which must not end a long start.
+                # The first heartbeat arms systemd's watchdog, which must not kill a slow startup.
                 tasks.start_soon(feed_watchdog, node.name)
                 try:
                     await node.run_until_stopped()
@@ -298,7 +298,7 @@ async def _serve(make_role: Callable[[], _Role], path: Path, settings: NodeConfi
 async def _stop_if_frozen(node: BackgroundNode) -> None:
     if isinstance(node, Node) and node.runtime.failure is not None:
         await node.runtime.freezer.explained.wait()  # after any other failure, the node ends by itself
-        log_event(_LOGGER, logging.INFO, node.name, "stopping", "stops, so that its start under systemd fails")
+        log_event(_LOGGER, logging.INFO, node.name, "stopping", "stopping so that systemd reports a failed start")
         node.stop()
 
 
@@ -307,7 +307,7 @@ async def _stop_on_signal(node: BackgroundNode, *, task_status: anyio.abc.TaskSt
         task_status.started()
         async for number in signals:
             name = signal.Signals(number).name
-            log_event(_LOGGER, logging.INFO, node.name, "stopping", f"stops because of {name}", signal=name)
+            log_event(_LOGGER, logging.INFO, node.name, "stopping", f"stopping on {name}", signal=name)
             notify(node.name, STOPPING=1)
             node.stop()
 
@@ -321,11 +321,11 @@ async def _reload_on_signal(
             if (new := await reloaded_settings(role.node.name, path)) is None:
                 continue
             if role.reload is not None and isinstance(new, NodeConfig):
-                with suppress(NotReady):  # it stops
+                with suppress(NotReady):  # the node is stopping
                     await role.reload(new)
             keys = list(keys_for_restart(first, new))
             level = logging.WARNING if keys or not _LOGGER.isEnabledFor(logging.INFO) else logging.INFO
-            text = f"has reloaded its settings{'; these need a restart: ' if keys else ''}{', '.join(keys)}"
+            text = f"settings reloaded{'; these need a restart: ' if keys else ''}{', '.join(keys)}"
             log_event(_LOGGER, level, role.node.name, "reloaded", text, restart=keys)
 
 

@@ -100,7 +100,7 @@ def recover_replica(  # noqa: PLR0913  # all that a node has found on its disk
     decided = replica.engine.status().position
     problem = start_problem(settings.genesis, replica.context, replica.commits, snapshot, decided, executor)
     if problem is not None:
-        raise ConfigurationError(f"the data of this node does not fit together: {problem}")
+        raise ConfigurationError(f"this node's stored data is inconsistent: {problem}")
     state.resume(replica.commits, replica.checkpoints.stable.checkpoint, has_peers=bool(replica.settings.others))
     replica.alarm.recovered(executor.time_ms, executor.next_due_ms)
     replica.governing.agenda = executor.agenda

@@ -103,7 +103,7 @@ class NodeTasks(ABC):
         self._asked: dict[object, tuple[int, Reply]] = {}
         """Requests started with `ask` that are awaiting a response."""
         self._stopped = anyio.Event()
-        self._reason = "its program has stopped it"
+        self._reason = "shutdown requested"
         """The reason to report for a graceful shutdown."""
         self.ended: anyio.Event = anyio.Event()
         """Set when `run` has finished. After that, `failure` does not change."""
@@ -223,8 +223,8 @@ class NodeRuntime(NodeTasks):
             await super().run(task_status=task_status)
 
     async def _run_on_disk(self, task_status: TaskStatus[None]) -> None:
-        # A log binds its folder to the genesis file. So the first start builds the first state before the log, and a
-        # mistake in the arguments can still be corrected. An own database is not ready for that yet.
+        # Creating the log binds the directory to the genesis file. Build the initial state first, so that invalid
+        # genesis arguments can still be corrected. An application's own database is not ready at this point.
         first = self._parts.first_start
         if first is not None and first.is_allowed() and not isinstance(self._application, DurableStateMachine):
             begin(self._application, self._parts.settings.genesis)
@@ -380,7 +380,9 @@ class NodeRuntime(NodeTasks):
             effects.RunChecks: partial(self._start_task, driver.run_checks),
             effects.Verify: self.workers.verify,
             effects.Announce: lambda effect: self._announce(AVAILABILITY, effect.problem),
-            effects.AnnounceLead: lambda effect: self._announce(LEADERSHIP, "" if effect.leads else "it does not lead"),
+            effects.AnnounceLead: lambda effect: self._announce(
+                LEADERSHIP, "" if effect.leads else "it is not the leader"
+            ),
             effects.HandedOver: lambda effect: self._handed_over.set(),
             LoadEngine: lambda output: self.changes.load(output.name),
             EnterEpoch: self._on_epoch,
@@ -459,7 +461,7 @@ class NodeRuntime(NodeTasks):
         self.driver.turn()
         loop.held_to = self.member.skip_gate.held_to
         tasks.start_soon(self._guarded, measure_disk, parts.free_bytes, self._disk, self.driver, parts.clock)
-        if parts.metrics_address:  # before the replay, which a supervisor must not take for a dead process
+        if parts.metrics_address:  # before the replay, so that liveness probes succeed during it
             await tasks.start(self._monitoring_server().run)
         if loop.state.must_replay_first:
             await loop.replay()
@@ -494,7 +496,7 @@ class NodeRuntime(NodeTasks):
             return self.awaited_signer or "it is starting"
         activity, port = self.member.health.activity(), self._parts.port
         if activity is None and self.is_running and port is not None and not port.is_open:
-            return f"it waits for its address, {port.address}"
+            return f"it is waiting to bind {port.address}"
         return activity.text if activity is not None else "" if self.is_running else "it is starting"
 
     async def _run_transport(self, *, task_status: TaskStatus[None]) -> None:
@@ -522,7 +524,7 @@ class NodeRuntime(NodeTasks):
         """Begin a graceful shutdown."""
         if self.is_running:
             self._refuse_work(STOPPING)
-            # The log stays on the disk, so the next start can execute it as well.
+            # Abort the replay; the next start replays the log again.
             if self.apply_loop.is_replaying:
                 self.apply_loop.stop()
         self._stopped.set()

@@ -91,9 +91,9 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
         except (ValueError, EngineError) as error:
             raise ConfigurationError(str(error)) from error
         if self.key.public_key != settings.membership.public_key(settings.own):
-            raise ConfigurationError(f"`members` has another public key for {self.name} than that of `key`")
+            raise ConfigurationError(f"`key` does not match the public key for {self.name} in `members`")
         if not (self.listen or self.addresses.get(self.name)):
-            raise ConfigurationError(f"`addresses` has no address of {self.name}")
+            raise ConfigurationError(f"`addresses` has no entry for {self.name}; add one or set `listen`")
         parts = connected_parts(config, settings, genesis, self.key, self.tls, SystemClock())
         return msgspec.structs.replace(
             parts,

@@ -41,7 +41,7 @@ def _codec_of(name: str, genesis: Genesis) -> PeerCodec | None:
     try:
         return PeerCodec(ReplicaSettings.of(name, genesis, load_engine(genesis.config.engine)))
     except (EngineError, ValueError):
-        return None  # the node's program has an engine of its own, whose messages the node verifies itself
+        return None  # a custom engine is unavailable here, so the node verifies its messages itself
 
 
 def serve(requests: BinaryIO, answers: BinaryIO) -> None:
@@ -58,6 +58,6 @@ def serve(requests: BinaryIO, answers: BinaryIO) -> None:
 
 if __name__ == "__main__":
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # `systemctl kill` sends it to all processes of a node
-    # What an engine prints when it is imported must not get among the answers.
+    # Keep anything that an engine prints on import out of the answer stream.
     _channel, sys.stdout = sys.stdout.buffer, sys.stderr
     serve(sys.stdin.buffer, _channel)

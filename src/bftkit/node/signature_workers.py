@@ -75,7 +75,7 @@ class SignatureWorkers:
         await self._wanted[shard].wait()
         while True:
             with suppress(OSError, anyio.IncompleteRead, anyio.BrokenResourceError, *DECODE_ERRORS):
-                # In a session of its own: Ctrl-C in a terminal must reach it only through the node.
+                # Use a separate session, so that Ctrl-C in a terminal reaches only the node.
                 async with await anyio.open_process(
                     COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=None, start_new_session=True
                 ) as process:

@@ -108,7 +108,7 @@ def _look_at_a_foreign_snapshot() -> str | None:
     try:
         world.start()
     except Violation as refusal:
-        return None if "does not fit together" in str(refusal) else str(refusal)
+        return None if "stored data is inconsistent" in str(refusal) else str(refusal)
     return "it starts"
 
 

@@ -183,7 +183,7 @@ async def test_a_client_that_does_not_read_is_disconnected(cluster):
         while handler.ups[0].send(answer):
             await anyio.sleep(0)
         await handler.until(lambda: handler.downs)
-        assert handler.ups[0].reason == "answers are not read quickly enough"
+        assert handler.ups[0].reason == "the client is reading replies too slowly"
 
 
 async def test_a_client_with_much_to_read_loses_further_replies_and_keeps_its_connection(cluster, monkeypatch):
@@ -214,7 +214,7 @@ async def test_operators_may_connect_beyond_the_limit_of_clients(cluster):
         await connect("op", "admin")
         await handler.until(lambda: len(handler.ups) == 3)
         assert [refusal.reason for refusal in port.refusals.latest()] == handler.refused
-        assert handler.refused == ["more than 2 clients, which runtime.max_clients allows"]
+        assert handler.refused == ["more than 2 clients, the maximum set by runtime.max_clients"]
         handler.ups[0].close("make room")
         await handler.until(lambda: handler.downs)
         handler.ups[2].close("make room")
@@ -231,7 +231,7 @@ async def test_the_connections_of_an_operator_are_limited(tmp_path):
         for _ in range(MAX_OPERATOR_CONNECTIONS):
             await connect("op", "admin")
         await handler.until(lambda: len(handler.ups) == MAX_OPERATOR_CONNECTIONS)
-        assert "op has 64 connections" in await reason_of(await connect("op", "admin"))
+        assert "op has reached its limit of 64 connections" in await reason_of(await connect("op", "admin"))
         await connect("other", "admin")
         await connect("alice")
         await handler.until(lambda: len(handler.ups) == MAX_OPERATOR_CONNECTIONS + 2)

@@ -321,7 +321,7 @@ async def test_a_failed_query_raises_in_the_nodes_own_program():
             with pytest.raises(Rejected, match="a query is empty"):
                 await node.query(b"?", stale_ok=stale_ok)
         node.runtime.member.reads._ask = lambda question: None
-        with pytest.raises(NotReady, match="in time"):
+        with pytest.raises(NotReady, match="timed out"):
             await node.query(b"", timeout=0.01)
         before = len(node.runtime.reads._open)
         async with anyio.create_task_group() as tasks:

@@ -79,7 +79,7 @@ def test_an_old_chain_does_not_bring_back_a_machine_that_has_left():
         assert not story.place().admits(story.offer(LEFT))
         assert not story.place().admits(story.offer(LEARNS))
         assert not is_placed(story.config())
-        with pytest.raises(ConfigurationError, match="on other machines"):
+        with pytest.raises(ConfigurationError, match="does not run on machine"):
             node_parts(story.folder, group=0)
         assert story.place().admits(story.offer(LEARNS_AGAIN))
         assert node_parts(story.folder, group=0).settings.epoch == LEARNS_AGAIN

@@ -68,7 +68,7 @@ async def test_a_worker_that_is_stopped_or_killed_stops_no_other_and_is_started_
 
         os.kill(first, signal.SIGSTOP)
         assert await submit(machine, 1) == 2
-        assert "group 2: its worker does not answer" in await get(port, "/livez")
+        assert "group 2: its worker is not responding" in await get(port, "/livez")
         page = {each.name: each.samples for each in text_string_to_metric_families((await node.metrics()).decode())}
         live = {sample.labels["group"]: sample.value for sample in page["bftkit_live"]}
         assert (live["0"], live["2"], len(live)) == (0, 0, 3)
@@ -81,7 +81,7 @@ async def test_a_worker_that_is_stopped_or_killed_stops_no_other_and_is_started_
         with pytest.raises(ProcessLookupError):
             os.kill(pid, 0)
     assert {record.group for record in caplog.records if record.name == "troubled"} == {0, 1, 2}
-    assert "has ended with signal 9" in caplog.text
+    assert "exited with signal 9" in caplog.text
     with pytest.raises(NotReady):
         await node.status()
 

@@ -255,7 +255,7 @@ async def test_a_running_observer_takes_a_renewed_certificate(tmp_path):
 
 async def test_an_observer_with_another_program_stops_until_its_data_is_deleted(tmp_path):
     async with members(tmp_path) as (node,):
-        with pytest.raises(StateDiverged, match="the program of the members"):
+        with pytest.raises(StateDiverged, match="the same application as the members"):
             async with observer(tmp_path, "o1", application=OtherNotes) as other:
                 await other.ready()
                 for number in range(20):
@@ -272,7 +272,7 @@ async def test_an_observer_with_another_program_stops_until_its_data_is_deleted(
 async def test_a_new_observer_does_not_show_its_empty_state(tmp_path):
     write_testnet(tmp_path, NewCluster(base_port=0))
     async with observer(tmp_path, "o1") as alone:
-        with pytest.raises(NotReady, match="does not answer"):
+        with pytest.raises(NotReady, match="cannot serve reads"):
             await alone.within(0.05).call(Notes.get, "sky")
 
 

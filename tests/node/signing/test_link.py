@@ -242,5 +242,5 @@ def test_the_key_is_in_one_place(net):
     with pytest.raises(ConfigurationError, match="are with its signer"):
         keys_folder(net / "n0")
     shutil.copy(net / "s0/keys/consensus.key", net / "n0/keys")
-    with pytest.raises(ConfigurationError, match="and yet its key"):
+    with pytest.raises(ConfigurationError, match="but its key"):
         Node.open(net / "n0", KeyValue())

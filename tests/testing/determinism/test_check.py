@@ -106,7 +106,7 @@ def test_a_check_without_a_change_of_the_state_fails():
 def test_what_cannot_be_tried_is_refused():
     with pytest.raises(ApplicationError, match="terminated its process"):
         check_application(wrong.Leaving)
-    with pytest.raises(ConfigurationError, match="cannot be made"):
+    with pytest.raises(ConfigurationError, match="cannot load the application"):
         check_application("tests.testing.determinism.wrong_applications:Missing")
     with pytest.raises(ConfigurationError, match="move it to a module"):
         check_application("__main__:Mine")

@@ -93,7 +93,7 @@ class AdminHandler:
         if isinstance(operation, admin_messages.AnyQuery):
             self.read(ask.id, operation, reply, asker)
         elif isinstance(operation, admin_messages.GetConfirmations):
-            if asker is not None:  # weakly: a relayed request must not keep the buffers of a closed connection
+            if asker is not None:  # use a weak reference, so that a closed connection's buffers can be freed
                 self._node.driver.handle(ConfirmationsWanted(0, operation.nonce, weakref.ref(asker), asker.holder))
         elif not isinstance(operation, admin_messages.Listen):
             waiter = Waiter(ask.id, reply, b"" if asker is None else asker.holder)
@@ -112,7 +112,7 @@ class AdminHandler:
             read = Read(None, client, is_stale=True)
             if node.apply_loop.is_replaying or node.replica.commits.lacks_state:
                 problem = Reason.unavailable(REPLAYING if node.apply_loop.is_replaying else NO_STATE)
-        # The limits of the client's epoch count. A member in another one refuses a linearizable read anyway.
+        # The limits of the client's epoch apply. A member in a different epoch refuses linearizable reads anyway.
         if len(query) > limits.max_command_bytes and read.epoch in (None, node.replica.settings.epoch):
             problem = Reason.too_long("a query", len(query), limits)
         if problem is not None:
@@ -137,7 +137,7 @@ class AdminHandler:
             if node.apply_loop.is_replaying:
                 raise NotReady(REPLAYING)
             if len(operation.query) > node.replica.settings.limits.max_command_bytes:
-                raise NotReady("the query is longer than the limits of this member's epoch allow")
+                raise NotReady("the query exceeds max_command_bytes in this member's epoch")
         if isinstance(operation, HistoryOperation):
             return await serve_history(operation, waiter, node.blocks, node.watches, node.prover)
         match operation:
@@ -168,7 +168,7 @@ class AdminHandler:
             case admin_messages.IsChangeClosed():
                 return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))
             case admin_messages.GetChangedHeight():
-                raise Rejected("only observers answer that: members order a barrier")
+                raise Rejected("only observers answer GetChangedHeight; send members a barrier instead")
             case admin_messages.GetSnapshot():
                 return await node.backups.answer(operation, asker)
 

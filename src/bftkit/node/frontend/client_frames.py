@@ -128,5 +128,5 @@ def _send_confirmation(effect: SendConfirmation) -> None:
 
 def _reply(connection: ClientConnection, answer: AdminResponse) -> None:
     if not connection.send([reply_frame(FrameType.ADMIN_REPLY, answer)]):
-        # A client repeats such a request only after a response.
+        # Clients retry admin requests only after a response, so send a short refusal instead.
         connection.notify(reply_frame(FrameType.ADMIN_REPLY, AdminResponse(answer.id, refusal=OVERLOADED)))

@@ -119,11 +119,11 @@ class ClientConnection:
 
     def notify(self, message: bytes | memoryview) -> bool:
         """Queue a message regardless of the client's backlog. Return False if the connection is closed."""
-        # One entry of the outbox for each piece, so that the event loop does other work between their writes.
+        # Queue each piece separately, so that the event loop can do other work between writes.
         return all(self._connection.send(piece, CLIENTS) for piece in pieces_of(message)) or self._give_up()
 
     def _give_up(self) -> bool:
-        self._connection.close("answers are not read quickly enough", tell=True)
+        self._connection.close("the client is reading replies too slowly", tell=True)
         return False
 
     def pause_reading(self) -> None:
@@ -260,10 +260,12 @@ class ClientListener:
         connection: FramedConnection,
     ) -> None:
         client = ClientConnection(connection)
-        # Another epoch may have begun since the handshake did.
+        # A new epoch may have begun during the handshake.
         fault = revocation_problem(self._endpoint.hello(), client.name, client.certificate_digest)
         if is_observer := client.role == "observer":
-            handler, fault = (handler, "this node serves no observers") if observers is None else (observers, fault)
+            handler, fault = (
+                (handler, "this node does not serve observers") if observers is None else (observers, fault)
+            )
         fault = fault or self._make_room(client)
         if fault is not None:
             host = host_and_port(connection.address)[0]
@@ -305,10 +307,10 @@ class ClientListener:
         own = len(by_name.get(client.name, ()))
         if client.role != "client":
             limit = MAX_OPERATOR_CONNECTIONS if client.role == "admin" else MAX_OBSERVER_CONNECTIONS
-            return f"{client.name} has {own} connections already" if own >= limit else None
+            return f"{client.name} has reached its limit of {limit} connections" if own >= limit else None
         if self._counts[client.role] < self._max_connections:
             return None
-        problem = f"more than {self._max_connections} clients, which {self._limit} allows"
+        problem = f"more than {self._max_connections} clients, the maximum set by {self._limit}"
         most = max(by_name.values(), key=len, default=[])
         # Two names that differ by one connection would displace each other for ever.
         if len(most) <= own + 1:

@@ -59,7 +59,7 @@ def gossip_performers(
     def send(effect: Any) -> None:
         connection: ClientConnection = effect.connection
         if connection.is_backlogged:
-            connection.close("messages are not read quickly enough")
+            connection.close("the receiver is reading messages too slowly")
         elif connection.reason is None:
             payload = effect.payload(bodies.get)
             connection.send([message_header(FrameType.GOSSIP, len(payload)) + payload])

@@ -124,7 +124,7 @@ class LocalClient:
                     self._opened.set()
                     await anyio.sleep_forever()
         finally:
-            # Also after a failure, or callers would wait for their whole timeout.
+            # Wake callers even after a failure, so that they do not wait for their full timeout.
             self._opened.set()
 
     async def end_session(self) -> None:
@@ -185,7 +185,9 @@ class MemberClient(LocalClient):
             deadline = anyio.current_time() + timeout
             while self._replica.commits.lacks_state:
                 if self._requests.closed or anyio.current_time() >= deadline:
-                    raise NotReady(self._requests.closed or f"the node does not answer: {NO_STATE}", self._activity())
+                    raise NotReady(
+                        self._requests.closed or f"the node cannot serve reads: {NO_STATE}", self._activity()
+                    )
                 await anyio.sleep(TICK_MS / 1000)
             with self._explained():
                 return await self._reads.stale_answer(request)

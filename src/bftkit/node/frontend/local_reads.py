@@ -15,7 +15,7 @@ from bftkit.node.apply_loop import ApplyLoop
 from bftkit.replication.member.effects import Queried, RefuseRead, RunQueries, StillReading
 from bftkit.replication.member.reads import NO_READ_INDEX, Read
 
-REPLAYING = "the node executes its log again after a restart: try again later"
+REPLAYING = "the node is replaying its log after a restart: try again later"
 """The refusal for reads during log replay, when the state is older than it was before the restart."""
 
 MAX_READS_PER_CALL = 64
@@ -122,7 +122,7 @@ class LocalReads:
             try:
                 await is_done.wait()
             finally:
-                self._finish(reader, _REFUSED)  # a query whose caller has left would only delay its repetition
+                self._finish(reader, _REFUSED)  # an abandoned query would only delay its retry
             refusal = outcomes[0].refusal
             if refusal is None:
                 return answer_in(outcomes[0].body)
@@ -169,7 +169,7 @@ class LocalReads:
                     reader.remote.notify()
 
     def _finish(self, reader: _Reader, outcome: ReadOutcome) -> None:
-        if reader in self._open:  # else it has its outcome
+        if reader in self._open:  # otherwise it has already been answered
             del self._open[reader]
             reader.done(outcome)
 

@@ -71,7 +71,7 @@ class Prover:
         """
         commits, stable = self._replica.commits, self._replica.checkpoints.stable
         if height < 1:
-            raise Rejected("heights count from 1")
+            raise Rejected(f"height must be at least 1, not {height}")
         if height > stable.checkpoint.height:
             raise NotReady(
                 f"no certified checkpoint covers height {height} yet: there is one after every {commits.interval} "
@@ -83,7 +83,7 @@ class Prover:
         except StorageError as error:
             raise Rejected(f"the batch at height {height} cannot be read: {error}") from error
         if path is None or body is None:
-            raise Rejected(f"height {height} is trimmed from the log")
+            raise Rejected(f"height {height} has been trimmed from the log")
         self._require_room(f"the proof of height {height}", len(body[1]) + len(path.behind) * (DIGEST_BYTES + 2))
         return InclusionProof(path, stable, body[0], bytes(body[1]))
 
@@ -96,10 +96,10 @@ class Prover:
         """
         state, stable, height = self._apply_loop.state, self._replica.checkpoints.stable, request.height
         if not isinstance(state, StateInDatabase):
-            raise Rejected("the application of this cluster is no typed class, so it has no rows")
-        # The proof would be valid, and show for every key that it has no row.
+            raise Rejected("cannot prove a row: the application is not a typed class, so it has no rows")
+        # With an unqualified table name, every key would get a valid but misleading proof of absence.
         if name := self._in_parts.get(request.row.partition(b"\x00")[0]):
-            raise Rejected(f"this table lies in a part of the application: name it from there, as in `App.{name}`")
+            raise Rejected(f"this table belongs to a nested part of the application: use its full name, `App.{name}`")
         if stable.checkpoint.height < height or not stable.position:
             if height <= self._replica.commits.height:
                 self._wanted_height = max(self._wanted_height, height)
@@ -109,9 +109,9 @@ class Prover:
             steps = await self._apply_loop.call(state.prove, stable.checkpoint, request.row)
             schema = await self._apply_loop.call(state.prove, stable.checkpoint, schema_row_of(request.row))
         except StorageError as error:
-            raise NotReady(f"its state cannot be read: {error}") from error
+            raise NotReady(f"the node's state cannot be read: {error}") from error
         if steps is None or schema is None:
-            raise NotReady("it does not have the state of its stable checkpoint")
+            raise NotReady("the node does not have the state of its stable checkpoint")
         self._require_room("the proof of this row", sum(map(len, steps + schema)))
         return RowAnswer(stable, tuple(steps), tuple(schema))
 
@@ -143,7 +143,7 @@ class Prover:
             last = commits.position - commits.position % commits.interval
             height, *_ = commits.roots_at(last) or (0,)
             if not last or max(height, self._replica.checkpoints.stable.checkpoint.height) < self._wanted_height:
-                with suppress(ClientError):  # the client of the proof asks again, and learns why there is none
+                with suppress(ClientError):  # the requesting client retries and receives the reason
                     while self._replica.commits.position < last + commits.interval:
                         await self._barrier(BARRIER_S)
                 await anyio.sleep(CHECKPOINT_PAUSE_S)

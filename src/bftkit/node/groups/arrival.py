@@ -120,13 +120,13 @@ class GroupPlacement:
             return False
         if name in keys_of(config.members):
             raise Rejected(f"{name} is a member, but has lost the group's data: move the group to another machine")
-        # A signer may have got further keys since this port began to listen.
+        # Reload the keys: the signer may have received new keys since standby began.
         if key_listed_in(config, name, own_keys(self._config)) is None:
-            raise Rejected(f"the group knows {name} by a key that this machine does not have")
+            raise Rejected(f"the group lists a key for {name} that this machine does not have")
         write_json(self._data / CHAIN_FILE, self.chain)
         (self._data / ABSENT_FILE).unlink(missing_ok=True)
-        sync_directory(str(self._data))  # before any vote: with that file, a restart would put the new log away
-        log_event(_LOGGER, logging.INFO, name, "group_arrived", f"the group moves here in epoch {config.epoch}")
+        sync_directory(str(self._data))  # before any vote, or a restart could archive the new log
+        log_event(_LOGGER, logging.INFO, name, "group_arrived", f"the group moved here in epoch {config.epoch}")
         return True
 
     def dismisses(self, offer: OfferEpochs, epoch: int) -> bool:
@@ -166,7 +166,7 @@ class GroupPlacement:
         if not (self._data / ABSENT_FILE).is_file():
             if any(path.is_dir() for path in old):
                 raise ConfigurationError(
-                    f"{self._data} has data, but no {CHAIN_FILE}: `engine history --export` has it"
+                    f"{self._data} has data but no {CHAIN_FILE}: create it with `bftkit engine history --export`"
                 )
         elif old:
             away = self._data.parent / LEFT_FOLDER / f"{self._data.name}-epoch-{len(self.chain.links)}"
@@ -174,7 +174,7 @@ class GroupPlacement:
             for path in old:
                 path.replace(away / path.name)
             sync_directory(str(self._data))
-            text = f"the group has moved away; its data are in {away}, and may be deleted"
+            text = f"the group has moved away; its data is in {away} and may be deleted"
             log_event(_LOGGER, logging.INFO, self._config.node.name, "group_left", text)
 
 
@@ -187,7 +187,7 @@ class _Standby:
 
     def __init__(self, config: NodeConfig, placement: GroupPlacement, *, has_failed: bool) -> None:
         self._name, self._placement, self._has_failed = config.node.name, placement, has_failed
-        self._refusal = "its node has failed, and its log says why" if has_failed else ABSENT
+        self._refusal = "its node has failed; see the node's log" if has_failed else ABSENT
         first, own, clock = placement.chain.genesis, own_addresses(config.node, config.genesis), SystemClock()
         # Clients with old files expect the key that this machine had last.
         listed = (key_listed_in(link.config, self._name, placement.keys) for link in reversed(placement.chain.links))
@@ -237,7 +237,7 @@ class _Standby:
         """Answer admin requests. Commands are dropped; clients resend them to the current members."""
         for ask in connection.authorized_requests(frame for frame in frames if frame.type is FrameType.ADMIN):
             if connection.is_backlogged:
-                connection.close("answers are not read quickly enough")
+                connection.close("the client is reading replies too slowly")
                 return
             try:
                 answer = AdminResponse(ask.id, self._perform(ask.operation))
@@ -250,7 +250,7 @@ class _Standby:
 
     def _perform(self, operation: AdminOperation) -> bytes:
         links = self._placement.chain.links
-        # Only with news: a client would count any other answer as that of a member in its epoch.
+        # Answer only if there are newer epochs; otherwise the client would take this machine for a current member.
         if isinstance(operation, GetEpochs) and operation.after < len(links):
             return EPOCH_HISTORIES.encode(
                 EpochHistory(len(links), 0, None, b"", 0, links_after(links, operation.after))
@@ -261,7 +261,7 @@ class _Standby:
             if self._placement.dismisses_failed(operation):
                 self._is_over.set()
             if operation.is_last:
-                raise NotReady(self._refusal)  # the operator repeats the offer, to a machine that may stand by then
+                raise NotReady(self._refusal)  # the operator retries, and the machine may be on standby by then
             return b""
         if self._placement.admits(operation):
             self._is_over.set()

@@ -77,11 +77,11 @@ class _WorkerProcess:
         while True:
             try:
                 code = await self._run_once()
-                problem = f"has ended with {'signal' if code < 0 else 'exit code'} {abs(code)}"
+                problem = f"exited with {'signal' if code < 0 else 'exit code'} {abs(code)}"
             except OSError as error:
                 problem = f"cannot be started: {error}"
             self._without_report, pause_s = GroupState("failed", f"its worker {problem}", 0), pause.next_s()
-            text = f"the worker of the groups {self._groups} {problem}; it starts again in {pause_s:g} s"
+            text = f"the worker for groups {self._groups} {problem}; restarting in {pause_s:g} s"
             log_event(_LOGGER, logging.ERROR, self._config.node.name, "worker_ended", text, groups=self._groups)
             await anyio.sleep(pause_s)
 
@@ -94,12 +94,12 @@ class _WorkerProcess:
             if WorkerRequest.STATES not in self._asked:
                 limit_s = limit_s if any(state.problem for state in states) else usual_s
                 continue
-            self._silent_s += usual_s / 10 + ANSWER_S  # not by the clock: the whole machine may have been suspended
+            self._silent_s += usual_s / 10 + ANSWER_S  # not elapsed time: the machine may have been suspended
             if self._is_watched and self._silent_s >= limit_s:
-                text = f"the worker of the groups {self._groups} has not answered for {limit_s:g} s, and is killed"
+                text = f"the worker for groups {self._groups} has not answered for {limit_s:g} s; killing it"
                 log_event(_LOGGER, logging.ERROR, self._config.node.name, "worker_silent", text, groups=self._groups)
                 os.kill(self.pid, signal.SIGKILL)
-                # If it was in a long command, which the next process executes again, that must get to its end.
+                # Double the limit: the new process may replay the same slow command and must be able to finish it.
                 self._is_watched, limit_s = False, 2 * limit_s
 
     async def _run_once(self) -> int:
@@ -138,7 +138,7 @@ class _WorkerProcess:
             process_group=0,  # Ctrl-C in a terminal must reach it only through its supervisor
         )
         other.close()
-        name, text = self._config.node.name, f"process {process.pid} runs the groups {self._groups}"
+        name, text = self._config.node.name, f"process {process.pid} is running groups {self._groups}"
         log_event(_LOGGER, logging.INFO, name, "worker_started", text, pid=process.pid, groups=self._groups)
         return process
 
@@ -161,7 +161,7 @@ class _WorkerProcess:
                 logger.handle(record)
         elif message.request in self._asked:
             self._reports[message.request], self._present = message, list(message.groups)
-            self._without_report = GroupState("silent", "its worker does not answer", self.pid)
+            self._without_report = GroupState("silent", "its worker is not responding", self.pid)
             self._silent_s = 0
             self._is_watched = all(state.mode != "starting" for state in message.groups.values())
             self._asked.pop(message.request).set()

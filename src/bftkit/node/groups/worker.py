@@ -74,13 +74,13 @@ class _Supervisor(logging.Handler):
             if (group := _group.get()) is not None:
                 attributes |= {"group": group, "msg": f"group {group}: {record.message}"}
             self.send(WorkerLog(msgspec.to_builtins(attributes, enc_hook=str)))
-        except Exception:  # as every handler: a record of the application must not change the result of its command
+        except Exception:  # a logging error must not change the result of a command
             self.handleError(record)
 
     def close(self) -> None:
         self._waiting.put(b"")
         self._thread.join()
-        self.socket.detach()  # it closes with the process, which is how the supervisor learns of the end
+        self.socket.detach()  # the supervisor detects the process's exit when the socket closes
         super().close()
 
     def _write(self) -> None:
@@ -127,7 +127,7 @@ class _Worker:
                     error = error.exceptions[0]
                 is_invalid, pause_s = exit_code(start_error(error)) == INVALID_FILES, pause.next_s()
                 self._failures[group] = GroupState("failed", str(error), os.getpid(), is_invalid)
-                text, kind = f"starts again in {pause_s:g} s: {error}", type(error).__name__
+                text, kind = f"restarting in {pause_s:g} s: {error}", type(error).__name__
                 log_event(
                     _LOGGER, logging.ERROR, self._machine.node.name, "group_failed", text, defect_in(error), kind=kind
                 )
@@ -140,7 +140,7 @@ class _Worker:
             if is_placed(config := group_config(self._machine, group)):
                 await GroupPlacement(config).wait_until_dismissed()
                 return
-        except Exception as error:  # mostly what has stopped the node, such as a port that is in use
+        except Exception as error:  # usually the error that stopped the node, such as a port in use
             _LOGGER.debug("cannot listen for operators: %r", error)
         await anyio.sleep_forever()
 
@@ -154,7 +154,7 @@ class _Worker:
         # The clients of one group must not use up the file descriptors of the others.
         clients = max(1, client_limit(sharing * config.runtime.max_clients) // sharing)
         config = msgspec.structs.replace(config, runtime=msgspec.structs.replace(config.runtime, max_clients=clients))
-        # Groups that share the event loop run their commands and syncs in threads: one that hangs stops no other.
+        # Groups that share an event loop run commands and syncs in threads, so that one cannot stall the others.
         parts = msgspec.structs.replace(parts_of(config, SystemClock()), may_block=sharing == 1, on_offer=on_offer)
         node = Node(self._arm(parts), load_application(config.genesis.cluster.application, Path(config.node.data)))
         self._nodes[group], has_run = node, False
@@ -214,7 +214,7 @@ def main(parent: str, descriptor: str, path: str, *groups: str) -> int:
         machine = load_node_config(path, load_engines())
         worker = _Worker(machine, list(map(int, groups)), supervisor)
         tune_process(machine, len(groups))
-        freeze_heap()  # before the nodes, which may end while the process goes on
+        freeze_heap()  # before creating nodes, which must remain collectable
         run_loop(machine, worker.run)
     except Exception as error:
         return log_refusal(error)

@@ -37,7 +37,7 @@ def start_error(error: Exception) -> Exception:
     """Return the error to report for a failed start. Permanent storage errors become ConfigurationError."""
     if not isinstance(error, StorageError) or is_temporary(error):
         return error
-    more = "; `bftkit wal inspect` says what the log holds" if isinstance(error, CorruptLog) else ""
+    more = "; examine the log with `bftkit wal inspect`" if isinstance(error, CorruptLog) else ""
     refusal = ConfigurationError(f"{error}{more}")
     refusal.__cause__ = error
     return refusal

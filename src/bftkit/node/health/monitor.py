@@ -75,7 +75,7 @@ class HealthMonitor:
         """Return human-readable descriptions of the problems found by the last check."""
         sentences = [f"It is stalled: {self.stalls.reason}."] if self.stalls.reason else []
         if silent := self._driver.member.health.silent_peers:
-            sentences.append(f"It hears nothing from {', '.join(silent)}, although there is a connection.")
+            sentences.append(f"It is connected to {', '.join(silent)} but receives no response.")
         return sentences
 
     def _log_stall(self, reason: str) -> None:

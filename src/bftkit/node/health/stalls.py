@@ -33,7 +33,7 @@ class StallSampler:
             command_ms = self._of_command.sample(command, now_ms)
             loop_ms = self._of_loop.sample(None if blocked_in is None else True, now_ms)
             self.disk_hangs = sync_ms >= STALL_MS
-            # The disk comes first: a command may only wait for it.
+            # Blame the disk first: the command may just be waiting for it.
             self.stalled_command = command if command_ms >= STALL_MS and not self.disk_hangs else None
             if self.disk_hangs:
                 self.reason = disk_stall(sync_ms / 1_000)

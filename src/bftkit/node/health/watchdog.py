@@ -73,7 +73,7 @@ class Watchdog:
 
     async def _serve_during_stall(self, beats: int) -> None:
         async with anyio.create_task_group() as tasks:
-            # In a further thread, because the log lines may go to the disk that hangs.
+            # Log from another thread, because the log output may go to the stalled disk.
             tasks.start_soon(anyio.to_thread.run_sync, self._log, self._stalls.reason)
             if self._listener is not None:
                 tasks.start_soon(self._listener.run_on_duplicates, self._serve)

@@ -47,7 +47,7 @@ class BlockServer:
         while missing:
             blocks = await self._read(height)
             if not blocks or blocks[0][0].header.height != height or height - request.first >= MAX_SUMMARIES:
-                raise NotReady(f"it does not have the block at height {height}")
+                raise NotReady(f"the node does not have the block at height {height}")
             for _, body in blocks:
                 parts.append(body[offset : offset + missing])
                 offset, missing = max(0, offset - len(body)), missing - len(parts[-1])
@@ -56,8 +56,8 @@ class BlockServer:
 
     async def _read(self, height: int) -> list[StoredBlock]:
         if self._executor.is_unverified:
-            raise NotReady("it installs a snapshot")
-        if self._commits.lacks_state:  # its last blocks may be false, and the installation discards them
+            raise NotReady("the node is installing a snapshot")
+        if self._commits.lacks_state:  # the latest blocks may be wrong; installing a snapshot discards them
             raise NotReady(NO_STATE)
         history = self._history
         return history.in_memory(height, MAX_SUMMARIES) or await anyio.to_thread.run_sync(

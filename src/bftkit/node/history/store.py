@@ -80,14 +80,14 @@ class BlockStore:
         """Files whose damage has already been logged, by first height."""
         self._sizes: dict[int, int] = {}
         """The length of each file, by its first height."""
-        # With 0, files of an earlier setting are neither read nor removed: a mistake must not cost an archive.
+        # With a limit of 0, leave existing files alone: a configuration mistake must not destroy an archive.
         if max_bytes != 0:
             storage.make_directory(DIRECTORY)
             storage.sync_directory("")
             firsts = (int(found[1]) for found in map(_NAME.fullmatch, storage.list(DIRECTORY)) if found)
             self._sizes = {first: storage.size(_path(first)) for first in firsts}
         self._firsts = sorted(self._sizes)
-        # Not only with the next block: a node whose disk is full executes none, so a lower limit must make room first.
+        # Trim now: a node with a full disk executes no blocks, so a lowered limit must free space at startup.
         self._remove(self._beyond_limit())
 
     def append(self, summary: BlockSummary, body: bytes) -> None:
@@ -128,7 +128,7 @@ class BlockStore:
                 self._storage.remove(_path(first))
                 self._forget(first)
             for first in self._firsts[-1:]:
-                self._storage.read(_path(first), 0, self._sizes[first])  # `_load` would take an error for a gap
+                self._storage.read(_path(first), 0, self._sizes[first])  # `_load` would treat an error as a gap
                 blocks = self._load(first, None).blocks[: height + 1 - first]
                 size = sum(_RECORD.size + len(canonical(summary)) + len(body) for summary, body in blocks)
                 if first + len(blocks) > height:  # else the file ends earlier, or is not readable beyond its damage
@@ -181,7 +181,7 @@ class BlockStore:
                 try:
                     self._storage.remove(_path(first))
                 except StorageError as error:
-                    _log.warning("a file of the history is not removed: %s", error)
+                    _log.warning("cannot remove a history file: %s", error)
 
     def _beyond_limit(self) -> list[int]:
         """Return the oldest files that can be deleted while still retaining `max_bytes` of history."""
@@ -204,7 +204,7 @@ class BlockStore:
                     self._storage.sync_directory(DIRECTORY)
                     self._listed = unsynced[-1]
             except StorageError as error:
-                _log.error("the history may not survive a loss of power: %s", error)
+                _log.error("the history may not survive a power failure: %s", error)
 
     def in_memory(self, height: int, limit: int) -> list[StoredBlock]:
         """Return up to `limit` consecutive blocks starting at `height`; empty if they are not in memory."""
@@ -268,7 +268,7 @@ class BlockStore:
             if is_new:
                 self._damaged.add(first)
         if is_new:
-            _log.error("the history has a gap, and readers need other members for it: %s", problem)
+            _log.error("the history has a gap that readers must fetch from other members: %s", problem)
 
     def close(self) -> None:
         """Release the file that is being written."""

@@ -75,7 +75,7 @@ class Watches:
     def on_applied(self) -> None:
         """Schedule the watches affected by newly executed batches."""
         rows = self._executor.rows
-        # While queries are due, one may be running whose sources are not known yet. `run` looks again after it.
+        # A running query's dependencies are not known yet, so `run` checks for changes after it finishes.
         if not self._due and (self._requests or (rows is not None and rows.written is not None)):
             self._find_due()
             if self._due:

@@ -93,7 +93,7 @@ class ObserverNode(EmbeddedNode):
         deadline = anyio.current_time() + timeout
         while why := self._running().service.why_no_reads():
             if anyio.current_time() >= deadline:
-                raise NotReady(f"the observer does not answer: {why}")
+                raise NotReady(f"the observer cannot serve reads: {why}")
             await anyio.sleep(POLL_S)
         return self._runtime
 

@@ -38,7 +38,7 @@ class ObserverParts:
         anchor = (path if path.is_dir() else path.parent) / CHAIN_FILE
         self.links: tuple[EpochTransition, ...] = read_proved_links(anchor, Path(own.genesis), self.first.config.group)
         """The transitions in the trust anchor, if the observer's directory has one."""
-        # Users know a machine by the addresses in the genesis file, of which only one is this group's port for clients.
+        # Users may give any of a machine's genesis addresses as a seed. Map each to this group's client port.
         shift = genesis.cluster.group if whole.groups else 0
         ports = {
             address_key(each): group_address(pair[1], shift) for pair in address_hints(whole).values() for each in pair

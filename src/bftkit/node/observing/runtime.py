@@ -71,7 +71,7 @@ class ObserverRuntime(NodeTasks):
     async def _run_on_disk(self, task_status: TaskStatus[None]) -> None:
         parts, verifier = self.parts, SignatureVerifier()
         if parts.storage.exists(DIVERGED_FILE):
-            raise self._diverged("an earlier run has found that its state differs from a certified one")
+            raise self._diverged("an earlier run found that the observer's state differs from a certified state")
         skip = NodeSection(name=self.name, skip=parts.file.observer.skip).skipped_commands()
         with (
             closing(open_log(parts.storage, LOG_DIRECTORY, identity_of(parts.first, "an observer"), None)) as log,
@@ -91,7 +91,7 @@ class ObserverRuntime(NodeTasks):
                     await self._stopped.wait()
                     self._refuse_work(STOPPING)
                     self._tasks.cancel_scope.cancel()
-                disk.sync(0)  # no block waits for its sync, so the last ones may still be in memory
+                disk.sync(0)  # blocks execute before they are synced, so some may still be in memory
             except Exception as error:
                 self._fail(error)
             finally:
@@ -102,7 +102,7 @@ class ObserverRuntime(NodeTasks):
         parts, clock = self.parts, self.parts.clock
         chain = recover_observer(parts.first, executor, disk, verifier.verify, load_engine)
         if (epoch := first_fork(parts.links, chain.transitions)) is not None:
-            raise ConfigurationError(f"{CHAIN_FILE} has another epoch {epoch} than the log: delete the observer's data")
+            raise ConfigurationError(f"{CHAIN_FILE} and the log differ in epoch {epoch}: delete the observer's data")
         if problem := chain.take_links(parts.links):
             raise ConfigurationError(f"{CHAIN_FILE}: {problem}")
         world = environment_of(parts, verifier)
@@ -170,7 +170,7 @@ class ObserverRuntime(NodeTasks):
     def why_not_ready(self) -> str:
         """Return why the observer cannot answer or may be lagging; empty if it is ready."""
         if self.is_running and not self.parts.port.is_open:
-            return f"it waits for its address, {self.parts.port.address}"
+            return f"it is waiting to bind {self.parts.port.address}"
         return (self.service.why_no_reads() or self.machine.problem) if self.is_running else "it is starting"
 
     def status(self) -> ObserverStatus:
@@ -194,14 +194,14 @@ class ObserverRuntime(NodeTasks):
         sources, problem = list[str](), None
         while True:
             if sources != (sources := sorted(self.machine.sources.names)):
-                text = f"follows {', '.join(sources) or 'no source'}"
+                text = f"following {', '.join(sources) or 'no source'}"
                 log_event(
                     _LOGGER, logging.INFO if sources else logging.WARNING, self.name, "sources", text, sources=sources
                 )
             was_ready = problem == ""
             if problem != (problem := self.why_not_ready()):
                 if problem and (was_ready or self.machine.lease.has_other_schema):
-                    log_event(_LOGGER, logging.WARNING, self.name, "not_ready", f"is not ready: {problem}")
+                    log_event(_LOGGER, logging.WARNING, self.name, "not_ready", f"not ready: {problem}")
                 self.parts.port.announce(
                     AdminResponse(AVAILABILITY, refusal=Reason.unavailable(problem) if problem else None)
                 )
@@ -219,7 +219,9 @@ class ObserverRuntime(NodeTasks):
             self.driver.done(effects.Applied(result.batches, result.events))
 
     def _diverged(self, found: str) -> StateDiverged:
-        return StateDiverged(f"{found}: give it the program of the members, and delete {self.parts.file.observer.data}")
+        return StateDiverged(
+            f"{found}: run the same application as the members, and delete {self.parts.file.observer.data}"
+        )
 
     def _on_report(self, report: reports.Report) -> None:
         chain = self.machine.chain

@@ -64,7 +64,7 @@ class _Barriers:
                 await anyio.sleep(pause_s)
                 pause_s *= 2
             return
-        raise NotReady("no further position has arrived")
+        raise NotReady(f"the log did not advance within {timeout:g} s")
 
 
 class ObserverService:
@@ -126,7 +126,7 @@ class ObserverService:
     def _problem_of(self, query: admin_messages.AnyQuery | admin_messages.AwaitChange) -> Reason | None:
         limits = self._machine.chain.newest.config.limits
         if isinstance(query, admin_messages.LinearizableQuery):
-            return Reason.invalid("an observer cannot know whether its state is the newest: ask the members")
+            return Reason.invalid("an observer cannot serve linearizable reads: ask the members")
         if len(query.query) > limits.max_command_bytes:
             return Reason.too_long("a query", len(query.query), limits)
         return Reason.unavailable(why) if (why := self.why_no_reads()) else None
@@ -152,7 +152,7 @@ class ObserverService:
         if isinstance(operation, admin_messages.GetChangedHeight):
             return b"%d" % self._executor.sessions.last_height
         if not isinstance(operation, HistoryOperation):
-            raise Rejected("this is an observer, and only members answer that")
+            raise Rejected(f"only members answer {type(operation).__name__}, and this node is an observer")
         if isinstance(operation, admin_messages.AwaitChange) and (problem := self._problem_of(operation)):
             raise NotReady(problem.text)
         return await serve_history(operation, waiter, self.blocks, self.watches, self.prover)

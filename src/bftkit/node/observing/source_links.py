@@ -49,7 +49,7 @@ def environment_of(parts: ObserverParts, verifier: Verifier) -> ObserverEnvironm
             return None
         return record if record.is_valid(cluster) else None
 
-    # The time orders its records, so that the data folder may be deleted.
+    # Records are ordered by wall time, not by a stored counter, so the data directory may be deleted.
     record = AddressRecord(own.name, key.public_key, milliseconds(parts.clock.wall_time()), "", own.address)
     return ObserverEnvironment(
         verifier=verifier,
@@ -109,7 +109,7 @@ class SourceLinks:
         link = ClientConnection(connection)
         self._open[link] = address
         self._frames.connect(link)
-        self.close_revoked()  # another epoch may have begun since the handshake did
+        self.close_revoked()  # a new epoch may have begun during the handshake
         try:
             await connection.run(partial(self._frames.take_frames, link))
         finally:

@@ -35,14 +35,14 @@ def metrics_of(status: ObserverStatus) -> list[tuple[str, str, float]]:
     The names differ from those of member metrics, so that alerts never count an observer as a voter.
     """
     return [
-        ("bftkit_observer_ready", "1 if it has a source, and is in step with it.", status.problem is None),
+        ("bftkit_observer_ready", "1 if the observer has caught up with a source.", status.problem is None),
         ("bftkit_observer_epoch", "The newest verified epoch.", status.epoch),
         ("bftkit_observer_height", "Height of the last executed block.", status.height),
         ("bftkit_observer_certified_height", "Height of the newest certified checkpoint.", status.certified_height),
         ("bftkit_observer_block_timestamp_seconds", "Agreed time of the last block.", status.time_ms / 1_000),
-        ("bftkit_observer_sources", "Members and observers that serve it.", len(status.sources)),
-        ("bftkit_observer_served", "Observers that it serves.", len(status.served)),
-        ("bftkit_observer_clients", "Connections of clients.", status.clients),
+        ("bftkit_observer_sources", "Number of sources that the observer follows.", len(status.sources)),
+        ("bftkit_observer_served", "Number of downstream observers.", len(status.served)),
+        ("bftkit_observer_clients", "Number of client connections.", status.clients),
         ("bftkit_observer_commands_total", "Commands executed.", status.commands),
         ("bftkit_observer_reads_total", "Queries answered.", status.reads),
     ]
