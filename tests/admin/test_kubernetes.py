@@ -50,7 +50,7 @@ def test_the_budget_holds_for_each_engine_that_the_group_can_change_to():
     ("options", "words"),
     [
         ("--kubernetes --groups 2", "sharded"),
-        ("--kubernetes --member db1=10.0.0.1", "no host"),
+        ("--kubernetes --member db1=10.0.0.1", "without a host"),
         ("--kubernetes --member kubernetes", "other than"),
         ("--kubernetes --member a --member a", "twice"),
         ("--kubernetes --id my_shop", "hyphens"),

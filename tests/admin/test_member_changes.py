@@ -143,7 +143,7 @@ async def test_one_of_two_members_can_be_removed(tmp_path, who):
         del net.nodes[who]
         async with Client.open(net.folder) as client:
             await client.submit(add(b"n", 1))
-        with pytest.raises(Rejected, match="the only one that clients know"):
+        with pytest.raises(Rejected, match="the only member that clients know"):
             (alone,) = net.nodes
             await join(
                 operator, folder, folder.new_member(operator.genesis.config, "n5"), alone, ChangeConditions(), 30
@@ -207,7 +207,7 @@ async def test_without_an_operators_key_no_new_key_is_written(tmp_path):
         (net.folder / "operator" / "signing.key").unlink()
         async with Operator.open(net.folder) as operator:
             folder = ClusterFolder(net.folder)
-            with pytest.raises(ConfigurationError, match="no operator's key"):
+            with pytest.raises(ConfigurationError, match="no operator key"):
                 await rotate(operator, folder, "n2", b"", ChangeConditions(), 30)
             assert read_rotated_keys(folder.keys_of("n2")) == ()
 
@@ -236,7 +236,7 @@ async def test_a_new_key_is_deleted_if_its_change_is_taken_back(tmp_path):
     async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
         await net.stop("n3")
         folder = ClusterFolder(net.folder)
-        with pytest.raises(Rejected, match="taken back") as refusal:
+        with pytest.raises(Rejected, match="cancelled") as refusal:
             await rotate(operator, folder, "n2", b"", ChangeConditions(), 2)
         assert refusal.type is Rejected
         assert read_rotated_keys(folder.keys_of("n2")) == ()
@@ -300,7 +300,7 @@ async def test_a_refused_key_is_deleted_although_one_member_is_down(tmp_path, mo
             await first.request_change(lambda config: with_weight(config, "n0", 2), ChangeConditions(at=tomorrow))
 
         monkeypatch.setattr(second, "wait_until_idle", is_overtaken)
-        with pytest.raises(Rejected, match="is under way") as refusal:
+        with pytest.raises(Rejected, match="is in progress") as refusal:
             await rotate(second, folder, "n2", b"", ChangeConditions(), 30)
         assert refusal.type is Rejected, "who was not reached has taken nothing"
         assert read_rotated_keys(folder.keys_of("n2")) == ()

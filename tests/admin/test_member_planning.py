@@ -37,9 +37,9 @@ def test_each_change_makes_the_next_epoch_and_keeps_all_other_fields():
 
 def test_unknown_and_duplicate_members_are_refused():
     for refused, reason in (
-        (lambda: with_member(CONFIG, CONFIG.members[1]), "n1 is a member already"),
+        (lambda: with_member(CONFIG, CONFIG.members[1]), "n1 is already a member"),
         (lambda: with_member_for(CONFIG, "n1", CONFIG.members[1]), "a name of its own"),
-        (lambda: without_member(CONFIG, "n9"), "n9 is no member of epoch 0; there are n0, n1, n2, n3"),
+        (lambda: without_member(CONFIG, "n9"), "n9 is not a member of epoch 0; the members are n0, n1, n2, n3"),
         (lambda: with_member_for(CONFIG, "n9", NEW), "n9 is no member"),
         (lambda: with_key(CONFIG, "n9", b"k" * 32), "n9 is no member"),
     ):
@@ -50,7 +50,7 @@ def test_unknown_and_duplicate_members_are_refused():
 def test_a_removal_below_the_required_fault_tolerance_is_refused():
     seven = make_genesis(7).config
     assert len(without_member(seven, "n0", 1).members) == 6
-    with pytest.raises(Rejected, match=r"6 members do not survive 2 byzantine faults.*: that takes 7"):
+    with pytest.raises(Rejected, match=r"6 members cannot tolerate 2 byzantine faults.*: at least 7"):
         without_member(seven, "n0", 2)
 
 
@@ -98,7 +98,7 @@ def test_a_learner_with_a_folder_keeps_its_addresses(folder):
 
 
 def test_a_folder_that_has_run_is_not_given_to_a_new_member(folder):
-    with pytest.raises(ConfigurationError, match="folder of another node"):
+    with pytest.raises(ConfigurationError, match="belongs to another node"):
         folder.prepare("n1")
     retire(folder.where / "n1")
     (folder.where / "n1" / "data" / "started").touch()

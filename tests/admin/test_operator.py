@@ -124,7 +124,7 @@ async def test_a_change_can_wait_for_a_time_and_be_taken_back_until_then(tmp_pat
         assert datetime.now(UTC) >= soon
         await net.stop("n3")
         wait_once_ordered(operator, net, monkeypatch)
-        with pytest.raises(Rejected, match=r"n3 does not answer.*preparing, for .*taken back"):
+        with pytest.raises(Rejected, match=r"n3 does not answer.*preparing, for .*was cancelled"):
             await operator.swap(SwapRequest(engine="pbft", at=noon), timeout=0.5)
 
 
@@ -133,7 +133,7 @@ async def test_a_request_that_came_too_late_is_refused(tmp_path):
         short = await signed_request(operator, engine="hotstuff", lasts=1)
         async with Client.open(net.folder) as client:
             await client.submit(put(b"k", b"v"))
-        with pytest.raises(Rejected, match=f"has lapsed with height {short.request.change.expires}"):
+        with pytest.raises(Rejected, match=f"expired at height {short.request.change.expires}"):
             await operator.carry_out(short)
         long = await signed_request(operator, engine="hotstuff")
         assert (await operator.carry_out(long)).epoch == 1
@@ -146,7 +146,7 @@ async def test_a_request_that_came_too_late_is_refused(tmp_path):
 
 async def test_another_operators_change_can_be_taken_back(tmp_path):
     async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
-        with pytest.raises(Rejected, match="no change is under way"):
+        with pytest.raises(Rejected, match="no change is in progress"):
             await operator.take_back()
         await net.stop("n3")
         node = net.nodes["n0"]
@@ -185,7 +185,7 @@ async def test_a_change_to_an_engine_that_a_member_lacks_is_taken_back(tmp_path)
             problems = {name: answer["problem"] for name, answer in results.items()}
             assert problems == {"n0": None, "n1": None, "n2": "hotstuff is not installed here", "n3": None}
             assert all(results[name]["predicted_pause_ms"] >= 1 for name in ("n0", "n1", "n3"))
-            with pytest.raises(Rejected, match=r"n2: not ready: hotstuff is not installed here.*taken back"):
+            with pytest.raises(Rejected, match=r"n2: not ready: hotstuff is not installed here.*was cancelled"):
                 await operator.swap(SwapRequest(engine="hotstuff"))
             assert (await operator.swap(SwapRequest(engine="raft", allow_downgrade=True))).epoch == 1
 
@@ -196,9 +196,9 @@ async def test_a_change_waits_for_members_that_are_down_unless_they_may_be_missi
         async with Operator.open(net.folder) as operator:
             with monkeypatch.context() as patient:
                 wait_once_ordered(operator, net, patient)
-                with pytest.raises(Rejected, match=r"n3 does not answer.*`--allow-missing`.*taken back"):
+                with pytest.raises(Rejected, match=r"n3 does not answer.*`--allow-missing`.*was cancelled"):
                     await operator.swap(SwapRequest(engine="hotstuff"), timeout=0.5)
-                with pytest.raises(Rejected, match=r"n3 does not answer.*`--allow-missing`.*taken back"):
+                with pytest.raises(Rejected, match=r"n3 does not answer.*`--allow-missing`.*was cancelled"):
                     await operator.raise_limits({"max_key_bytes": 8_192}, timeout=0.5)
             assert (await operator.swap(SwapRequest(engine="hotstuff", allow_missing=True))).epoch == 1
         returned = await net.start("n3")
@@ -286,7 +286,7 @@ async def test_without_a_key_or_a_cluster_there_is_no_request(tmp_path):
     async with loopback_net(tmp_path) as net:
         shutil.rmtree(net.folder / "operator")
         async with Operator.open(net.folder) as operator:
-            with pytest.raises(ConfigurationError, match="no operator's key"):
+            with pytest.raises(ConfigurationError, match="no operator key"):
                 await operator.swap(SwapRequest(engine="hotstuff"))
     with pytest.raises(NotReady):
         async with Operator.open(net.folder, timeout=1) as operator:
@@ -304,7 +304,7 @@ async def test_no_request_is_sent_while_another_change_is_pending(tmp_path, monk
         async def give(command: OperatorsCommand) -> None:
             given.append(command)
 
-        with monkeypatch.context() as patched, pytest.raises(Rejected, match="was not handed in"):
+        with monkeypatch.context() as patched, pytest.raises(Rejected, match="was not submitted"):
             patched.setattr(second, "_order", give)
             await second.carry_out(command)
         assert given == [], "a Byzantine member could have it ordered later"
@@ -327,7 +327,7 @@ async def test_a_request_that_another_one_overtakes_is_refused_for_good(tmp_path
             await order(command)
 
         monkeypatch.setattr(second, "_order", order_too_late)
-        with pytest.raises(Rejected, match="which was ordered first; the change is taken back") as refusal:
+        with pytest.raises(Rejected, match="which was ordered first; the change was cancelled") as refusal:
             await second.carry_out(command)
         assert refusal.type is Rejected, "it cannot come any more"
         with anyio.fail_after(60):
@@ -340,7 +340,7 @@ async def test_a_request_that_another_one_overtakes_is_refused_for_good(tmp_path
 
 
 @pytest.mark.parametrize(
-    ("overtaken_before", "reason"), [("draft", "was not handed in"), ("_order", "was ordered first")]
+    ("overtaken_before", "reason"), [("draft", "was not submitted"), ("_order", "was ordered first")]
 )
 async def test_a_request_without_waiting_is_refused_if_another_change_comes_first(
     tmp_path, monkeypatch, overtaken_before, reason

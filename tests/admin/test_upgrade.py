@@ -43,7 +43,7 @@ async def test_a_version_begins_once_every_member_can_run_it(tmp_path):
     async with loopback_net(tmp_path, machines=dict.fromkeys(["n0", "n1", "n2"], Newer)) as net:
         async with Operator.open(net.folder) as operator, Client.open(net.folder) as client:
             await client.submit(put(b"k", b"1"))
-            with pytest.raises(Rejected, match=r"n3 runs version 1 of KeyValue, not 2.*; the change is taken back"):
+            with pytest.raises(Rejected, match=r"n3 runs version 1 of KeyValue, not 2.*; the change was cancelled"):
                 await operator.upgrade(2)
             assert await versions(net) == {1}
             await net.stop("n3")

@@ -74,7 +74,7 @@ def test_a_renewal_mends_an_interrupted_one(net, capsys):
     ("arguments", "problem"),
     [
         (["n0", "n9"], "but not n9"),
-        (["--authority", "other/authority"], "which is not that in"),
+        (["--authority", "other/authority"], "which differs from the authority in"),
         (["--cluster", "net/n0"], "--authority"),
         (["../n0", "--role", "node"], "letters, digits"),
     ],

@@ -143,7 +143,7 @@ def test_prometheus_watches_a_cluster_that_changes_its_engine_and_loses_its_quor
             cluster.members[name].kill()
         # A scrape that a slow machine misses delays this alert, so that those of the dead members may come first.
         firing = until(lambda: [each for each in cluster.firing() if each[0] != "BftkitMemberDown"], "an alert fires")
-        assert firing == [("BftkitNoQuorum", "testnet: No member hears a quorum, so the group decides nothing.")]
+        assert firing == [("BftkitNoQuorum", "testnet: No member can reach a quorum, so the group cannot commit.")]
         assert [cluster.get("n0", path).status_code for path in ("/livez", "/readyz")] == [200, 503]
         until(lambda: cluster.members_with("BftkitMemberDown") == {"n2", "n3"}, "the dead members are named")
 

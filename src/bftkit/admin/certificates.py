@@ -1,4 +1,4 @@
-"""Renew the TLS certificates of nodes and clients: in their folders, or in new folders to copy to their machines."""
+"""Renew the TLS certificates of nodes and clients, either in place or for copying to other machines."""
 
 import os
 from collections.abc import Sequence
@@ -43,21 +43,21 @@ from bftkit.plugins import load_engines
 from bftkit.protocol.wire.handshake import CertificateRole
 
 RENEWED_FOLDER = "renewed"
-"""In a cluster's folder: a folder for each node whose own one is read-only, or on another machine."""
+"""Subdirectory of the cluster directory for renewed certificates whose owner's directory is read-only or remote."""
 
 ASK_S = 3.0
-"""How long a renewal tries to reach the cluster, to learn its present members."""
+"""Timeout for fetching the current membership from the cluster."""
 
 
 class Renewed(msgspec.Struct, frozen=True):
-    """One new certificate."""
+    """The description of a renewed certificate."""
 
     name: str
     role: str
     folder: str
     """Where the certificate was written."""
     in_place: bool
-    """Whether it has replaced the files in its owner's folder; otherwise the operator copies it there."""
+    """Whether the owner's files were replaced. If not, the operator must copy the new files."""
     expires_at: datetime
 
 
@@ -67,7 +67,7 @@ class _Owner(msgspec.Struct, frozen=True):
     name: str
     role: CertificateRole
     files: tuple[Path, Path, Path] | None = None
-    """Its key, certificate and authority; None if its folder is not here."""
+    """Paths of the key, certificate and CA certificate, or None if the owner has no local directory."""
 
 
 def renew(
@@ -80,12 +80,22 @@ def renew(
     days: int = CERTIFICATE_DAYS,
     epochs: Sequence[EpochConfig] = (),
 ) -> list[Renewed]:
-    """Issue certificates with new TLS keys, valid for `days`, to the named nodes and clients, or to all that are known.
+    """Issue new TLS keys and certificates.
 
-    `cluster` is the folder of a cluster, a node or a client; `authority` is by default its sub-folder of that name.
-    With `out`, each certificate goes to `out/NAME` and no file in use changes. `role` is for names that `cluster` does
-    not know. `epochs` are those of `running_epochs`; without them, the folder's chain says which members there are.
-    Raises ConfigurationError; a wrong name or authority is found before anything is written.
+    Args:
+        cluster: A cluster, node or client directory.
+        names: The nodes and clients to renew. Defaults to all that are known and not revoked.
+        authority: The CA directory. Defaults to `authority` in `cluster`.
+        out: If given, write each certificate to `out/NAME` and leave the files in use unchanged.
+        role: The role for names that are not found in `cluster`.
+        days: The validity period.
+        epochs: The result of `running_epochs`. By default, the stored epoch chain determines the members.
+
+    Returns:
+        The renewed certificates.
+
+    Raises:
+        ConfigurationError: A name or the CA is invalid, in which case nothing is written, or a write fails.
     """
     folder = authority or cluster / AUTHORITY_FOLDER
     issuer = valid_authority(folder)
@@ -99,7 +109,9 @@ def renew(
     for owner, credentials in issued:
         trusted = owner.files[-1] if owner.files else None
         if trusted and trusted.is_file() and not is_issued_by(credentials.certificate_pem, trusted.read_bytes()):
-            raise ConfigurationError(f"{owner.name} trusts the authority in {trusted}, which is not that in {folder}")
+            raise ConfigurationError(
+                f"{owner.name} trusts the authority in {trusted}, which differs from the authority in {folder}"
+            )
     renewed = []
     for owner, credentials in issued:
         if owner.role != "node":
@@ -113,16 +125,18 @@ def renew(
 
 
 def _is_reader(owner: _Owner, authority: Path) -> bool:
-    """Return whether a client's present certificate grants the right to read, or else all that are on record do."""
+    """Return whether a client has read access, according to its current certificate or else all recorded ones."""
     own = [owner.files[1]] if owner.files and owner.files[1].is_file() else []
     files = own or sorted((authority / ISSUED_FOLDER / owner.name).glob("*.pem"))
     return owner.role == "client" and (all(map(is_reader_certificate, files)) if files else owner.name == CLIENT_NAME)
 
 
 def valid_authority(folder: Path) -> Authority:
-    """Return the authority in a folder; raises ConfigurationError if there is none, or it has expired."""
+    """Load the CA from a directory. Raise ConfigurationError if it is missing or has expired."""
     if not (folder / AUTHORITY_KEY_FILE).is_file():
-        raise ConfigurationError(f"there is no {AUTHORITY_KEY_FILE} in {folder}: name its folder with --authority")
+        raise ConfigurationError(
+            f"there is no {AUTHORITY_KEY_FILE} in {folder}: specify its directory with --authority"
+        )
     issuer = read_authority(folder)
     if (end := issuer.certificate.not_valid_after_utc) < SystemClock().wall_time():
         raise ConfigurationError(f"the authority in {folder} expired on {end:%Y-%m-%d}")
@@ -130,7 +144,7 @@ def valid_authority(folder: Path) -> Authority:
 
 
 def _without_revoked(owners: list[_Owner], names: Sequence[str], configs: Sequence[EpochConfig]) -> list[_Owner]:
-    """Leave out the owners whose present certificate is revoked, unless they are named: they would get in again."""
+    """Omit owners whose certificate is revoked, unless explicitly named. Renewal would restore their access."""
     revoked = {each.certificate for config in configs for each in config.revoked}
 
     def is_revoked(owner: _Owner) -> bool:
@@ -141,7 +155,7 @@ def _without_revoked(owners: list[_Owner], names: Sequence[str], configs: Sequen
 
 
 def newest_configs(cluster: Path, epochs: Sequence[EpochConfig]) -> list[EpochConfig]:
-    """Return the newest among these epochs and those of a folder's chains, for each group that has any there."""
+    """Return each group's newest configuration among `epochs` and the epoch chains stored in `cluster`."""
     known = list(epochs)
     if (folder := _genesis_folder(cluster)) is not None:
         for group, place in ((None, folder), *group_folders(folder).items()):
@@ -154,9 +168,9 @@ def _genesis_folder(cluster: Path) -> Path | None:
 
 
 def running_epochs(cluster: Path, address: str = "") -> list[EpochConfig]:
-    """Return all epochs of all groups; none of a group that cannot be asked, as with expired certificates.
+    """Fetch the epochs of all groups, skipping groups that are unreachable, for example due to expired certificates.
 
-    The folder's chain may be behind: a replacement takes effect after `cluster replace` has returned.
+    The stored epoch chain may be stale, because a replacement takes effect after `cluster replace` has returned.
     """
 
     async def ask(group: int | None, address: str) -> list[EpochConfig]:
@@ -176,32 +190,34 @@ def running_epochs(cluster: Path, address: str = "") -> list[EpochConfig]:
 
 
 def _is_read_only(owner: _Owner) -> bool:
-    """Return whether the keys of a node or client are here, in a folder that this user cannot write to."""
+    """Return whether the owner's keys are in a local directory that this user cannot write to."""
     return owner.files is not None and owner.files[0].parent.is_dir() and not os.access(owner.files[0].parent, os.W_OK)
 
 
 def _chosen(known: list[_Owner], names: Sequence[str], role: CertificateRole | None, cluster: Path) -> list[_Owner]:
     if not (names or known):
-        raise ConfigurationError(f"there is no node, client or {GENESIS_FILE} in {cluster}: name what is to be renewed")
+        raise ConfigurationError(f"there is no node, client or {GENESIS_FILE} in {cluster}: pass the names to renew")
     chosen = [owner for owner in known if not names or owner.name in names]
     for name in dict.fromkeys(names):
         if any(owner.name == name for owner in chosen):
             continue
         if known and role is None:
             there = ", ".join(owner.name for owner in known)
-            raise ConfigurationError(f"{cluster} knows {there}, but not {name}: if the name is right, pass its --role")
+            raise ConfigurationError(
+                f"{cluster} contains {there}, but not {name}: if the name is correct, pass its --role"
+            )
         chosen.append(_Owner(name, role or ("client" if name == CLIENT_NAME else "node")))
     return chosen
 
 
 def _owners(cluster: Path, epochs: Sequence[EpochConfig]) -> list[_Owner]:
-    """Return the nodes and clients whose folders are here, and then the other members."""
+    """Return the nodes and clients that have local directories, followed by the remaining members."""
     folders = [cluster, *sorted(path for path in cluster.glob("*") if path.is_dir())]
     folders += sorted(cluster.glob(f"{CLIENTS_FOLDER}/*"))
     removed = removed_folders(cluster, epochs)
     here = [owner for folder in folders if folder not in removed and (owner := _owner_of(folder)) is not None]
     nodes = {owner.name for owner in here if owner.role == "node"}
-    # In the folder of one node or client, the genesis file does not ask for certificates of all members.
+    # In a single node's or client's directory, do not renew the other members listed in the genesis file.
     members = () if _owner_of(cluster) is not None else _members(cluster, epochs)
     return here + [_Owner(name, "node") for name in members if name not in nodes]
 
@@ -221,13 +237,13 @@ def _owner_of(folder: Path) -> _Owner | None:
         return None
     client = read_client_file(folder / CLIENT_FILE)
     files = _files_in(folder / client.keys)
-    # Only its certificate says whether a client is an administrator.
+    # Only the certificate shows whether a client is an administrator.
     role, name = certificate_owner(files[1]) if files[1].is_file() else ("client", client.name)
     return _Owner(name, "admin" if role == "admin" else "client", files)
 
 
 def _members(cluster: Path, epochs: Sequence[EpochConfig]) -> list[str]:
-    """Return the members and learners of the newest epoch among these and those that a cluster's folder knows."""
+    """Return the names of the members and learners in the newest known epoch of each group."""
     if (folder := _genesis_folder(cluster)) is None:
         return []
     genesis = load_genesis(folder / GENESIS_FILE, load_engines())
@@ -241,7 +257,7 @@ def _files_in(folder: Path) -> tuple[Path, Path, Path]:
 
 
 def _write(credentials: Credentials, files: tuple[Path, Path, Path], *, is_in_use: bool) -> None:
-    """Write each file atomically. If this is interrupted between two of them, the next renewal mends it."""
+    """Write each credential file atomically. If this is interrupted between files, renewing again repairs the set."""
     key, certificate, authority = files
     try:
         (replace_file if key.exists() else write_private_file)(key, credentials.key_pem)
@@ -249,4 +265,4 @@ def _write(credentials: Credentials, files: tuple[Path, Path, Path], *, is_in_us
         if not (is_in_use and authority.is_file()):
             replace_file(authority, credentials.authority_pem)
     except ConfigurationError as error:
-        raise ConfigurationError(f"{error}; --out writes the files to another folder") from error
+        raise ConfigurationError(f"{error}; --out writes the files to another directory") from error

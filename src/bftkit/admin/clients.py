@@ -1,4 +1,4 @@
-"""Give clients keys and certificates of their own, list them, and revoke their certificates."""
+"""Issue, list and revoke client credentials."""
 
 import shutil
 from collections.abc import Sequence
@@ -34,24 +34,24 @@ class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     role: str
     certificate: str
-    """SHA-256 of its signed part, in hexadecimal digits."""
+    """SHA-256 of the certificate's signed part, in hex."""
     expires_at: datetime | None
-    """None if only its revocation is known here."""
+    """The expiry time, or None if the certificate is known only from its revocation."""
     is_reader: bool = False
-    """Whether it grants a client the right to read blocks and proofs, which operators always have."""
+    """Whether the certificate lets a client read blocks and proofs. Operators always have this right."""
     revoked_in: int | None = None
-    """The first epoch that refuses it; of several groups, the latest such epoch, once all refuse it."""
+    """The epoch that revoked the certificate. With sharding, the highest such epoch, once all groups revoked it."""
     accepted_by: list[int] | msgspec.UnsetType = msgspec.UNSET
-    """The groups that still accept it, if others have revoked it."""
+    """The groups that still accept a partially revoked certificate."""
 
 
 class AddedClient(IssuedCertificate, frozen=True, kw_only=True):
-    """A new client."""
+    """The certificate, directory and public key of a newly created client."""
 
     folder: str
-    """What `Client.open` takes."""
+    """The client directory, to be passed to `Client.open`."""
     public_key: str
-    """What `caller()` returns in its commands, in hexadecimal digits."""
+    """The public key that `caller()` returns for this client's commands, in hex."""
 
 
 def add_client(
@@ -65,11 +65,13 @@ def add_client(
     is_reader: bool = False,
     key: SigningKey | None = None,
 ) -> AddedClient:
-    """Write the folder of a new client, by default `clients/NAME` in the cluster's. The members need not be told.
+    """Create a client directory, by default `clients/NAME` in the cluster directory. This needs no reconfiguration.
 
-    With `is_reader` it may read blocks and proofs, which show the data of all clients. It signs its commands with
-    `key`, or with a new one.
-    Raises ConfigurationError if the name has a certificate that is not revoked, or the folder exists.
+    With `is_reader`, the client may read blocks and proofs, which expose the data of all clients. The client signs its
+    commands with `key`, or with a newly generated key.
+
+    Raises:
+        ConfigurationError: The name already has an unrevoked certificate, or the directory exists or cannot be written.
     """
     model, authority = find_client_file(cluster), authority or cluster / AUTHORITY_FOLDER
     file = read_client_file(model)
@@ -77,10 +79,10 @@ def add_client(
     if _issued(authority, name):
         known = list_clients(authority, newest_configs(cluster, running_epochs(cluster, address)))
         if any(each.name == name and each.revoked_in is None for each in known):
-            raise ConfigurationError(f"{name} has a certificate already: choose another name, or use `certs renew`")
+            raise ConfigurationError(f"{name} already has a certificate: choose another name, or use `certs renew`")
     folder = out or cluster / CLIENTS_FOLDER / name
     if folder.exists():
-        raise ConfigurationError(f"{folder} exists: move it away, or name another folder with --out")
+        raise ConfigurationError(f"{folder} exists: move it away, or choose another directory with --out")
     try:
         genesis = (model.parent / file.genesis).read_text(encoding="utf-8")
         folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -91,7 +93,7 @@ def add_client(
                 shutil.copyfile(model.parent / place / CHAIN_FILE, folder / place / CHAIN_FILE)
         record_issued(authority, name, credentials)
     except (OSError, ConfigurationError) as error:
-        shutil.rmtree(folder, ignore_errors=True)  # a certificate that is not on record must not stay
+        shutil.rmtree(folder, ignore_errors=True)  # an unrecorded certificate could not be revoked by name
         raise ConfigurationError(f"the client cannot be written to {folder}: {error}") from error
     return AddedClient(
         **msgspec.structs.asdict(_described(folder / "keys" / CERTIFICATE_FILE)),
@@ -101,7 +103,7 @@ def add_client(
 
 
 def list_clients(authority: Path, configs: Sequence[EpochConfig]) -> list[IssuedCertificate]:
-    """Return the certificates that an authority's folder has on record, and those that the groups' epochs refuse."""
+    """Return the certificates recorded in the CA directory, and those revoked in `configs`."""
     known = {each.certificate: each for each in _issued(authority)}
     epochs: dict[str, dict[int, int]] = {}
     for config in configs:
@@ -119,37 +121,41 @@ def list_clients(authority: Path, configs: Sequence[EpochConfig]) -> list[Issued
 
 
 def certificates_of(name: str, authority: Path, files: Sequence[Path] = ()) -> list[IssuedCertificate]:
-    """Return the certificates in these files, or without any all that a client was given; raises ConfigurationError."""
+    """Return the certificates in `files`, or all recorded certificates of the client if `files` is empty.
+
+    Raises:
+        ConfigurationError: A file belongs to another owner, or no certificate is on record.
+    """
     certificates = [*map(_described, files)] or _issued(authority, name)
     for file, each in zip(files, certificates, strict=False):
         if each.name != name or each.role == "node":
             raise ConfigurationError(f"{file} is for the {each.role} {each.name}, not for the client {name}")
     if not certificates:
         raise ConfigurationError(
-            f"{authority} has no certificate of {name} on record: `bftkit clients list` shows the names. Name another "
-            "folder with --authority, or the file with --certificate"
+            f"{authority} has no certificate of {name} on record: `bftkit clients list` shows the names. Specify "
+            "another directory with --authority, or the file with --certificate"
         )
     return certificates
 
 
 def require_other_certificate(cluster: Path, revoked: Sequence[IssuedCertificate]) -> None:
-    """Raise Rejected if the operators of a cluster's folder connect with one of these certificates."""
+    """Raise Rejected if `revoked` includes the certificate that the operator connects with."""
     own = cluster / OPERATOR_TLS_FOLDER / CERTIFICATE_FILE
     if own.is_file() and (used := _described(own)) in revoked:
         raise Rejected(
-            f"that would lock the operators out: keep a copy of {own}, run `bftkit certs renew {used.name}`, and "
-            "revoke the copy with --certificate"
+            f"revoking this certificate would lock the operators out: keep a copy of {own}, run `bftkit certs renew "
+            f"{used.name}`, and revoke the copy with --certificate"
         )
 
 
 def with_revoked(config: EpochConfig, certificates: Sequence[IssuedCertificate]) -> EpochConfig:
-    """Return the configuration of the next epoch, which refuses these certificates; Rejected if this one does."""
+    """Return the next configuration with these certificates revoked. Raise AlreadyDone if all are already revoked."""
     known, epoch = {each.certificate.hex() for each in config.revoked}, config.epoch + 1
     names = {each.certificate: each.name for each in certificates if each.certificate not in known}
     if not names:
-        raise AlreadyDone(f"the certificate of {certificates[0].name} is revoked already")
+        raise AlreadyDone(f"the certificate of {certificates[0].name} is already revoked")
     revoked = (*config.revoked, *(Revocation(name, bytes.fromhex(digest), epoch) for digest, name in names.items()))
-    # The present engine orders this very change, so it is known to decide.
+    # No fallback is needed: the current engine proves that it works by committing this change.
     return msgspec.structs.replace(config, epoch=epoch, revoked=revoked, fallback=None)
 
 

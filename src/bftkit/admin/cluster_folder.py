@@ -1,4 +1,4 @@
-"""An operator's folder of a cluster: a client's files, the certificate authority, and the folders of nodes."""
+"""The operator's cluster directory: client files, the certificate authority, and node directories."""
 
 from collections.abc import Collection, Sequence
 from functools import partial
@@ -39,23 +39,23 @@ from bftkit.plugins import load_engines
 from bftkit.protocol.wire.auth import SigningKey
 
 FIRST_EPHEMERAL_PORT = 32_768
-"""From here on, Linux gives ports to outgoing connections: one that is free now may not be when a node starts."""
+"""Start of Linux's ephemeral port range. An outgoing connection may take such a port before the node starts."""
 
 
 class ClusterFolder:
-    """The folder that `testnet new` wrote, or one with the same layout."""
+    """A cluster directory with the layout that `testnet new` creates."""
 
     def __init__(self, where: Path) -> None:
-        """Read the client's files; raises ConfigurationError where there are none."""
+        """Read the client configuration and the genesis. Raise ConfigurationError if they are missing."""
         self.where = where
         self._keys: dict[str, SigningKey] = {}
         """Keys of new members by name; they may not be written yet."""
         self.planned: dict[str, tuple[str, str]] = {}
-        """The address for members and that for clients of each new member."""
+        """The peer address and client address of each new member."""
         self.domains: dict[str, str] = {}
         """The failure domains of new members."""
         self.problems: list[str] = []
-        """What `update_if_possible` could not write, as messages for the operator."""
+        """Error messages from `update_if_possible`, to show to the operator."""
         client = find_client_file(where)
         self._client = read_client_file(client)
         self._client_folder = client.parent
@@ -75,15 +75,18 @@ class ClusterFolder:
         *,
         others: Hints | None = None,
     ) -> Member:
-        """Describe a member that is to join, or that the group knows already; `planned` then has its addresses.
+        """Return the `Member` for a joining node, and record its addresses in `planned`.
 
-        Without a public key, the member gets a folder here, with a key of its own. Without an address, it gets free
-        ports of this machine, if all others are here, too. `others` are the addresses that the group has announced.
-        Raises Rejected if it has joined, or if an address is taken or differs from the one in its folder.
+        Without `public_key`, the key is read from the member's local directory or generated. Without `address`, free
+        local ports are chosen, provided that all other members are local too. `others` holds the addresses that the
+        group has announced.
+
+        Raises:
+            Rejected: The member has already joined, or an address is taken or differs from the member's configuration.
         """
         member = Member(name, public_key or self._public_key_of(name))
         if member in config.members and self.node_folder(name) is not None:
-            raise Rejected(f"{name} is a member or a learner already")
+            raise Rejected(f"{name} is already a member or a learner")
         here = self._addresses_here(config)
         if name in here and member in config.learners:
             _require_same_addresses(self.where / name, here[name], (address, client_address))
@@ -100,9 +103,9 @@ class ClusterFolder:
     def new_machine(
         self, name: str, address: str, client_address: str, public_key: bytes, others: Sequence[str]
     ) -> bytes:
-        """Return the key of a machine that is to join a sharded cluster, as `new_member` does for one group.
+        """Return the public key of a machine that joins a sharded cluster, and record its addresses in `planned`.
 
-        All addresses are those of group 0; `others` are taken.
+        All addresses refer to group 0. `others` lists the addresses that are already in use.
         """
         if problem := name_problem(name):
             raise Rejected(problem)
@@ -111,7 +114,7 @@ class ClusterFolder:
             self.planned[name] = _addresses_in(folder)
             _require_same_addresses(folder, self.planned[name], (address, client_address))
         elif public_key and not address:
-            raise Rejected(f"the folder of {name} is not here: pass its --peer-address")
+            raise Rejected(f"{name} has no local directory: pass its --peer-address")
         else:
             taken = [group_address(each, group) for each in others if each for group in groups]
             address = address or _free_addresses(taken, PORTS_OF_A_GROUP * len(groups))[0]
@@ -124,12 +127,8 @@ class ClusterFolder:
         return public_key or self._public_key_of(name)
 
     def _addresses_here(self, config: EpochConfig) -> dict[str, tuple[str, str]]:
-        """Return the addresses in the files of the learners that have a folder here: they may not have started yet."""
-        found = {}
-        for learner in config.learners:
-            if (folder := self.node_folder(learner.name)) is not None:
-                found[learner.name] = _addresses_in(folder)
-        return found
+        """Return the configured addresses of learners with a local directory, which may not have started yet."""
+        return {each.name: _addresses_in(folder) for each in config.learners if (folder := self.node_folder(each.name))}
 
     def _public_key_of(self, name: str) -> bytes:
         if (folder := self.node_folder(name)) is not None and read_node_file(folder).signer.address:
@@ -140,18 +139,18 @@ class ClusterFolder:
         return self._keys.setdefault(name, consensus_key(self.where / name))
 
     def has_key_of(self, member: Member) -> bool:
-        """Return whether the private key of a new member is here, and so its folder."""
+        """Return whether a new member's private key is held locally."""
         return member.name in self._keys and self._keys[member.name].public_key == member.public_key
 
-    # -- folders of nodes -------------------------------------------------------------------------
+    # -- directories of nodes -------------------------------------------------------------------------
 
     def node_folder(self, name: str) -> Path | None:
-        """Return the folder of a node if it is here and complete, else None."""
+        """Return a node's local directory, or None if it is missing or incomplete."""
         folder = self.where / name
         return folder if (folder / NODE_FILE).is_file() else None
 
     def keys_of(self, name: str) -> Path:
-        """Return the folder with a node's keys; raises ConfigurationError if the node is on another machine."""
+        """Return a node's key directory. Raise ConfigurationError if the node is on another machine."""
         folder = self.node_folder(name)
         if folder is None:
             raise ConfigurationError(
@@ -163,29 +162,29 @@ class ClusterFolder:
         """Write the keys and the certificate of a new member, unless an earlier attempt has done so."""
         folder, authority = self.where / name, self.where / AUTHORITY_FOLDER
         if self.node_folder(name) is not None:
-            raise ConfigurationError(f"{folder} is the folder of another node: choose another name, or move it away")
+            raise ConfigurationError(f"{folder} belongs to another node: choose another name, or move it away")
         if has_run(folder):
             raise ConfigurationError(
-                f"{folder} is of an identity that has run before: choose another name, or move it away"
+                f"{folder} belongs to an identity that has run before: choose another name, or move it away"
             )
         if not (authority / AUTHORITY_KEY_FILE).is_file():
             raise ConfigurationError(
-                f"there is no authority in {authority}, which issues certificates for new members. If the "
-                "member's folder is on another machine, pass its --public-key"
+                f"there is no authority in {authority} to issue the new member's certificate. If the member's "
+                "directory is on another machine, pass its --public-key"
             )
         write_identity(folder, name, self._key_of(name), read_authority(authority))
 
     def write_node(self, name: str, operator: Operator) -> Path:
-        """Complete the folder of a member that the group knows now; return it."""
+        """Complete and return the directory of a member that has been added to the group."""
         write_chain(self.where / name / CHAIN_FILE, operator.first, operator.links, operator.addresses())
         return self._write_files(name, CHAIN_FILE)
 
     def write_machine(self, name: str, failure_domain: str) -> Path:
-        """Write the whole folder of a new machine of a sharded cluster, which starts without a group; return it."""
+        """Create and return the directory of a new machine in a sharded cluster. It initially hosts no groups."""
         if failure_domain and (problem := name_problem(failure_domain)):
-            raise Rejected(f"the failure domain: {problem}")
+            raise Rejected(f"invalid failure domain: {problem}")
         if (self.where / name / RETIRED_FILE).is_file():
-            raise ConfigurationError(f"{self.where / name} is of a removed machine: choose another name")
+            raise ConfigurationError(f"{self.where / name} belongs to a removed machine: choose another name")
         self.prepare(name)
         self.domains[name] = failure_domain
         return self._write_files(name, "")
@@ -212,7 +211,7 @@ class ClusterFolder:
     # -- after a change ---------------------------------------------------------------------------
 
     def update(self, operator: Operator) -> None:
-        """Write the chain of epochs for the client of this folder, and retire the nodes of removed members.
+        """Write the epoch chain for the client of this directory, and retire the nodes of removed members.
 
         Without the chain, the client would look for the members of the first epoch, which may all be gone.
         """
@@ -220,12 +219,12 @@ class ClusterFolder:
         self._retire_removed(operator)
 
     def update_if_possible(self, operator: Operator) -> None:
-        """Do as `update`, but add errors to `problems`: the cluster has changed in any case."""
+        """Like `update`, but collect errors in `problems`, because the reconfiguration itself has succeeded."""
         for step in (self._write_clients_chain, self._retire_removed):
             try:
                 step(operator)
             except ConfigurationError as error:
-                self.problems.append(f"the cluster has changed, but its folder here could not be updated: {error}")
+                self.problems.append(f"the cluster has changed, but its local directory could not be updated: {error}")
 
     def _write_clients_chain(self, operator: Operator) -> None:
         genesis = group_genesis(self.genesis, operator.first.config.group)
@@ -257,7 +256,7 @@ def check_addresses(name: str, address: str, client_address: str, taken: Collect
 
 
 def _require_same_addresses(folder: Path, known: tuple[str, str], requested: tuple[str, str]) -> None:
-    """Raise Rejected if other addresses are requested for a member than its finished folder has."""
+    """Raise Rejected if the requested addresses differ from those in the member's existing configuration."""
     if any(new and address_key(new) != address_key(old) for new, old in zip(requested, known, strict=True)):
         raise Rejected(
             f"{folder.name} is at {known[0]}, and for clients at {known[1]}: "
@@ -266,7 +265,7 @@ def _require_same_addresses(folder: Path, known: tuple[str, str], requested: tup
 
 
 def _free_addresses(taken: Sequence[str], count: int = 2) -> tuple[str, str]:
-    """Return the first two of `count` free addresses of this machine: those after the cluster's own, if possible."""
+    """Find `count` consecutive free local ports, preferably after those in use, and return the first two addresses."""
     places = [split_address(address) for address in taken]
     elsewhere = next((host for host, _ in places if host_key(host) not in (HOST, "localhost")), None)
     if elsewhere is not None:
@@ -278,7 +277,7 @@ def _free_addresses(taken: Sequence[str], count: int = 2) -> tuple[str, str]:
 
 
 def write_trust_anchor(where: Path, operator: Operator) -> Path:
-    """Write all epochs into the client's directory, and return the path of the file; raises ConfigurationError."""
+    """Write all epochs into the client's directory, and return the path of the file. Raises ConfigurationError."""
     genesis = group_genesis(cluster_of(where), operator.first.config.group)
     path = group_folder(find_client_file(where).parent, genesis) / CHAIN_FILE
     advance_chain(path, ChainFile(operator.first, tuple(operator.links), addresses=operator.addresses()))

@@ -1,7 +1,8 @@
-"""Find in a cluster's files, before any node starts, why members or clients would refuse each other."""
+"""Check a cluster's files offline for mismatches that would make members or clients reject each other."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -37,16 +38,16 @@ class _Certificates(NamedTuple):
 
 
 def check_cluster_files(paths: Sequence[Path], engines: Engines) -> list[Problem]:
-    """Return the problems of `check_files`, and those in keys, certificates, chains and clients' files.
+    """Return the problems found by `check_files`, and those in keys, certificates, epoch chains and client files.
 
-    It reads only. Nodes are compared if they are in one folder, or if `paths` names each of them.
+    No file is modified. Nodes are compared with each other if they share a parent directory or are listed in `paths`.
     """
     clients = [file for path in paths for file in _client_files(path)]
     signers = [path for path in paths if (path / SIGNER_FILE).is_file()]
     signers += [path.parent for path in paths if path.name == SIGNER_FILE]
     others = [path for path in paths if path not in clients + signers and path.name not in (OBSERVER_FILE, SIGNER_FILE)]
     observers = [each for path in paths for each in (path, *sorted(path.glob("*/"))) if is_observer(each)]
-    # A client belongs to the nodes beside it; one that is named alone is compared with the nodes that are named.
+    # Compare a client with its sibling nodes, or with all listed nodes if the client is listed separately.
     is_one_cluster = sum(path.is_dir() and any(path.glob(f"*/{CLIENT_FILE}")) for path in paths) <= 1
 
     def compare(nodes: Sequence[NodeConfig]) -> list[Problem]:
@@ -55,13 +56,13 @@ def check_cluster_files(paths: Sequence[Path], engines: Engines) -> list[Problem
         return _Comparison(nodes, theirs, engines).problems
 
     alone = [problem for file in clients for problem in _Comparison((), [file], engines).problems]
-    alone += [problem for path in observers for problem in _problems_of(load_observer_file, path)]
-    alone += [problem for path in signers for problem in _problems_of(load_signer_file, path)]
+    alone += [problem for path in observers for problem in _problems_of(path, partial(load_observer_file, path))]
+    alone += [problem for path in signers for problem in _problems_of(path, partial(load_signer_file, path))]
     return list(dict.fromkeys([*check_files(others, engines, compare), *alone]))
 
 
 def checked_machine(node: NodeConfig) -> GenesisConfig:
-    """Do as `checked_start`, on a machine of a sharded cluster for each of its groups."""
+    """Run `checked_start` for each group that a machine hosts, and return the effective genesis."""
     if not node.genesis.groups:
         return checked_start(node)
     own_keys(node)  # a new machine has no group yet
@@ -71,9 +72,9 @@ def checked_machine(node: NodeConfig) -> GenesisConfig:
     return msgspec.structs.replace(node.genesis, cluster=cluster, engine_options=first.engine_options)
 
 
-def _problems_of(load: Callable[[Path], object], path: Path) -> Sequence[Problem]:
+def _problems_of(path: Path | str, check: Callable[[], object]) -> Sequence[Problem]:
     try:
-        load(path)
+        check()
     except ConfigurationError as error:
         return error.problems or [Problem(file=str(path), message=str(error))]
     return ()
@@ -85,7 +86,7 @@ def _client_files(path: Path) -> list[Path]:
 
 
 class _Comparison:
-    """The problems of the members and clients of one cluster."""
+    """Collects the configuration mismatches among the members and clients of one cluster."""
 
     def __init__(self, nodes: Sequence[NodeConfig], clients: Sequence[Path], engines: Engines) -> None:
         self.problems: list[Problem] = []
@@ -94,26 +95,19 @@ class _Comparison:
         self._insecure: dict[str, str] = {}
         self._certificates: dict[str, _Certificates] = {}
         for node in nodes:
-            try:
-                self._add_node(node)
-            except ConfigurationError as error:
-                self._note(node.path, error)
+            self.problems += _problems_of(node.path, partial(self._add_node, node))
         self.problems += differing_settings(self._genesis)
         self._compare_own_files()
         for file in clients:
-            try:
-                self._add_client(file, engines)
-            except ConfigurationError as error:
-                self._note(str(file), error)
+            self.problems += _problems_of(file, partial(self._add_client, file, engines))
         self.problems += _distrust(self._certificates)
-
-    def _note(self, file: str, error: ConfigurationError) -> None:
-        self.problems += error.problems or [Problem(file=file, message=str(error))]
 
     def _add_node(self, node: NodeConfig) -> None:
         name = node.node.name
         if name in self._members:
-            raise ConfigurationError(f"{self._members[name].path} is for {name}, too: one member must not run twice")
+            raise ConfigurationError(
+                f"{self._members[name].path} also configures {name}: one member must not run twice"
+            )
         self._members[name] = node
         if not node.node.chain:  # the settings of a member that joined later are in its chain of epochs
             self._genesis[name] = node.node.genesis, node.genesis
@@ -155,14 +149,14 @@ class _Comparison:
 
 
 def _read_certificates(files: CredentialFiles) -> _Certificates:
-    """Load them as TLS does; raises ConfigurationError, for example if the key is not that of the certificate."""
+    """Load credentials through a TLS context. Raise ConfigurationError if they are invalid or do not match."""
     trusted = client_context(files).get_ca_certs(binary_form=True)
     own = x509.load_pem_x509_certificate(files.certificate.read_bytes())
     return _Certificates(files, own, [x509.load_der_x509_certificate(der) for der in trusted])
 
 
 def _distrust(parties: dict[str, _Certificates]) -> Iterator[Problem]:
-    """Yield a problem for each party whose certificate or authority keeps it apart from most others."""
+    """Yield a problem for each party whose certificate or CA is incompatible with the others, worst first."""
     failures = [
         (owner, judge)
         for owner in parties

@@ -1,4 +1,4 @@
-"""Apply a tool for one group to all groups of a sharded cluster, or of one of its machines."""
+"""Run a single-group operation on all groups of a sharded cluster or machine."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -15,35 +15,35 @@ from bftkit.node.from_files import is_placed
 from bftkit.node.safety.first_start import FirstStart
 
 GROUPS_AT_ONCE = 64
-"""Each takes a connection to each of its members, and a process may often open only 1,024 files."""
+"""Maximum number of concurrent groups. Each needs a connection per member, and the open file limit is often 1,024."""
 
 T = TypeVar("T")
 
 
 def groups_in(where: Path) -> range:
-    """Return the numbers of the groups, given the folder of a cluster or a client; none unless it is sharded."""
+    """Return the group numbers for a cluster or client directory. The range is empty without sharding."""
     return range(len(cluster_of(where).groups))
 
 
 def hosted_groups(machine: NodeConfig) -> dict[int, NodeConfig]:
-    """Return a machine's settings in each group that its files make it a member of; none unless it is sharded."""
+    """Return a machine's configuration for each group that it hosts. The result is empty without sharding."""
     configs = {group: group_config(machine, group) for group in range(len(machine.genesis.groups))}
     return {group: config for group, config in configs.items() if is_placed(config)}
 
 
 def stored_groups(folder: Path) -> dict[int, Path]:
-    """Return the data folder of each group that has run on a machine, given the machine's folder or its data folder."""
+    """Return the data directory of each group that has run, given a machine directory or its data directory."""
     found = group_folders(data_folder(folder) if (folder / NODE_FILE).is_file() else folder)
     return {group: data for group, data in found.items() if not FirstStart(data).is_allowed()}
 
 
 async def in_each_group(groups: Sequence[int], work: Callable[[int], Awaitable[T]]) -> dict[int, T | BftkitError]:
-    """Do some work for the groups concurrently; return the result or the error of each, in their order."""
+    """Run `work` for all groups concurrently, and return each group's result or error in the order of `groups`."""
     results: dict[int, T | BftkitError] = {}
-    places = anyio.Semaphore(GROUPS_AT_ONCE)
+    limit = anyio.Semaphore(GROUPS_AT_ONCE)
 
     async def run(group: int) -> None:
-        async with places:
+        async with limit:
             try:
                 results[group] = await work(group)
             except BftkitError as error:
@@ -58,9 +58,10 @@ async def in_each_group(groups: Sequence[int], work: Callable[[int], Awaitable[T
 async def through_machine(
     address: str, groups: Sequence[int], work: Callable[[int, str], Awaitable[T]]
 ) -> dict[int, T | BftkitError]:
-    """Do as `in_each_group` with work that also takes the `address` of `Client.open`, which may be empty.
+    """Like `in_each_group`, but also pass `work` an address for `Client.open`, which may be empty.
 
-    A machine need not be in every group. If it answers for some, the others are tried at the addresses in the files.
+    A machine need not host every group. If it responds for some groups, the rest are retried at their configured
+    addresses.
     """
     results = await in_each_group(groups, lambda group: work(group, address))
     elsewhere = [group for group, result in results.items() if isinstance(result, NotReady)]
@@ -81,7 +82,7 @@ def all_results(results: Mapping[int, T | BftkitError]) -> dict[int, T]:
 
 
 def by_groups(texts: Iterable[tuple[int, str]]) -> list[str]:
-    """Return each text once, behind the groups that it is about: a machine that is down is so in many of them."""
+    """Return each distinct message once, prefixed with its groups. One failed machine often affects many groups."""
     groups: dict[str, list[int]] = {}
     for group, text in dict.fromkeys(texts):
         groups.setdefault(text, []).append(group)
@@ -89,7 +90,7 @@ def by_groups(texts: Iterable[tuple[int, str]]) -> list[str]:
 
 
 def named_groups(groups: Sequence[int]) -> str:
-    """Return ascending numbers for a sentence: "group 2", or "groups 0-3, 7"."""
+    """Format sorted group numbers, for example as "group 2" or "groups 0-3, 7"."""
     firsts = [group for group in groups if group - 1 not in groups]
     lasts = [group for group in groups if group + 1 not in groups]
     runs = (str(first) if first == last else f"{first}-{last}" for first, last in zip(firsts, lasts, strict=True))

@@ -1,6 +1,6 @@
-"""Write the values and secrets of the Helm chart from the folder of a cluster (decision 0092).
+"""Generate the Helm chart's values and secrets from a cluster directory (decision 0092).
 
-The folders of members and observers stay the source of all that a pod gets. The address of each names its pod.
+Member and observer directories remain the source of truth for their pods. A node's address determines its pod.
 """
 
 import re
@@ -45,28 +45,28 @@ from bftkit.node.safety.first_start import FirstStart
 from bftkit.plugins import load_engine, load_engines
 
 KUBERNETES_FOLDER = "kubernetes"
-"""In the folder of a cluster: the chart, its values and the secrets."""
+"""Subdirectory of the cluster directory that holds the chart, its values and the secrets."""
 SECRET_BYTES = 1 << 20
-"""The most that Kubernetes stores in one secret."""
+"""Maximum size of a Kubernetes secret."""
 
 _HELM = Path(__file__).parent / "deploy" / "helm"
 _NAME = "[a-z](?:[a-z0-9-]{0,23}[a-z0-9])?"
-"""Two of these make the name of a StatefulSet, which has at most 52 characters."""
+"""Pattern for cluster and node names. A StatefulSet name joins both, and is limited to 52 characters."""
 _NAMESPACE = "[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 
 
 class _Place(NamedTuple):
-    """Where in Kubernetes a cluster runs."""
+    """The name and Kubernetes namespace of a cluster."""
 
     cluster: str
     namespace: str
 
     def address(self, name: str, port: int = DEFAULT_BASE_PORT) -> str:
-        """Return the address of the pod that was made for a node."""
+        """Return the DNS address of a node's pod."""
         return f"{self.cluster}-{name}-0.{self.cluster}.{self.namespace}.svc:{port}"
 
     def stateful_set(self, name: str, address: str, port: int) -> str:
-        """Return the StatefulSet whose pod has the address of a node; raises ConfigurationError if none could."""
+        """Return the name of the StatefulSet for a node's address. Raise ConfigurationError if no pod can have it."""
         _check_names([name])
         found = re.match(rf"{re.escape(self.cluster)}-({_NAME})-0\.", address)
         if found is None or address != self.address(found[1], port):
@@ -74,11 +74,11 @@ class _Place(NamedTuple):
         return f"{self.cluster}-{found[1]}"
 
     def secret(self, name: str, files: Iterable[Path], texts: Mapping[str, str]) -> dict[str, Any]:
-        """Return a secret with those of the files that exist, and with further ones that have these texts."""
+        """Return a Secret manifest with the existing `files` and the additional entries in `texts`."""
         present = [file for file in files if file.is_file()]
         if sum(file.stat().st_size for file in present) > SECRET_BYTES:
             largest = max(present, key=lambda file: file.stat().st_size)
-            raise ConfigurationError(f"{largest} is too large: a secret of Kubernetes holds at most 1 MiB")
+            raise ConfigurationError(f"{largest} is too large: a Kubernetes secret holds at most 1 MiB")
         data = {file.name: file.read_bytes() for file in present} | {key: text.encode() for key, text in texts.items()}
         return {
             "apiVersion": "v1",
@@ -92,13 +92,13 @@ def _check_names(names: Iterable[str]) -> None:
     for name in names:
         if name == KUBERNETES_FOLDER or not re.fullmatch(_NAME, name):
             raise ConfigurationError(
-                f"{name}: on Kubernetes, a cluster or a member has only a name, and no host: a letter and up to 24 "
-                f"more of a-z, 0-9 and inner hyphens, other than {KUBERNETES_FOLDER}"
+                f"{name}: on Kubernetes, a cluster or a member has only a name, without a host. The name must be a "
+                f"letter followed by up to 24 of a-z, 0-9 and inner hyphens, and must not be {KUBERNETES_FOLDER}"
             )
 
 
 def new_on_kubernetes(directory: Path, cluster: NewCluster, names: Sequence[str], namespace: str) -> GenesisConfig:
-    """Write a new cluster whose members are pods, by default `cluster.replicas` of them; raises as `write_testnet`."""
+    """Create a cluster for Kubernetes, like `write_testnet`. Without `names`, it has `cluster.replicas` members."""
     if cluster.groups > 1:
         raise ConfigurationError("the Helm chart does not run sharded clusters: leave out --groups or --kubernetes")
     _check_names([cluster.cluster_id, *names])
@@ -116,9 +116,11 @@ def new_on_kubernetes(directory: Path, cluster: NewCluster, names: Sequence[str]
 
 
 async def record_running(directory: Path, timeout: float) -> None:
-    """Record the cluster's epochs in its folder, and that each member that answers has run.
+    """Save the cluster's epoch chain in its directory, and mark each responding member as started.
 
-    Raises ConfigurationError if the cluster is not on Kubernetes, and otherwise as `Operator.open`.
+    Raises:
+        ConfigurationError: The cluster was not created for Kubernetes.
+        NotReady: The cluster is unreachable.
     """
     _place_of(directory)
     folder = ClusterFolder(directory)
@@ -139,18 +141,19 @@ def _place_of(directory: Path) -> _Place:
 
 
 def tolerated_disruptions(fault_model: FaultModel, members: int) -> int:
-    """Return how many members may be evicted at a time: the f of the strictest engine that the group can change to.
+    """Return how many members may be evicted simultaneously: f under the strictest fault model the group can use.
 
-    A schedule or the application changes the engine without an update of the budget.
+    A schedule or the application can swap the engine without updating the disruption budget.
     """
     return Quorum.of(FaultModel.BYZANTINE, members).faults or Quorum.of(fault_model, members).faults
 
 
 @reading_files()
 def write_chart_files(directory: Path) -> dict[str, Any]:
-    """Write the chart, its values and the secrets into the folder of a cluster; return the values but the alerts.
+    """Write the chart, values and secrets into a cluster directory. Return the values without the alert rules.
 
-    Raises ConfigurationError, and writes nothing, if the folder of a member is missing or does not fit a pod.
+    Raises:
+        ConfigurationError: A member's directory is missing or unsuitable for a pod. Nothing is written.
     """
     place, genesis = _place_of(directory), cluster_of(directory)
     (epoch,) = newest_configs(directory, [epoch_config(genesis, load_engine(genesis.cluster.engine), 0)])
@@ -171,7 +174,7 @@ def write_chart_files(directory: Path) -> dict[str, Any]:
         secrets.append(place.secret(f"node-{own.name}", files, {}))
     faults = tolerated_disruptions(epoch.fault_model, len(epoch.members))
     values = {**place._asdict(), "faults": faults, "members": members, "observers": observers}
-    # Key rotation leaves the first key in place. Another cluster or member of the same name has another one.
+    # The first key survives key rotation, and distinguishes clusters or members that have the same name.
     keys = {name: read_private_key(directory / name / KEYS_FOLDER / CONSENSUS_KEY_FILE) for name in members.values()}
     values["volumeRecords"] = {
         name: f"{place.cluster}-{name}-{key.public_key[-5:].hex()}" for name, key in keys.items()
@@ -202,7 +205,7 @@ def _member_pods(directory: Path, place: _Place, epoch: EpochConfig) -> dict[str
 
 
 def _client_secret(directory: Path, place: _Place, name: str, *further: str) -> dict[str, Any]:
-    """Return the keys of a client, with the files that the operator's commands keep up to date for their own one."""
+    """Return a Secret with a client's keys and the operator's up-to-date genesis and epoch chain."""
     files = [directory / CLIENT_FOLDER / file for file in (GENESIS_FILE, CHAIN_FILE, *further)]
     files += (directory / CLIENTS_FOLDER / name / KEYS_FOLDER).iterdir()
     return place.secret(name, files, {CLIENT_FILE: "\n".join([*FORMAT_LINES, f'name = "{name}"', 'keys = "."', ""])})

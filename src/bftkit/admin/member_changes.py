@@ -1,8 +1,8 @@
-"""Add, remove and replace members, and rotate their keys: the next configuration, and the files that go with it.
+"""Add, remove and replace members, and rotate their keys: build the next configuration and write the node files.
 
-`bftkit.protocol.reconfig.change` checks that the group can live with a configuration; this module refuses requests that
-can only be mistakes. The key of a new member is on disk before the group knows it, and its folder is completed
-afterwards, so an interrupted operation is finished by repeating it.
+`bftkit.protocol.reconfig.change` checks that a configuration is safe. This module also rejects obvious operator
+mistakes. A new member's key is written before the reconfiguration and its remaining files afterwards, so an interrupted
+operation can be completed by repeating it.
 """
 
 from collections.abc import Sequence
@@ -26,16 +26,16 @@ from bftkit.protocol.wire.auth import SigningKey
 
 KEY_TRIES = 20
 KEY_RETRY_S = 0.25
-"""How often a member is asked for its new key, and the pause: an idle node hears from its signer once a second."""
+"""Delay between checks for a member's new key. An idle node hears from its signer only once a second."""
 
 MAX_NAMED = 12
-"""Most members that an error message names."""
+"""Maximum number of members listed in an error message."""
 
 LEARNING = ChangeConditions(allow_missing=True)
 """Conditions for adding a learner: no vote changes, so the group need not wait for members that are down."""
 
 LEARNER_LASTS = 10_000_000
-"""Heights for which the group waits for a learner that is to become a member: it may have much state to fetch."""
+"""Lifetime of a learner's promotion request, in heights. The learner may have a large state to fetch."""
 
 
 # -- the next configuration ----------------------------------------------------------------------
@@ -44,14 +44,14 @@ LEARNER_LASTS = 10_000_000
 def with_learner(config: EpochConfig, member: Member) -> EpochConfig:
     """Return the next configuration with one more learner, which fetches the state and has no vote."""
     if config.membership().index(member.name) is not None:
-        raise Rejected(f"{member.name} is a member or a learner already")
+        raise Rejected(f"{member.name} is already a member or a learner")
     return msgspec.structs.replace(_next(config, config.members), learners=(*config.learners, member))
 
 
 def with_member(config: EpochConfig, member: Member) -> EpochConfig:
     """Return the next configuration with one more member, which may have been a learner."""
     if config.membership().voter(member.name) is not None:
-        raise Rejected(f"{member.name} is a member already")
+        raise Rejected(f"{member.name} is already a member")
     return _next(config, (*config.members, member))
 
 
@@ -67,46 +67,48 @@ def without_member(config: EpochConfig, name: str, min_faults: int = 0) -> Epoch
     if min_faults and Quorum.of(config.fault_model, len(others)).faults < min_faults:
         needed = members_needed(config.fault_model, min_faults)
         faults = f"{min_faults} {config.fault_model.value} faults"
-        raise Rejected(f"{len(others)} members do not survive {faults}, as the genesis demands: that takes {needed}")
+        raise Rejected(
+            f"{len(others)} members cannot tolerate {faults}, as the genesis requires: at least {needed} are needed"
+        )
     return _next(config, others)
 
 
 def with_member_for(config: EpochConfig, old: str, member: Member) -> EpochConfig:
     """Return the next configuration with a new member in place of an old one."""
     if config.membership().voter(member.name) is not None:
-        raise Rejected(f"{member.name} is a member already: the replacement of {old} needs a name of its own")
+        raise Rejected(f"{member.name} is already a member: the replacement of {old} needs a name of its own")
     if len(config.members) == 1:
-        raise Rejected(f"{old} is the only one that clients know: add {member.name} first, and then remove {old}")
+        raise Rejected(f"{old} is the only member that clients know: add {member.name} first, and then remove {old}")
     return _next(config, (*_others(config, old), member))
 
 
 def with_key(config: EpochConfig, name: str, public_key: bytes) -> EpochConfig:
-    """Return the next configuration with another key for a member."""
+    """Return the next configuration with a new key for a member."""
     member = msgspec.structs.replace(member_of(config, name), public_key=public_key)
     return _next(config, (*_others(config, name), member))
 
 
 def with_weight(config: EpochConfig, name: str, weight: int) -> EpochConfig:
-    """Return the next configuration with another weight for a member; raises Rejected for one out of range."""
+    """Return the next configuration with a new weight for a member. Raise Rejected if it is out of range."""
     if not 1 <= weight <= MAX_WEIGHT:
-        raise Rejected(f"a member leads from 1 to {MAX_WEIGHT} times as often as another, not {weight} times")
+        raise Rejected(f"a member's weight must be from 1 to {MAX_WEIGHT}, not {weight}")
     return _next(config, (*_others(config, name), msgspec.structs.replace(member_of(config, name), weight=weight)))
 
 
 def with_operators(config: EpochConfig, keys: Sequence[bytes], threshold: int = 0) -> EpochConfig:
-    """Return the next configuration with these operators and no others; threshold 0: all of them must sign."""
+    """Return the next configuration with exactly these operators. A threshold of 0 requires all of them to sign."""
     operators = Operators(tuple(keys), threshold or len(keys))
     return msgspec.structs.replace(_next(config, config.members), operators=operators)
 
 
 def member_of(config: EpochConfig, name: str) -> Member:
-    """Return a member by its name; raises Rejected if there is none."""
+    """Return a member by its name. Raises Rejected if there is none."""
     membership = config.membership()
     index = membership.voter(name)
     if index is None:
         known = [member.name for member in membership.members[:MAX_NAMED]]
         more = ", ..." if len(membership) > MAX_NAMED else ""
-        raise Rejected(f"{name} is no member of epoch {config.epoch}; there are {', '.join(known)}{more}")
+        raise Rejected(f"{name} is not a member of epoch {config.epoch}; the members are {', '.join(known)}{more}")
     return membership.members[index]
 
 
@@ -122,7 +124,7 @@ def _next(config: EpochConfig, members: tuple[Member, ...]) -> EpochConfig:
         epoch=config.epoch + 1,
         members=sorted_by_name(members),
         learners=tuple(learner for learner in config.learners if learner.name not in names),
-        # The present engine orders this very change, so it is known to decide.
+        # No fallback is needed: the current engine proves that it works by committing this change.
         fallback=None,
     )
 
@@ -135,7 +137,7 @@ def learning(member: Member, old: str = "") -> NextConfig:
 
     def next_config(config: EpochConfig) -> EpochConfig:
         learner = with_learner(config, member)
-        # Only for its exception: do not add a learner that can never become a member.
+        # Validate the later promotion now, to avoid adding a learner that can never become a member.
         joining(member, old)(learner)
         return learner
 
@@ -143,7 +145,7 @@ def learning(member: Member, old: str = "") -> NextConfig:
 
 
 def joining(member: Member, old: str = "") -> NextConfig:
-    """Return the change that adds a member, in place of an old one if that is named."""
+    """Return the change that adds a member, replacing `old` if given."""
     return partial(with_member_for, old=old, member=member) if old else partial(with_member, member=member)
 
 
@@ -155,9 +157,9 @@ def leaving(folder: ClusterFolder, name: str) -> NextConfig:
 async def join(
     operator: Operator, folder: ClusterFolder, member: Member, old: str, conditions: ChangeConditions, timeout: float
 ) -> EpochRecord:
-    """Add a learner, and request that it becomes a member as soon as it has the state.
+    """Add a learner, and request its promotion to member once it has caught up.
 
-    Returns the epoch with the learner, and does not wait for the next one. Raises as `Operator.change` does.
+    Returns the epoch with the learner, and does not wait for the next one. See `Operator.change` for exceptions.
     """
     record = await learn(operator, folder, member, old, timeout)
     # An earlier call may have been interrupted after the member had joined.
@@ -167,9 +169,9 @@ async def join(
 
 
 async def learn(operator: Operator, folder: ClusterFolder, member: Member, old: str, timeout: float) -> EpochRecord:
-    """Add a future member as a learner, unless the group knows it already; return an epoch that has it.
+    """Add a future member as a learner unless it is already in the group, and return an epoch that includes it.
 
-    If its key is in this folder, its node can be started afterwards. Raises as `Operator.change` does.
+    If the member's key is held locally, its node can be started afterwards. See `Operator.change` for exceptions.
     """
     is_here, config = folder.has_key_of(member), operator.genesis.config
     if member in config.members + config.learners:
@@ -182,27 +184,30 @@ async def learn(operator: Operator, folder: ClusterFolder, member: Member, old: 
     try:
         _complete(operator, folder, member)
     except ConfigurationError as error:
-        known = f"the group knows {member.name} already, but its folder here is not complete"
-        raise ConfigurationError(f"{known}: {error}; repeat the command once that is mended") from error
+        known = f"{member.name} was added to the group, but its local directory is incomplete"
+        raise ConfigurationError(f"{known}: {error}; repeat the command once that is fixed") from error
     return record
 
 
 def _complete(operator: Operator, folder: ClusterFolder, member: Member) -> None:
-    """Write the files that a member's node starts with, if its key is here; the group must know the member."""
+    """Write a member's remaining files if its key is held locally. The member must already be in the group."""
     folder.update(operator)
     if folder.has_key_of(member) and folder.node_folder(member.name) is None:
         folder.write_node(member.name, operator)
 
 
 def for_learner(conditions: ChangeConditions) -> ChangeConditions:
-    """Return the conditions for making a learner a member: the request lasts while the learner fetches the state."""
+    """Return the conditions for promoting a learner, with a lifetime long enough for state transfer."""
     return msgspec.structs.replace(conditions, lasts=max(conditions.lasts, LEARNER_LASTS))
 
 
 def prepare_joining(operator: Operator, folder: ClusterFolder, member: Member) -> None:
-    """Write the keys of a member that the application is to add, or complete its folder if the group knows it.
+    """Prepare the local directory of a member that the application will add, without changing the cluster.
 
-    The cluster does not change. Raises Rejected if the group cannot have the member.
+    Writes the member's keys, or completes its directory if it has already been added.
+
+    Raises:
+        Rejected: The name is already in use.
     """
     config = operator.genesis.config
     if member in config.members + config.learners:
@@ -215,9 +220,9 @@ def prepare_joining(operator: Operator, folder: ClusterFolder, member: Member) -
 async def draft_joining(
     operator: Operator, folder: ClusterFolder, member: Member, old: str, conditions: ChangeConditions
 ) -> RequestFile:
-    """Return the next request that a future member needs: first to become a learner, and then a member.
+    """Return the next request for a joining member: first to add it as a learner, then to promote it.
 
-    Its folder is completed once the group knows it. Raises Rejected if the group cannot have it.
+    The member's directory is completed once it is a learner. Raises Rejected if the change is invalid.
     """
     config, is_here = operator.genesis.config, folder.has_key_of(member)
     if member not in config.members + config.learners:
@@ -232,7 +237,7 @@ async def draft_joining(
 async def leave(
     operator: Operator, folder: ClusterFolder, name: str, conditions: ChangeConditions, timeout: float
 ) -> EpochRecord:
-    """Remove a member; raises as `Operator.change` does."""
+    """Remove a member and update the cluster directory. See `Operator.change` for exceptions."""
     record = await operator.change(leaving(folder, name), conditions, timeout=timeout)
     folder.update_if_possible(operator)
     return record
@@ -242,9 +247,9 @@ async def leave(
 
 
 async def require_key(operator: Operator, name: str, public_key: bytes, conditions: ChangeConditions) -> None:
-    """Raise Rejected if a member answers that it lacks this new key: its node could not enter the next epoch.
+    """Raise Rejected if a member reports that it lacks its new key, because it could not enter the next epoch.
 
-    A member that is down passes, so that a stolen key can be changed without it.
+    An unreachable member passes the check, so that a stolen key can be rotated while the member is down.
     """
     change = await operator.plan(partial(with_key, name=name, public_key=public_key), conditions)
     for _ in range(KEY_TRIES):
@@ -252,8 +257,8 @@ async def require_key(operator: Operator, name: str, public_key: bytes, conditio
             return
         await anyio.sleep(KEY_RETRY_S)
     raise Rejected(
-        f"{name} does not have the key {public_key.hex()[:16]}, and would stop: pass what `bftkit keys new` prints "
-        "for its folder, or for that of its signer, which must run"
+        f"{name} does not have the key {public_key.hex()[:16]}, and would stop: pass the key that `bftkit keys new` "
+        "prints for the directory of the node or of its signer. The signer must be running"
     )
 
 
@@ -265,9 +270,10 @@ async def rotate(
     conditions: ChangeConditions,
     timeout: float,
 ) -> EpochRecord:
-    """Give a member another key: the given one, which its node has already, or a new one, written to its folder here.
+    """Rotate a member's key.
 
-    Raises as `Operator.change` does.
+    If `public_key` is given, the node must already have the private key. Otherwise a new key is generated in the
+    member's local directory. See `Operator.change` for exceptions.
     """
     if public_key:
         await require_key(operator, name, public_key, conditions)
@@ -294,7 +300,7 @@ async def rotate(
 async def draft_key(
     operator: Operator, folder: ClusterFolder, name: str, public_key: bytes, conditions: ChangeConditions
 ) -> RequestFile:
-    """Return the request for another key of a member, as `rotate` makes it."""
+    """Like `rotate`, but return the request instead of submitting it."""
     if public_key:
         await require_key(operator, name, public_key, conditions)
     key = SigningKey.generate()

@@ -1,7 +1,7 @@
-"""The folder of one node, written in two steps: first its identity (keys and certificate), then what it starts with.
+"""Write a node directory in two steps: first the keys and certificate, then the configuration.
 
-For a member that joins a running cluster, the second step follows once the group knows its key. Until then the node
-cannot be started, and a repeated attempt uses the same key.
+For a member that joins a running cluster, the second step follows once the group has its public key. Until then the
+node cannot start, and a retry reuses the same key.
 """
 
 import tomllib
@@ -48,7 +48,7 @@ CONSENSUS_KEY_FILE = "consensus.key"
 
 
 def read_node_file(folder: Path) -> NodeFile:
-    """Return a node's settings, without a look at the files that they name; raises ConfigurationError."""
+    """Parse a node's configuration without checking the files it refers to. Raise ConfigurationError if invalid."""
     path = folder / NODE_FILE
     try:
         content = tomllib.loads(path.read_text(encoding="utf-8"))
@@ -61,7 +61,7 @@ def read_node_file(folder: Path) -> NodeFile:
 
 
 def data_folder(folder: Path) -> Path:
-    """Return the data folder that a node's file names; the default one if the file is missing or malformed."""
+    """Return a node's configured data directory, or the default if its configuration is missing or malformed."""
     try:
         return folder / read_node_file(folder).node.data
     except ConfigurationError:
@@ -69,26 +69,26 @@ def data_folder(folder: Path) -> Path:
 
 
 def keys_folder(folder: Path) -> Path:
-    """Return the folder with the keys of a node or a signer; raises ConfigurationError if it is neither's."""
+    """Return the key directory of a node or signer. Raise ConfigurationError if it does not hold its own keys."""
     if (folder / SIGNER_FILE).is_file():
         return (folder / FIRST_KEY_FILE).parent
     config = load_node_config(folder / NODE_FILE, load_engines())
     if config.signer.address:
         raise ConfigurationError(
-            f"the keys of {config.node.name} are with its signer: run `bftkit keys new` on the signer's folder, and "
-            "pass what it prints to `keys rotate --public-key`"
+            f"the keys of {config.node.name} are with its signer: run `bftkit keys new` on the signer's directory, and"
+            " pass the printed key to `keys rotate --public-key`"
         )
     return Path(config.keys.consensus).parent
 
 
 def consensus_key(folder: Path) -> SigningKey:
-    """Return the key of a folder that is being prepared; if there is none, a new one that is not written yet."""
+    """Return the consensus key in a node directory, or generate a key without writing it."""
     path = folder / KEYS_FOLDER / CONSENSUS_KEY_FILE
     return read_signing_key(path) if path.is_file() else SigningKey.generate()
 
 
 def has_run(folder: Path) -> bool:
-    """Return whether the node of a folder was started before: then its identity must not start with an empty log."""
+    """Return whether a node has been started before. If so, it must never start again with an empty log."""
     return not FirstStart(data_folder(folder)).is_allowed()
 
 
@@ -106,9 +106,9 @@ def write_identity(folder: Path, name: str, key: SigningKey, authority: Authorit
 
 
 def listen_for(address: str) -> str:
-    """Return the setting `listen` for a new node: all interfaces, unless its address is one of loopback.
+    """Return a new node's `listen` setting: all interfaces, unless its address is a loopback address.
 
-    The address may belong to a router, or to the host of a container. And it may change.
+    The advertised address may belong to a router or container host, and may change.
     """
     host, port = split_address(address)
     if is_loopback(host):
@@ -126,9 +126,10 @@ def write_node(
     peers: Mapping[str, str] | None = None,
     **addresses: Any,
 ) -> None:
-    """Write the other files that a node starts with; `chain` names the file with the epochs before it joined.
+    """Write a node's configuration, genesis file and systemd unit.
 
-    `peers` is the table `[peers]`. `addresses` are further keys of `[node]`, such as `address` and `listen`.
+    `chain` is the epoch chain file of a member that joins later. `peers` is the `[peers]` table. `addresses` holds
+    additional `[node]` keys, such as `address` and `listen`.
     """
     (folder / "data").mkdir(mode=0o700, exist_ok=True)
     replace_file(folder / GENESIS_FILE, genesis.encode())
@@ -144,5 +145,5 @@ def write_node(
         ),
         runtime=RuntimeSection(insecure=insecure),
     )
-    # The node's own file comes last, because the folder counts as complete once it is there.
+    # The node's own file comes last, because the directory counts as complete once it is there.
     replace_file(folder / NODE_FILE, render_node(node).encode())

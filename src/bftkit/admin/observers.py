@@ -1,4 +1,4 @@
-"""Write the folder of an observer. The group is not told: it admits every certificate of that role."""
+"""Create an observer directory. This needs no reconfiguration: members admit any valid observer certificate."""
 
 import shutil
 from collections.abc import Sequence
@@ -34,16 +34,18 @@ def new_observer(
     metrics: str = "",
     authority: Path | None = None,
 ) -> str:
-    """Write the folder of an observer, which has the name of that folder; return its address.
+    """Create an observer that is named after its directory, and return its address.
 
-    `seeds`, `address` and `metrics` are "host:port". Without an address it gets a free port of loopback. Raises
-    ConfigurationError if an address is malformed, the folder exists, or a member or a certificate has the name.
+    `seeds`, `address` and `metrics` have the form "host:port". The default address is a free loopback port.
+
+    Raises:
+        ConfigurationError: An address is malformed, the directory exists, or the name is already in use.
     """
     name, authority, model = folder.absolute().name, authority or cluster / AUTHORITY_FOLDER, find_client_file(cluster)
     _check_addresses(seeds, address, metrics)
     anchor = group_folder(model.parent, group_genesis(cluster_of(cluster), group)) / CHAIN_FILE
     if folder.exists():
-        raise ConfigurationError(f"{folder} exists: move it away, or name another folder")
+        raise ConfigurationError(f"{folder} exists: move it away, or choose another directory")
     _check_name(name, cluster, authority)
     client, address = read_client_file(model), address or f"{HOST}:{choose_ports(0, 1)[0]}"
     credentials = issue(valid_authority(authority), "observer", name)
@@ -68,7 +70,7 @@ def new_observer(
         replace_file(folder / OBSERVER_FILE, render_node(file).encode())
         record_issued(authority, name, credentials)
     except (OSError, ConfigurationError) as error:
-        shutil.rmtree(folder, ignore_errors=True)  # a certificate that is not on record must not stay
+        shutil.rmtree(folder, ignore_errors=True)  # an unrecorded certificate could not be revoked by name
         raise ConfigurationError(f"the observer cannot be written to {folder}: {error}") from error
     return address
 
@@ -85,8 +87,8 @@ def _check_addresses(seeds: Sequence[str], address: str, metrics: str) -> None:
 
 def _check_name(name: str, cluster: Path, authority: Path) -> None:
     if problem := name_problem(name):
-        raise ConfigurationError(f"an observer has the name of its folder, here {name!r}: {problem}")
+        raise ConfigurationError(f"an observer is named after its directory, and {name!r} is invalid: {problem}")
     newest = [name for config in newest_configs(cluster, ()) for name in config.names()]
     members = [member.name for member in cluster_of(cluster).members] + newest
     if name in members or (authority / ISSUED_FOLDER / name).exists():
-        raise ConfigurationError(f"{name} has a certificate already: give the folder another name")
+        raise ConfigurationError(f"{name} already has a certificate: choose another directory name")

@@ -1,11 +1,11 @@
-"""An operator changes a running cluster from outside, with keys that its genesis lists.
+"""Reconfigure a running cluster remotely, using the operator keys listed in its genesis.
 
 ::
 
     async with Operator.open("net") as operator:
         record = await operator.swap(SwapRequest(engine="hotstuff"))
 
-The history of the cluster is verified by its chain of signed epoch transitions. For the present state there is no such
+The history of the cluster is verified by its chain of signed epoch transitions. For the current state there is no such
 proof, so it takes f + 1 equal answers: at least one of them is from a correct replica.
 """
 
@@ -73,32 +73,28 @@ from bftkit.protocol.reconfig.tolerance import Tolerance, tolerance_of
 from bftkit.protocol.wire.auth import verify
 
 POLL_S = 0.02
-"""Pause between two requests for the state of a change."""
+"""Polling interval for the status of a change."""
 ANSWER_S = 2.0
 """How long to wait for replicas that do not answer."""
 SCHEDULED_S = 3.0
-"""How long to wait for a chosen height or time once only that is missing; then the change counts as ordered."""
+"""How long to wait for a change that lacks only its scheduled height or time, before reporting it as scheduled."""
 UNREADY_S = 1.5
-"""How long a replica must report that it cannot join the next epoch, before the change is taken back."""
+"""How long a replica may report that it cannot join the next epoch before the change is cancelled."""
 TAKE_BACK_S = 5.0
-"""How long it may take until a change is taken back."""
+"""How long to wait for a cancellation to take effect."""
 
-OTHER_FIRST = "another change is under way, which was ordered first"
+OTHER_FIRST = "another change is in progress, which was ordered first"
 ALLOW_MISSING = "with `--allow-missing` it begins without the members that are not ready"
-NO_KEY = f"there is no operator's key in the folder {OPERATOR_FOLDER} of the cluster"
+NO_KEY = f"there is no operator key in the cluster's {OPERATOR_FOLDER} directory"
 
 
 def next_engine(request: SwapRequest) -> NextConfig:
-    """Return the change of configuration that a request for an engine stands for."""
-
-    def with_this_engine(config: EpochConfig) -> EpochConfig:
-        return with_engine(config, load_engine(request.engine), request.options, request.fall_back_after_s)
-
-    return with_this_engine
+    """Return a function that applies a swap request to an epoch configuration."""
+    return lambda config: with_engine(config, load_engine(request.engine), request.options, request.fall_back_after_s)
 
 
 class Operator:
-    """One operator, or several whose keys are in one place, connected to all replicas."""
+    """Inspects and reconfigures one group, signing with the keys of one or more operators."""
 
     def __init__(
         self,
@@ -107,18 +103,25 @@ class Operator:
         keys: Sequence[PrivateKey] = (),
         book: AddressBook | None = None,
     ) -> None:
-        """Start from the genesis of the first epoch."""
+        """Create an operator from an existing connection. Most callers use `open` instead.
+
+        Args:
+            replicas: The admin interface of a connected client.
+            genesis: The genesis of the first epoch.
+            keys: The operator keys that sign requests.
+            book: The known member addresses.
+        """
         self.first = genesis
         self.genesis: Genesis = genesis
         """The genesis of the newest known epoch."""
         self.links: tuple[EpochTransition, ...] = ()
-        """The verified transitions from the first epoch to that one."""
+        """The verified transitions from the first epoch to the newest known epoch."""
         self._replicas = replicas
         self.book: AddressBook = book or AddressBook(genesis.cluster_digest())
-        """What is known about the addresses of members."""
+        """The known member addresses."""
         self._keys = tuple(keys)
         self.requested: EpochConfig | None = None
-        """The configuration that this operator has requested last. It may wait for a learner, a height or a time."""
+        """The most recently requested configuration. It may still be waiting for a learner, a height or a time."""
         self._pauses: dict[int, dict[str, tuple[int, int]]] = {}
         """Measured pauses by epoch and replica."""
 
@@ -127,9 +130,20 @@ class Operator:
     async def open(
         cls, where: Path | str, *, address: str = "", timeout: float = 10.0, group: int | None = None
     ) -> AsyncIterator[Self]:
-        """Connect to the cluster of a folder that `testnet new` wrote, with the operator's keys in it, if any.
+        """Connect to a cluster, and load any operator keys in its directory. This does not require a quorum.
 
-        `address` and `group` are those of `Client.open`.
+        Args:
+            where: A cluster directory, as created by `testnet new`.
+            address: See `Client.open`.
+            timeout: Seconds to wait for the connection.
+            group: The group to connect to, in a sharded cluster.
+
+        Yields:
+            The connected operator.
+
+        Raises:
+            ConfigurationError: The directory's files are missing or invalid.
+            NotReady: The cluster is unreachable.
         """
         parts = client_parts(Path(where), address, as_operator=True, group=group)
         # Admin requests need no session. Without one, the client also opens while the cluster has no quorum, which an
@@ -141,15 +155,22 @@ class Operator:
 
     @property
     def configs(self) -> list[EpochConfig]:
-        """Return the configurations of all known epochs, from the first one on."""
+        """The configurations of all known epochs, oldest first."""
         return [self.first.config, *(link.config for link in self.links)]
 
     # -- what the replicas report -----------------------------------------------------------------
 
     async def refresh(self, *, by_all: bool = False) -> dict[str, EpochHistory]:
-        """Fetch the epochs that are new, verify them, and return the replicas' answers by name.
+        """Fetch and verify new epochs.
 
-        With `by_all`, replicas that are still connecting get a moment for that. Raises NotReady if no replica answers.
+        Args:
+            by_all: Also wait briefly for replicas that are still connecting.
+
+        Returns:
+            The responses by replica name.
+
+        Raises:
+            NotReady: No replica responds.
         """
         while True:
             known = self.genesis.config.epoch
@@ -162,8 +183,7 @@ class Operator:
                 )
                 raise NotReady(f"no replica answers: {reasons}")
             for name, history in histories.items():
-                # An earlier response of this round may have extended the chain. Skip the links that are verified by
-                # now.
+                # An earlier response in this round may have extended the chain, so skip the verified links.
                 self._extend_chain(history.links[self.genesis.config.epoch - known :])
                 for epoch, pause_ms, handover_ms in history.pauses_ms:
                     self._pauses.setdefault(epoch, {})[name] = pause_ms, handover_ms
@@ -180,17 +200,25 @@ class Operator:
         self.links += tuple(links)
 
     def addresses(self) -> dict[str, tuple[str, str]]:
-        """Return where members and clients reach each replica of the newest known epoch, as far as that is known."""
+        """Look up the addresses of the replicas in the newest known epoch.
+
+        Returns:
+            The peer address and client address by replica name, where known.
+        """
         replicas = self.genesis.config.membership().replicas
         return self.book.newest({replica.name: replica.public_key for replica in replicas})
 
     def history(self) -> list[EpochRecord]:
-        """Return all epochs up to the last `refresh`, the first one first."""
+        """List the epochs known as of the last `refresh`.
+
+        Returns:
+            The epochs, oldest first.
+        """
         return epoch_records(self.first, self.links, {epoch: own.values() for epoch, own in self._pauses.items()})
 
     def _confirmed(self, reported: Sequence[int]) -> int:
         """Return the greatest number that at least one correct replica has reached; 0 for too few reports."""
-        weak = self.genesis.config.membership().quorum.weak
+        weak = self.genesis.config.quorum.weak
         # At least one of the `weak` (f + 1) greatest reports is from a correct replica, and the least of them is not
         # above it.
         return sorted(reported)[-weak] if len(reported) >= weak else 0
@@ -200,16 +228,26 @@ class Operator:
         epoch = self.genesis.config.epoch
         reports = Counter(history.change for history in histories if history.change and history.epoch == epoch)
         change, count = reports.most_common(1)[0] if reports else (b"", 0)
-        return change if count >= self.genesis.config.membership().quorum.weak else b""
+        return change if count >= self.genesis.config.quorum.weak else b""
 
     async def _is_over(self, change: bytes) -> bool:
         """Return whether a correct replica reports that the change with this digest cannot begin any more."""
         answers = await self._replicas.ask(IsChangeClosed(change), timeout=ANSWER_S, by_all=False)
         reports = [read_answer(answer, bool)[0] for answer in answers.values()]
-        return reports.count(True) >= self.genesis.config.membership().quorum.weak
+        return reports.count(True) >= self.genesis.config.quorum.weak
 
     async def is_changing(self, *, cancellable: bool = False) -> bool:
-        """Return whether any operator's change is under way; with `cancellable`, one that has not ended the epoch."""
+        """Check for a reconfiguration in progress, requested by any operator.
+
+        Args:
+            cancellable: Count only a change that has not yet ended the epoch.
+
+        Returns:
+            Whether at least one correct replica reports such a change.
+
+        Raises:
+            NotReady: No replica responds.
+        """
         reports = (await self.refresh()).values()
         return bool(self._pending(reports)) if cancellable else self._is_under_way(reports)
 
@@ -218,15 +256,25 @@ class Operator:
         return bool(self._confirmed([bool(each.phase) for each in reports if each.epoch == self.genesis.config.epoch]))
 
     async def status(self) -> list[NodeStatus | SilentNode]:
-        """Return the status of every replica; see `ClientAdmin.status`."""
+        """Query the status of every replica. See `ClientAdmin.status`.
+
+        Returns:
+            One entry per replica, with `SilentNode` for those that do not respond.
+        """
         return await self._replicas.status()
 
     def tolerance_after(
         self, steps: Sequence[EpochConfig], present: Collection[str], before: Tolerance | None = None
     ) -> Tolerance:
-        """Predict the tolerance at the start of the last of some epochs that only the members in `present` enter.
+        """Predict the fault tolerance after a series of reconfigurations.
 
-        `before` is the tolerance in the epoch before them. Without that, no earlier epoch counts as closed.
+        Args:
+            steps: The configurations of consecutive epochs.
+            present: The members that are expected to enter these epochs.
+            before: The tolerance in the preceding epoch. If None, no earlier epoch counts as closed.
+
+        Returns:
+            The tolerance at the start of the last epoch in `steps`.
         """
         config = steps[-1]
         sightings = {name: [(config.epoch, 0)] if name in present else [] for name in config.names()}
@@ -236,7 +284,11 @@ class Operator:
         return tolerance_of([*self.configs[: steps[0].epoch], *steps], sightings, 0)
 
     async def tolerance(self) -> Tolerance:
-        """Return the tolerance in the newest known epoch; members that are just entering it get a moment to do so."""
+        """Query the current fault tolerance, waiting briefly for members that are still entering the epoch.
+
+        Returns:
+            The tolerance in the newest known epoch.
+        """
         config, deadline = self.genesis.config, anyio.current_time() + ANSWER_S
         while True:
             statuses = await self.status()
@@ -251,14 +303,30 @@ class Operator:
             await anyio.sleep(POLL_S)
 
     async def machines(self) -> dict[str, MachineReport]:
-        """Return what the members that answer report about their machines, by name."""
+        """Ask the members for their machine reports.
+
+        Returns:
+            The report of each responding member, by name.
+        """
         answers = await self._replicas.ask(GetMachine(), timeout=ANSWER_S, expected=self._replicas.names)
         return {name: report for name, each in answers.items() if (report := read_answer(each, MachineReport)[0])}
 
     # -- the next epoch ---------------------------------------------------------------------------
 
     async def plan(self, next_config: NextConfig, conditions: ChangeConditions) -> Change:
-        """Return the change to another configuration. Raises Rejected with the reason if the cluster cannot have it."""
+        """Build and validate a change without submitting it.
+
+        Args:
+            next_config: Maps the current configuration to the next one.
+            conditions: When the change may take effect.
+
+        Returns:
+            The unsigned change.
+
+        Raises:
+            Rejected: The change is invalid.
+            NotReady: No replica responds.
+        """
         histories = await self.refresh()
         height = self._confirmed([history.height for history in histories.values()])
         config = next_config(self.genesis.config)
@@ -280,7 +348,14 @@ class Operator:
         return min(most, key=len) if len(most) >= self.genesis.config.quorum.weak else b""
 
     async def dry_run(self, change: Change) -> dict[str, dict[str, Any]]:
-        """Let every replica try a change without making it; return `DryRun` as a dict, or `problem` alone, by name."""
+        """Ask every replica to test a change without applying it.
+
+        Args:
+            change: The result of `plan`.
+
+        Returns:
+            Each replica's `DryRun` as a dict, by name. If a replica gives no result, its dict has only `problem`.
+        """
         answers = await self._replicas.ask(TryChange(change), timeout=ANSWER_S)
         results = {name: read_answer(answer, DryRun) for name, answer in answers.items()}
         return {
@@ -291,7 +366,18 @@ class Operator:
         }
 
     async def lacks_key(self, name: str, change: Change) -> bool:
-        """Return whether a member answers that it lacks the key which a change gives it; Rejected if it refuses."""
+        """Ask a member whether it lacks the key that a change assigns to it.
+
+        Args:
+            name: The member's name.
+            change: The planned change.
+
+        Returns:
+            True if the member reports that the key is missing, and False if it has the key or does not respond.
+
+        Raises:
+            Rejected: The member refuses the query.
+        """
         answers = await self._replicas.ask_until((name,), TryChange(change), anyio.current_time() + ANSWER_S)
         result, problem = read_answer(answers[name], DryRun)
         if result is None and answers[name].is_final:
@@ -299,7 +385,19 @@ class Operator:
         return result is not None and result.lacks_key
 
     async def draft(self, next_config: NextConfig, conditions: ChangeConditions) -> RequestFile:
-        """Return the request for another epoch, signed with the keys that are here; it may need more signatures."""
+        """Plan a change and sign it with the local operator keys, without submitting it.
+
+        Args:
+            next_config: Maps the current configuration to the next one.
+            conditions: When the change may take effect.
+
+        Returns:
+            The request, which may need signatures from other operators.
+
+        Raises:
+            ConfigurationError: No operator key is available.
+            Rejected: The change is invalid, or the keys do not belong to operators.
+        """
         if not self._keys:
             raise ConfigurationError(NO_KEY)
         change = await self.plan(next_config, conditions)
@@ -309,17 +407,50 @@ class Operator:
         return keys_of_operators(self.genesis, self._keys)
 
     async def swap(self, request: SwapRequest, *, timeout: float = 30.0) -> EpochRecord:
-        """Change the engine, and wait until the cluster runs it; raises as `change` does."""
+        """Hot-swap the engine, and wait until the swap is complete or scheduled.
+
+        Args:
+            request: The engine, its options and the conditions for the swap.
+            timeout: Seconds to wait, as in `change`.
+
+        Returns:
+            The new epoch.
+
+        Raises:
+            Rejected: The swap did not take effect. See `change` for details and other exceptions.
+        """
         return await self.change(next_engine(request), request, timeout=timeout)
 
     async def upgrade(self, version: int, *, timeout: float = 30.0) -> EpochRecord:
-        """Let the cluster run a later version of its application, once every member can; raises as `change` does."""
+        """Upgrade the application once every member supports the new version.
+
+        Args:
+            version: The new application version.
+            timeout: Seconds to wait, as in `change`.
+
+        Returns:
+            The new epoch.
+
+        Raises:
+            Rejected: The upgrade did not take effect. See `change` for details and other exceptions.
+        """
         return await self.change(
             partial(with_application_version, version=version), ChangeConditions(), timeout=timeout
         )
 
     async def raise_limits(self, limits: Mapping[str, int], *, timeout: float = 30.0) -> EpochRecord:
-        """Raise limits of the cluster, such as ``{"max_answer_bytes": 64 << 20}``; raises as `change` does."""
+        """Increase cluster limits.
+
+        Args:
+            limits: The new values by limit name, such as ``{"max_answer_bytes": 64 << 20}``.
+            timeout: Seconds to wait, as in `change`.
+
+        Returns:
+            The new epoch.
+
+        Raises:
+            Rejected: The change did not take effect. See `change` for details and other exceptions.
+        """
         return await self.change(partial(with_limits, limits=limits), ChangeConditions(), timeout=timeout)
 
     async def change(
@@ -330,10 +461,22 @@ class Operator:
         timeout: float = 30.0,
         before: Callable[[], None] | None = None,
     ) -> EpochRecord:
-        """Begin another epoch, and wait until it is live, or ordered for a later height or time.
+        """Reconfigure the group, and wait until the new epoch is live or scheduled for a later height or time.
 
-        Waits first until no other change is pending. Raises Rejected with the reason if the epoch does not begin: the
-        change is taken back then, or else it is `ChangePending`. `before` is called right before the request is sent.
+        Args:
+            next_config: Maps the current configuration to the next one.
+            conditions: When the change may take effect.
+            timeout: Seconds to wait for any pending change to finish, and again for this change.
+            before: Called immediately before the request is sent.
+
+        Returns:
+            The new epoch.
+
+        Raises:
+            ConfigurationError: No operator key is available.
+            NotReady: No replica responds.
+            Rejected: The change was refused, or was cancelled because it did not take effect in time.
+            ChangePending: The outcome is unknown, and the change may still take effect.
         """
         await self.wait_until_idle(timeout)
         command = (await self.draft(next_config, conditions)).command()
@@ -342,9 +485,16 @@ class Operator:
     async def request_change(
         self, next_config: NextConfig, conditions: ChangeConditions, *, timeout: float = 30.0
     ) -> None:
-        """Request another epoch, and return once the change is pending: the group goes on until all members are ready.
+        """Submit a change and return once it is pending. The current epoch continues until the members are ready.
 
-        Raises Rejected with the reason if the change does not become pending.
+        Args:
+            next_config: Maps the current configuration to the next one.
+            conditions: When the change may take effect.
+            timeout: Seconds to wait for any pending change to finish, and again for this change to be ordered.
+
+        Raises:
+            Rejected: The change was refused or cancelled, or another change was ordered first.
+            ChangePending: The change was not ordered in time, but may still take effect.
         """
         await self.wait_until_idle(timeout)
         command = (await self.draft(next_config, conditions)).command()
@@ -356,41 +506,60 @@ class Operator:
                 if self._pending((await self.refresh()).values()) == change.digest():
                     return
                 if await self._is_over(change.digest()):
-                    raise Rejected("another change was ordered first, or this one was taken back")
+                    raise Rejected("another change was ordered first, or this one was cancelled")
                 await anyio.sleep(POLL_S)
             # The epoch has ended already. This raises `Rejected` if another change has ended it.
             self._live_record(change)
             return
-        raise ChangePending("the change was not ordered in time; it may still come")
+        raise ChangePending("the change was not ordered in time; it may still take effect")
 
     async def wait_until_idle(self, timeout: float) -> None:
-        """Wait until no change is pending; raises Rejected after so many seconds."""
+        """Wait until no reconfiguration is in progress.
+
+        Args:
+            timeout: Seconds to wait.
+
+        Raises:
+            Rejected: A change is still in progress after the timeout.
+        """
         with anyio.move_on_after(timeout):
             while await self.is_changing():
                 await anyio.sleep(POLL_S)
             return
-        raise Rejected("another change is under way; `bftkit engine cancel` takes it back until its epoch is sealed")
+        raise Rejected("another change is in progress; `bftkit engine cancel` can cancel it until its epoch is sealed")
 
     def _require_idle(self, change: Change, histories: Collection[EpochHistory]) -> None:
         """Raise Rejected if another change is pending.
 
-        The request must not leave this process then: a Byzantine member that has it could have it ordered later.
+        In that case the signed request must not leave this process. A Byzantine member could keep the request and
+        submit it later, when the operator no longer expects it.
         """
         if self._pending(histories) not in (b"", change.digest()):
-            raise Rejected("another change is under way, so this one was not handed in")
+            raise Rejected("another change is in progress, so this one was not submitted")
 
     async def carry_out(
         self, command: ProposeChange, *, timeout: float = 30.0, before: Callable[[], None] | None = None
     ) -> EpochRecord:
-        """Send a request that enough operators have signed, and wait for its outcome as `change` does.
+        """Submit a fully signed request, and wait for its outcome like `change`.
 
-        Raises Rejected, and sends nothing, while another change is pending.
+        Args:
+            command: The request, signed by enough operators.
+            timeout: Seconds to wait before trying to cancel the change.
+            before: Called immediately before the request is sent.
+
+        Returns:
+            The new epoch.
+
+        Raises:
+            Rejected: The request expired, was refused or was cancelled. Also raised, without sending the request, if
+                another change is pending.
+            ChangePending: The outcome is unknown, and the change may still take effect.
         """
         change, histories = command.request.change, await self.refresh()
         if self.genesis.config.epoch > command.epoch:
             return self._live_record(change)  # this request was sent before, or another one was
         if self._confirmed([history.height for history in histories.values()]) >= change.expires:
-            raise Rejected(f"the request has lapsed with height {change.expires}")
+            raise Rejected(f"the request expired at height {change.expires}")
         self._require_idle(change, histories.values())
         if before is not None:
             before()
@@ -399,31 +568,37 @@ class Operator:
         if isinstance(outcome, EpochRecord):
             return outcome
         if outcome is None:
-            raise Rejected("the change was cancelled, or has lapsed")
+            raise Rejected("the change was cancelled, or has expired")
         try:
             await self._order(cancel(self.genesis, change.digest(), self._signing_keys()))
         except Rejected as refusal:
-            way_out = "`bftkit engine cancel --of` begins to take it back"
-            raise ChangePending(f"{outcome}; the change may still come, and {way_out}: {refusal.reason}") from refusal
+            way_out = "`bftkit engine cancel --of` prepares its cancellation"
+            raise ChangePending(
+                f"{outcome}; the change may still take effect, and {way_out}: {refusal.reason}"
+            ) from refusal
         # The epoch may have ended before the cancellation was ordered: then the change is live after all.
         final = await self._outcome(change, TAKE_BACK_S, is_cancelled=True)
         if isinstance(final, EpochRecord):
             return final
         if final is None:
-            raise Rejected(f"{outcome}; the change is taken back")
-        raise ChangePending(f"{outcome}; the change may still come")
+            raise Rejected(f"{outcome}; the change was cancelled")
+        raise ChangePending(f"{outcome}; the change may still take effect")
 
     async def take_back(self, command: CancelChange | None = None) -> None:
-        """Cancel the pending change, from any operator. Raises Rejected with the reason if it may still come.
+        """Cancel a change, regardless of which operator requested it.
 
-        A given command, signed by enough operators, may name another change, which then never begins. Without one, the
-        keys that are here sign it.
+        Args:
+            command: A cancellation signed by enough operators. It may refer to a change that is not yet pending, which
+                then never takes effect. By default, the local keys sign a cancellation of the pending change.
+
+        Raises:
+            Rejected: No change is pending, or the cancellation was refused or not confirmed.
         """
         histories = (await self.refresh()).values()
         epoch, change = self.genesis.config.epoch, self._pending(histories)
         if command is None:
             if not change:
-                raise Rejected("no change is under way")
+                raise Rejected("no change is in progress")
             command = cancel(self.genesis, change, self._signing_keys())
         await self._order(command)
         with anyio.move_on_after(TAKE_BACK_S):
@@ -432,13 +607,15 @@ class Operator:
                 if self._pending((await self.refresh()).values()) != command.change and is_over:
                     return
                 await anyio.sleep(POLL_S)
-        raise Rejected("the epoch ended before that, or too few replicas answer")
+        raise Rejected("the cancellation was not confirmed: the epoch ended first, or too few replicas answer")
 
     async def _outcome(self, change: Change, timeout: float, *, is_cancelled: bool = False) -> EpochRecord | str | None:
-        """Wait until a change is live, or ordered for later; return that epoch, or else the reason why it is neither.
+        """Wait until a change is live or scheduled.
 
-        Returns None if the change was cancelled or has lapsed. `is_cancelled`: a cancellation was sent, so only the end
-        of the change counts.
+        Set `is_cancelled` after sending a cancellation, to wait until the change is either live or closed.
+
+        Returns:
+            The new epoch, None if the change was cancelled or expired, or else the reason why it is still pending.
         """
         deadline, unready_since = time.monotonic() + timeout, math.inf
         while True:
@@ -451,7 +628,7 @@ class Operator:
                 return self._live_record(change)
             now, reports = time.monotonic(), histories.values()
             own = [history for history in reports if history.change == change.digest()]
-            # Another operator's change may lead to the very same epoch: that shows only once it is live.
+            # Another operator's change may produce the same configuration, which is visible only once it is live.
             other_first = not is_cancelled and self._pending(reports) not in (b"", change.digest())
             if histories and is_over and (is_cancelled or not self._is_under_way(reports)):
                 return None
@@ -475,7 +652,7 @@ class Operator:
         return "; ".join([*silent, *phases, *self._way_past(change, histories)]) or "the change was not ordered in time"
 
     def _way_past(self, change: Change, histories: Mapping[str, EpochHistory]) -> list[str]:
-        """Return the advice to allow missing members, if the change would begin without those that are not ready."""
+        """Suggest `--allow-missing` if the change could take effect without the members that are not ready."""
         old, members = self.genesis.config, change.config.membership()
         ready = [
             members.voter(name)
@@ -488,7 +665,7 @@ class Operator:
         return [ALLOW_MISSING] if helps else []
 
     def _live_record(self, change: Change) -> EpochRecord:
-        """Return the epoch that a change led to; raises Rejected if another change did."""
+        """Return the epoch that a change led to. Raises Rejected if another change did."""
         epoch = change.config.epoch
         # The first epoch has no transition, so the one that led to epoch N has index N - 1.
         if self.links[epoch - 1].config != change.config:
@@ -496,20 +673,29 @@ class Operator:
         return self.history()[epoch]
 
     async def with_pause(self, record: EpochRecord) -> EpochRecord:
-        """Return the record of an epoch that has just begun with its pause, once a quorum has measured it."""
+        """Wait briefly until a quorum has reported how long an epoch transition paused the group.
+
+        Args:
+            record: An epoch that has just started.
+
+        Returns:
+            The record with the measured pause, or the unchanged record if the epoch is not live yet.
+        """
         if not record.live:
             return record
         with anyio.move_on_after(PAUSE_KNOWN_S):
-            while len(self._pauses.get(record.epoch, {})) < self.genesis.config.membership().quorum.quorum:
+            while len(self._pauses.get(record.epoch, {})) < self.genesis.config.quorum.quorum:
                 await anyio.sleep(POLL_S)
                 await self.refresh()
         return self.history()[record.epoch]
 
     async def _order(self, command: OperatorsCommand) -> None:
-        """Send a command to all replicas, as a faulty or lagging one might not have it ordered.
+        """Send a command to all replicas, because a faulty or lagging replica might drop it.
 
-        Raises Rejected if no replica has accepted it, and ChangePending if one still may have: it has not answered in
-        time, or all that answered may be Byzantine.
+        Raises:
+            Rejected: No replica accepted the command.
+            ChangePending: A replica may have accepted the command, because it did not respond in time or because all
+                connected replicas may be Byzantine.
         """
         self.requested = command.request.change.config if isinstance(command, ProposeChange) else None
         # Before the request is sent: a replica may accept it and then disconnect.
@@ -518,7 +704,7 @@ class Operator:
         refusals = [answer.refusal.text for answer in answers.values() if answer.refusal is not None]
         if len(refusals) == len(answers):
             reasons = "; ".join(dict.fromkeys(refusals))
-            may_all_be_faulty = 0 < len(reached) < self.genesis.config.membership().quorum.weak
+            may_all_be_faulty = 0 < len(reached) < self.genesis.config.quorum.weak
             # A replica that has left the group meanwhile, perhaps by this very change, is not among the answers.
             if may_all_be_faulty or reached - {name for name, answer in answers.items() if answer.is_final}:
                 raise ChangePending(f"no replica has confirmed the request, and one may have accepted it: {reasons}")
@@ -535,4 +721,4 @@ def _readable(answers: Mapping[str, AdminResponse]) -> Iterator[tuple[str, Epoch
             if answer.refusal is None:
                 yield name, EPOCH_HISTORIES.decode(answer.body)
         except MalformedMessage:
-            continue  # from a faulty replica: as good as no answer
+            continue  # treat a malformed response as no response

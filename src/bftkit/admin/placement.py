@@ -1,7 +1,7 @@
-"""Choose the machines and the leader of each group of a sharded cluster. All functions are pure.
+"""Choose the machines and the leader of each group in a sharded cluster. All functions are pure.
 
-The aims, in this order: the members of a group are in as many failure domains as possible, machines have equally many
-groups, and few members move. See decision 0082.
+The goals, in priority order, are to spread each group over as many failure domains as possible, to balance the number
+of groups per machine, and to minimise moves. See decision 0082.
 """
 
 from collections import Counter
@@ -12,21 +12,21 @@ from itertools import zip_longest
 import msgspec
 
 Domains = Mapping[str, str]
-"""The machines that may hold groups, each with its failure domain. One with an empty domain shares it with no other."""
+"""The failure domain of each available machine. An empty string means that the machine is its own domain."""
 
 
 class Seats(msgspec.Struct, frozen=True):
-    """Where one group is."""
+    """The current placement and target size of one group."""
 
     size: int
-    """How many members it is to have."""
+    """The target number of members."""
     members: tuple[str, ...] = ()
     learners: tuple[str, ...] = ()
-    """Machines that it is moving to: they take the place of members."""
+    """Machines that the group is moving to. They take precedence over current members."""
 
 
 class GroupMove(msgspec.Struct, frozen=True):
-    """One change of the members of a group."""
+    """One membership change of a group."""
 
     group: int
     old: str
@@ -38,9 +38,10 @@ class GroupMove(msgspec.Struct, frozen=True):
 def place_groups(
     groups: Sequence[Seats], domains: Domains, only: int | None = None, down: Collection[str] = ()
 ) -> list[tuple[str, ...]]:
-    """Return the members that each group should have; with `only`, that group is completed and all others stay.
+    """Return the target members of each group. With `only`, place that group and leave the others unchanged.
 
-    No group may be larger than the number of machines. One that is `down` gets a further group only if no other can.
+    No group may be larger than the number of machines. A machine in `down` gets an additional group only as a last
+    resort.
     """
     domain = {name: given or f"/{name}" for name, given in domains.items()}
     before = [each.members + each.learners for each in groups]
@@ -66,7 +67,7 @@ def _complete(
     load = Counter(name for group in placed for name in group)
     while True:
         crowd = Counter(domain[name] for name in names)
-        # Machines that share few groups: when one of them fails or leaves, many others divide its work.
+        # Prefer machines that share few groups, so that a failed machine's load spreads over many others.
         shared = Counter(name for group in placed for own in names if own in group for name in group)
         free = [(crowd[domain[name]], load[name], shared[name], name) for name in domain if name not in names]
         running = [each for each in free if each[-1] not in down]
@@ -80,7 +81,7 @@ def _complete(
 
 
 def choose_leaders(groups: Sequence[Sequence[str]], present: Sequence[str] = ()) -> list[str]:
-    """Return a leader among the members of each group, as evenly as possible, and with few changes from `present`."""
+    """Choose each group's leader, balancing leaders across machines with few changes from `present`."""
     before = [(name,) for name in present or [""] * len(groups)]
     chosen = [[name for name in own if name in members] for own, members in zip(before, groups, strict=True)]
     for own, members in zip(chosen, groups, strict=True):
@@ -91,11 +92,11 @@ def choose_leaders(groups: Sequence[Sequence[str]], present: Sequence[str] = ())
 
 
 _Targets = Callable[[int, str], Iterable[str]]
-"""Returns the machines that may take the place of a machine in a group."""
+"""A function that returns the machines that may replace a given machine in a given group."""
 
 
 def _level(placed: list[list[str]], before: Sequence[Collection[str]], machines: list[str], targets: _Targets) -> None:
-    """Move seats until no chain of moves leads from a machine to one with two seats fewer: no spread is more even."""
+    """Balance the load by applying augmenting paths until none remains."""
     while path := _augmenting_path(placed, before, machines, targets):
         for group, old, new in path:
             placed[group][placed[group].index(old)] = new
@@ -104,7 +105,10 @@ def _level(placed: list[list[str]], before: Sequence[Collection[str]], machines:
 def _augmenting_path(
     placed: list[list[str]], before: Sequence[Collection[str]], machines: list[str], targets: _Targets
 ) -> tuple[tuple[int, str, str], ...]:
-    """Return such a chain from the fullest possible machines, by Dijkstra's search; moving a seat again is free."""
+    """Find a chain of moves from a heavily loaded machine to a machine with at least two fewer groups.
+
+    Uses Dijkstra's algorithm, starting from the highest load. Reassigning an already moved replica costs nothing.
+    """
     held = {name: [group for group, names in enumerate(placed) if name in names] for name in machines}
     for load in sorted({len(groups) for groups in held.values()}, reverse=True):
         paths: dict[str, tuple[tuple[int, str, str], ...]] = {name: () for name in machines if len(held[name]) == load}
@@ -113,7 +117,7 @@ def _augmenting_path(
         while queue:
             (moves, length), old = heappop(queue)
             for group in held[old]:
-                # The length counts, too: a shortest path never has two moves of one group that exclude each other.
+                # Break ties by length: a shortest path never has two conflicting moves of the same group.
                 cost = moves + (old in before[group]), length + 1
                 for new in targets(group, old):
                     if new not in placed[group] and (new not in costs or cost < costs[new]):
@@ -133,7 +137,7 @@ def moves_to(group: int, seats: Seats, members: Collection[str], domains: Domain
     coming = sorted(
         (name for name in members if name not in seats.members), key=lambda name: name not in seats.learners
     )
-    # Paired otherwise, these would crowd a failure domain between two moves.
+    # Pair moves within a failure domain, so that no intermediate step overloads that domain.
     within = []
     for new in list(coming):
         if old := next((name for name in going if domains.get(name) and domains[name] == domains.get(new)), ""):

@@ -1,4 +1,4 @@
-"""The proof of one command or one row as a file, which can be verified with a trust anchor alone."""
+"""Read, write and verify proof files for commands and rows. Verification needs only a trust anchor."""
 
 from pathlib import Path
 from typing import Any, Final, Literal
@@ -19,14 +19,14 @@ PROOF_FORMAT: Final = "bftkit proof 2"
 
 
 class ProofFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The content of the file, as JSON with bytes in base64."""
+    """The content of a proof file, stored as JSON with base64-encoded bytes."""
 
     proof: CommandProof
     format: Literal["bftkit proof 2"] = PROOF_FORMAT
 
 
 class ProofVerdict(msgspec.Struct, frozen=True):
-    """The result of verifying a proof; if it is not valid, the other fields are its claims."""
+    """The result of verifying a command proof. If `ok` is False, the other fields are unverified claims."""
 
     ok: bool
     problem: str | None
@@ -35,31 +35,31 @@ class ProofVerdict(msgspec.Struct, frozen=True):
     place: int | None
     """Index of the command in its batch, from 0."""
     client: str
-    """Public key of the client that signed the command, in hexadecimal digits."""
+    """Public key of the client that signed the command, in hex."""
     session: tuple[int, int]
     sequence: int
     command_hex: str
     weakest_link: str
-    """The weakest fault model in the chain of epochs: "crash" if the members of some epoch trusted each other."""
+    """The weakest fault model in the epoch chain: "crash" if the members of some epoch trusted each other."""
     genesis: str
     """Digest of the first genesis."""
     anchored: bool
-    """Whether that digest was compared with a trust anchor; if not, the reader has to compare it."""
+    """Whether `genesis` was checked against a trust anchor. If not, the caller must check it."""
     anchor_epoch: int
     """Epoch of the trust anchor. The keys of this epoch and of all later ones are trusted."""
     group: int | msgspec.UnsetType = msgspec.UNSET
-    """The group of a sharded cluster whose log it is."""
+    """The group that executed the command, in a sharded cluster."""
 
 
 class RowVerdict(msgspec.Struct, frozen=True):
-    """The result of verifying the proof of a row; if it is not valid, table, key and height are its claims."""
+    """The result of verifying a row proof. If `ok` is False, the table, key and height are unverified claims."""
 
     ok: bool
     problem: str | None
     table: str
     key: Any
     key_in_python: str
-    """The key with its type: JSON shows a text, bytes and a UUID alike, and they are different keys."""
+    """The key's `repr`. Strings, bytes and UUIDs are different keys, but look alike in JSON."""
     height: int
     exists: bool | None
     """Whether the key has a row; None if that is not proved."""
@@ -68,7 +68,7 @@ class RowVerdict(msgspec.Struct, frozen=True):
     genesis: str
     anchored: bool
     anchor_epoch: int
-    """This and the three before it are as in `ProofVerdict`."""
+    """Epoch of the trust anchor. See `ProofVerdict` for this field and the previous three."""
 
 
 def write_proof(path: Path, proof: CommandProof) -> None:
@@ -81,7 +81,7 @@ def write_proof(path: Path, proof: CommandProof) -> None:
 
 
 def read_proof(path: Path) -> CommandProof:
-    """Read a proof; raises ConfigurationError if the file has none."""
+    """Read a command proof. Raise ConfigurationError if the file is not a valid proof file."""
     with decoding_file(path, "proof of a command"):
         return msgspec.json.decode(read_json_file(path, PROOF_FORMAT), type=ProofFile).proof
 
@@ -115,7 +115,7 @@ def judge_proof(proof: CommandProof, anchor_path: Path | None) -> ProofVerdict:
 def judge_row_proof(
     evidence: RowEvidence, anchor_path: Path | None, table: StateField | None, group: int | None = None
 ) -> RowVerdict:
-    """Verify the proof of a row like `judge_proof`; `table` gives the row its type, and `group` its place."""
+    """Verify a row proof like `judge_proof`. `table` supplies the row type, and `group` is the expected group."""
     proof: RowProof[Any] = RowProof(evidence, table)
     problem, row, exists = None, None, None
     try:

@@ -1,7 +1,7 @@
-"""A change request as a file that goes from operator to operator until enough of them have signed it.
+"""A change request file that operators pass around until it has enough signatures.
 
-An operator signs without access to the cluster: the file holds the genesis of the present epoch, and what is shown is
-decoded from the very bytes that are signed. Signatures for a wrong genesis are invalid in the cluster.
+Signing works offline: the file includes the current epoch's genesis, and the displayed summary is decoded from the
+exact data that is signed. The cluster rejects signatures made for a different genesis.
 """
 
 from collections.abc import Iterator, Sequence
@@ -40,15 +40,15 @@ REQUEST_FORMAT: Final = "bftkit change request 1"
 
 
 class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The content of the file, as JSON with bytes in base64."""
+    """A change request and its signatures, stored as JSON with base64-encoded bytes."""
 
     genesis: Genesis
-    """The genesis of the epoch that is to end."""
+    """The genesis of the epoch that the change ends."""
     change: Change
     cancels: bool = False
-    """Whether this request takes the change back."""
+    """Whether this request cancels the change instead of proposing it."""
     signatures: Annotated[dict[Name, Signature], Meta(max_length=MAX_MEMBERS)] = {}
-    """By the operator's public key in hexadecimal digits."""
+    """The signatures, keyed by the operator's public key in hex."""
     format: Literal["bftkit change request 1"] = REQUEST_FORMAT
 
     @property
@@ -57,21 +57,21 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return max(0, self.genesis.config.operators.threshold - len(self.signatures))
 
     def signed(self, keys: Sequence[PrivateKey]) -> "RequestFile":
-        """Return the request with more signatures; raises Rejected if a key belongs to no operator of the group."""
+        """Return a copy with signatures from `keys` added. Raise Rejected if a key is not an operator key."""
         added = operator_signatures(self.genesis, self.statement(), keys)
         signatures = self.signatures | {public_key.hex(): signature for public_key, signature in added.items()}
         return msgspec.structs.replace(self, signatures=signatures)
 
     def statement(self) -> Statement:
-        """Return what the operators sign."""
+        """Return the statement that the operators sign."""
         return cancel_statement(self.change.digest()) if self.cancels else self.change.statement()
 
     def command(self) -> ProposeChange:
-        """Return the command that begins the change; raises Rejected while signatures are missing."""
+        """Return the command that proposes the change. Raise Rejected if signatures are missing."""
         return ProposeChange(self.genesis.config.epoch, ChangeRequest(self.change, self._authority()))
 
     def cancellation(self) -> CancelChange:
-        """Return the command that takes the change back; raises Rejected while signatures are missing."""
+        """Return the command that cancels the change. Raise Rejected if signatures are missing."""
         return CancelChange(self.genesis.config.epoch, self.change.digest(), self._authority())
 
     def _authority(self) -> QuorumCertificate:
@@ -93,14 +93,14 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         content = statement_bytes(self.genesis.domain(), self.statement())
         for key, signature in self.signatures.items():
             if key not in keys:
-                return f"{key[:16]} has signed, and is no operator"
+                return f"{key[:16]} has signed, but is not an operator"
             if not verify(bytes.fromhex(key), content, signature):
                 return f"the signature of {key[:16]} is not valid"
         return change_problem(self.genesis, self.change)
 
 
 def read_request(path: Path) -> RequestFile:
-    """Read a request file; raises ConfigurationError if it is not valid, or the group would refuse the request."""
+    """Read a request file. Raises ConfigurationError if it is not valid, or the group would refuse the request."""
     with decoding_file(path, "change request"):
         request = msgspec.json.decode(read_json_file(path, REQUEST_FORMAT), type=RequestFile)
         problem = request.problem()
@@ -111,20 +111,20 @@ def read_request(path: Path) -> RequestFile:
 
 
 def read_operator_keys(where: Path) -> list[PrivateKey]:
-    """Return the private keys in the operator's folder of a cluster."""
+    """Return the operator keys stored in a cluster directory."""
     return [read_private_key(path) for path in sorted((where / OPERATOR_FOLDER).glob("*.key"))]
 
 
 def keys_of_operators(genesis: Genesis, found: Sequence[PrivateKey]) -> Sequence[PrivateKey]:
-    """Return the keys of a folder that belong to operators of an epoch; all of them, to be refused, if none does.
+    """Select the keys that belong to the epoch's operators, ignoring those of past or future operators.
 
-    The folder may also hold keys of earlier operators, or of those of the next epoch.
+    If no key matches, return all keys, so that using them produces a descriptive error.
     """
     return [key for key in found if key.public_key in genesis.config.operators.keys] or found
 
 
 def merged(requests: Sequence[RequestFile]) -> RequestFile:
-    """Return one request with the signatures of several copies; raises Rejected if they differ in anything else."""
+    """Return one request with the signatures of several copies. Raises Rejected if they differ in anything else."""
     first = requests[0]
     # Signatures for one change must not be added to a request for another one.
     if any(msgspec.structs.replace(request, signatures=first.signatures) != first for request in requests):
@@ -137,9 +137,9 @@ def merged(requests: Sequence[RequestFile]) -> RequestFile:
 
 
 def in_words(request: RequestFile) -> list[str]:
-    """List every difference that the change makes, and its conditions: what an operator reads before signing.
+    """Describe a request's changes and conditions, for an operator to review before signing.
 
-    The author of the request has chosen the names in it, so control characters are escaped: they could hide a line.
+    Control characters are escaped, because the request's author could use them in a name to hide a line.
     """
     return [*map(printable, _lines(request))]
 
@@ -183,7 +183,7 @@ def _differences(old: EpochConfig, new: EpochConfig) -> Iterator[str]:
 
 
 def _options(old: EpochConfig, new: EpochConfig) -> Iterator[str]:
-    """Yield the options that differ; all of them where the engine is another one."""
+    """Yield the changed engine options, or all options if the engine changes."""
     before: Any = msgspec.msgpack.decode(old.options) if old.engine == new.engine else {}
     after: Any = msgspec.msgpack.decode(new.options)
     if not isinstance(before, dict) or not isinstance(after, dict):
@@ -209,7 +209,7 @@ def _members(old: Sequence[Member], new: Sequence[Member]) -> Iterator[str]:
 
 
 def _plain(value: Any) -> str:
-    """Return a value on one line, with keys in hexadecimal digits."""
+    """Format a value on one line, with bytes in hex."""
     match value:
         case bytes():
             return value.hex()

@@ -1,6 +1,6 @@
-"""Retire the folders of nodes that the group has removed, so that they are not started again.
+"""Retire the directories of removed nodes, so that the nodes are not started again.
 
-A retired folder keeps its data. Its `bftkit.toml` has the name `RETIRED_FILE`.
+A retired directory keeps its data, but its `bftkit.toml` is renamed to `RETIRED_FILE`.
 """
 
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ from bftkit.protocol.reconfig.change import keys_of
 
 
 def removed_folders(directory: Path, epochs: Sequence[EpochConfig]) -> list[Path]:
-    """Return the node folders in a directory whose member has left in one of these epochs, the first to the newest."""
+    """Return the node directories whose member was removed during `epochs`, which must be ordered oldest first."""
     if epochs and epochs[0].first_turn is not msgspec.UNSET:
         return []  # a machine of a sharded cluster that leaves one group stays for the others
     keys = [keys_of(epoch.members + epoch.learners) for epoch in epochs]
@@ -29,7 +29,7 @@ def removed_folders(directory: Path, epochs: Sequence[EpochConfig]) -> list[Path
 
 
 def _has_left(folder: Path, epochs: Sequence[dict[str, bytes]]) -> bool:
-    """Judge a folder by its key, too: a later member may have the name of one that has left."""
+    """Return whether a directory's member was removed. Also compare keys, because a new member may reuse a name."""
     try:
         config = load_node_config(folder, load_engines())
         key = own_keys(config).first.public_key
@@ -45,14 +45,16 @@ def _has_left(folder: Path, epochs: Sequence[dict[str, bytes]]) -> bool:
 
 
 def retire(folder: Path) -> None:
-    """Keep the node of a folder from starting again; raises ConfigurationError if the folder cannot be changed."""
+    """Prevent a node from starting again. Raise ConfigurationError if its directory cannot be modified."""
     try:
         (folder / NODE_FILE).rename(folder / RETIRED_FILE)
     except OSError as error:
-        raise ConfigurationError(f"{folder} is of a removed node, and cannot be retired: {error.strerror}") from error
+        raise ConfigurationError(
+            f"{folder} belongs to a removed node, but cannot be retired: {error.strerror}"
+        ) from error
 
 
 def retired_folders(directory: Path) -> list[Path]:
-    """Return the retired folders in a directory."""
+    """Return the retired node directories in a cluster directory."""
     found = sorted(path.parent for path in directory.glob(f"*/{RETIRED_FILE}"))
     return [folder for folder in found if not (folder / NODE_FILE).is_file()]

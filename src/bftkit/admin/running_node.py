@@ -1,4 +1,4 @@
-"""What operators do with a node that runs in the same program."""
+"""Operator actions on a node that is embedded in the calling process."""
 
 from collections.abc import Sequence
 
@@ -11,11 +11,20 @@ from bftkit.protocol.reconfig.inclusion_proof import InclusionProof
 async def swap_engine(
     node: Node, request: SwapRequest | str, *, keys: Sequence[PrivateKey] = (), timeout: float | None = None
 ) -> EpochRecord:
-    """Change the engine of the whole group, or its options; return once this node runs it.
+    """Hot-swap the group's engine or change its options, and wait until this node runs the new engine.
 
-    `request` is the name of the engine, or a `SwapRequest` with options and conditions. `keys` are those of operators,
-    by default the ones that the node holds. If members are not ready for `timeout` seconds, the change is taken back.
-    Raises Rejected with the reason where the group does not change, and NotReady if the node stops before.
+    Args:
+        node: A running node.
+        request: An engine name, or a `SwapRequest` with options and conditions.
+        keys: The operator keys. Defaults to the keys that the node holds.
+        timeout: Seconds to wait for the members to become ready before cancelling the change.
+
+    Returns:
+        The new epoch.
+
+    Raises:
+        Rejected: The group does not make the change.
+        NotReady: The node stops before the swap completes.
     """
     if isinstance(request, str):
         request = SwapRequest(engine=request)
@@ -23,8 +32,17 @@ async def swap_engine(
 
 
 def prove(node: Node, height: int) -> InclusionProof:
-    """Return a proof that a batch is in the log at a height; `inclusion_problem` verifies it.
+    """Prove that a batch is in the log.
 
-    Raises NotReady if no certified checkpoint covers the height yet, Rejected if the log is trimmed there.
+    Args:
+        node: A running node.
+        height: The height of the batch.
+
+    Returns:
+        A proof that `inclusion_problem` can verify.
+
+    Raises:
+        NotReady: No certified checkpoint covers the height yet.
+        Rejected: The height has been trimmed from the log.
     """
     return node.runtime.parts().prover.prove(height)

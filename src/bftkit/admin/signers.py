@@ -1,4 +1,4 @@
-"""Make the folder of a signer from that of a node, and the certificates with which the two connect."""
+"""Move a node's keys to a new signer, and issue the certificates for the connection between them."""
 
 import os
 import shutil
@@ -54,10 +54,17 @@ _PAIR = "signer-link"
 
 @reading_files()
 def new_signer(folder: Path, node: Path, address: str = DEFAULT_ADDRESS) -> str:
-    """Move the keys of a stopped node into a new folder, with a guard that has its votes so far.
+    """Move a stopped node's keys into a new signer directory, and initialise the guard with the node's past votes.
 
-    Returns where the node now expects its signer. Raises ConfigurationError, or StorageError for a damaged log. The
-    node's keys are deleted last, and it uses no signer while it has them: so an interrupted call can be repeated.
+    An interrupted call can be repeated: the node's keys are deleted last, and a node that still has its keys does not
+    use a signer.
+
+    Returns:
+        The signer address written to the node's configuration.
+
+    Raises:
+        ConfigurationError: The node is running or already has a signer, or the address or directory is unusable.
+        StorageError: The node's log is damaged.
     """
     refuse_observer(node)
     config = msgspec.structs.replace(load_node_config(node, load_engines()), signer=SignerSection())
@@ -67,7 +74,7 @@ def new_signer(folder: Path, node: Path, address: str = DEFAULT_ADDRESS) -> str:
     if address.startswith(UNIX) and len(dialled.removeprefix(UNIX).encode()) > _LONGEST_SOCKET_PATH:
         raise ConfigurationError(f"{dialled} is too long for a socket: pass another --address")
     if not first.is_file():
-        raise ConfigurationError(f"{name} has a signer already")
+        raise ConfigurationError(f"{name} already has a signer")
     if folder.exists() and any(folder.iterdir()):
         raise ConfigurationError(f"{folder} exists and is not empty")
     if not os.access(first.parent, os.W_OK):
@@ -99,12 +106,15 @@ def new_signer(folder: Path, node: Path, address: str = DEFAULT_ADDRESS) -> str:
 
 @reading_files()
 def write_certificates(folder: Path, out: Path) -> None:
-    """Give the signer in a folder a new authority and certificate, and write those of its node into `out`.
+    """Create a CA for a signer link. Write the signer's credentials to `folder` and the node's to `out`.
 
-    The authority's key is not kept, so no third certificate can ever exist. Raises ConfigurationError.
+    The CA key is discarded, so no third certificate can ever be issued.
+
+    Raises:
+        ConfigurationError: `out` contains unrelated files, or a file cannot be written.
     """
     if any(out.glob("*")) and certificate_owner(out / CERTIFICATE_FILE) != ("client", _PAIR):
-        raise ConfigurationError(f"{out} holds other files than those for a signer")
+        raise ConfigurationError(f"{out} contains files other than signer certificates: choose another directory")
     authority = create_authority(_PAIR)
     for target, credentials in (
         (out, issue(authority, "client", _PAIR, valid_days=AUTHORITY_DAYS)),
@@ -119,7 +129,7 @@ def write_certificates(folder: Path, out: Path) -> None:
 
 
 def _votes_so_far(config: NodeConfig, scratch: Path, locks: ExitStack) -> SignerRecord:
-    """Return the guard of a node in its newest epoch, and keep the node from starting while `locks` is open."""
+    """Return the guard record for a node's newest epoch. The node cannot start until `locks` is closed."""
     data, chain = Path(config.node.data), GroupPlacement(config).chain
     links = list(chain.links)
     if config.node.chain and is_placed(config):
@@ -139,7 +149,7 @@ def _votes_so_far(config: NodeConfig, scratch: Path, locks: ExitStack) -> Signer
     for path in (data / SNAPSHOT_DIRECTORY).glob(f"[0-9]*{SUFFIX}"):
         info = read_snapshot(storage, f"{SNAPSHOT_DIRECTORY}/{path.name}", int(path.stem), CHUNK_BYTES)
         links += () if isinstance(info, str) else msgspec.msgpack.decode(info.manifest, type=SnapshotManifest).links
-    # On a copy: opening a log repairs it, and the new files would belong to the user of this command.
+    # Work on a copy: opening a log repairs it, and new files would be owned by the user running this command.
     with TemporaryDirectory(dir=scratch) as copy:
         shutil.copytree(data / LOG_DIRECTORY, Path(copy, LOG_DIRECTORY))
         identity = identity_of(genesis, config.node.name)

@@ -1,10 +1,10 @@
-"""Write the files of a new cluster: keys, certificates, genesis, and a folder for each node and for a client.
+"""Write the files of a new cluster: keys, certificates, genesis, and a directory for each node and for a client.
 
 ::
 
     net/README.md                    what to copy to which machine
-    net/genesis.toml                 the configuration that all members share (each folder has a copy)
-    net/n0/bftkit.toml, n0/keys/     a node: everything it needs, so the folder can be moved to its machine
+    net/genesis.toml                 the configuration that all members share (each directory has a copy)
+    net/n0/bftkit.toml, n0/keys/     a node: everything it needs, so the directory can be moved to its machine
     net/client/client.toml, keys/    a client
     net/operator/signing.key         signs reconfigurations, such as another engine; it stays with the operator
     net/operator/tls/                the operator's certificate, which members admit beyond their limits
@@ -63,26 +63,26 @@ from bftkit.plugins import load_engine
 from bftkit.protocol.wire.auth import SigningKey
 
 DEFAULT_BASE_PORT = 27100
-"""First port of a testnet: node i uses this one plus 2 i for its peers, and the next for its clients."""
+"""First port of a testnet. Node i uses this port + 2 * i for peers, and the next port for clients."""
 
 _NEVER_OUTGOING = range(16_384, 32_768)
-"""Ports below those that Linux, macOS and Windows choose from for outgoing connections."""
+"""Ports below the ephemeral port ranges of Linux, macOS and Windows."""
 _BLOCK = 16
-"""Ports that are reserved together; `_NEVER_OUTGOING` starts at a multiple of it."""
+"""Number of ports per reservation block. `_NEVER_OUTGOING` starts at a multiple of this number."""
 _reserved_ends: list[int] = []
-"""The port after each row that this process has reserved."""
+"""The exclusive end of each port range that this process has reserved."""
 _RESERVED = re.compile(r"clients?|authority|container|renewed|operator(-[0-9]+)?|readme\.md|.*\.(toml|json)")
-"""Names in the folder of a cluster that no member's folder can have."""
+"""File and directory names in a cluster directory that cannot be used as member names."""
 HOST = "127.0.0.1"
 CLIENT_NAME = "client"
 AUTHORITY_FOLDER = "authority"
-"""The folder of the authority that makes certificates."""
+"""Subdirectory of the cluster directory that holds the certificate authority."""
 ISSUED_FOLDER = "issued"
-"""In the authority's folder: for each client and operator, a folder with the certificates that it was ever given."""
+"""Subdirectory of the CA directory that records every certificate issued to a client, observer or operator."""
 CLIENTS_FOLDER = "clients"
-"""In a testnet's folder: the folders of further clients."""
+"""Subdirectory of the cluster directory that holds additional clients."""
 OPERATOR_FOLDER = "operator"
-"""The operator's folder in that of a testnet."""
+"""Subdirectory of the cluster directory that holds the operator's credentials."""
 OPERATOR_KEY_FILE = "signing.key"
 
 
@@ -92,20 +92,20 @@ class NewCluster(msgspec.Struct, frozen=True, kw_only=True):
     replicas: int = 4
     """Number of members on this machine; ignored with `machines`."""
     machines: dict[str, str] = {}
-    """For each member by name, where the others reach it, as "host:port". Clients reach it at the next port."""
+    """Each member's peer address as "host:port", by name. Clients use the next port."""
     groups: int = 1
-    """With more than one, the cluster is sharded, and each machine needs two ports in a row for each group."""
+    """Number of groups. With more than one, the cluster is sharded. Machines need two consecutive ports per group."""
     replication: int = 0
-    """Members of each group; 0: all machines."""
+    """Number of members per group, or 0 to use all machines."""
     failure_domains: dict[str, str] = {}
-    """The rack or zone of machines, by name. The members of a group are in as many as possible."""
+    """The rack or zone of each machine, by name. Each group is spread over as many domains as possible."""
     engine: str = "pbft"
     base_port: int = DEFAULT_BASE_PORT
-    """0: ports that are free now."""
+    """The first port, or 0 to choose free ports."""
     application: str = ""
-    """As package.module:Class; empty: any, see `ClusterSection`."""
+    """The application as "package.module:Class". If empty, any application may run; see `ClusterSection`."""
     genesis_arguments: dict[str, Any] = {}
-    """Arguments of the application's `@genesis` by name, as values of TOML."""
+    """Keyword arguments for the application's `@genesis` method, as TOML values."""
     application_governs: bool = False
     """Whether the application may change the members and the engine."""
     cluster_id: str = "testnet"
@@ -113,16 +113,16 @@ class NewCluster(msgspec.Struct, frozen=True, kw_only=True):
     """Options of the engine that differ from their defaults."""
     limits: LimitsSection = LimitsSection()
     insecure: bool = False
-    """Without TLS; for tests only."""
+    """Whether to disable TLS. Use this only for tests."""
     operators: int = 1
     threshold: int = 0
-    """How many operators must sign a change; 0: all of them."""
+    """Number of operators that must sign a change, or 0 to require all."""
 
 
 def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
-    """Write a new cluster into a folder that does not exist or is empty; return its genesis.
+    """Write a new cluster into a directory that does not exist or is empty; return its genesis.
 
-    Raises ConfigurationError if the folder is in use, or the cluster could not run.
+    Raises ConfigurationError if the directory is in use, or the cluster could not run.
     """
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         raise ConfigurationError(f"{directory} exists and is not empty")
@@ -183,12 +183,12 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
 
 
 def with_port(address: str, port: int = DEFAULT_BASE_PORT) -> str:
-    """Return HOST[:PORT] as "host:port"; an empty text stays empty."""
+    """Append `port` to an address that has no port. An empty address is returned unchanged."""
     return f"{address}:{port}" if address and (address.endswith("]") or ":" not in address) else address
 
 
 def parse_members(texts: Iterable[str]) -> dict[str, str]:
-    """Return `NewCluster.machines` for texts of the form NAME=HOST[:PORT]; raises ConfigurationError."""
+    """Parse NAME=HOST[:PORT] strings into `NewCluster.machines`. Raise ConfigurationError for invalid input."""
     machines: dict[str, str] = {}
     for text in texts:
         name, _, address = text.partition("=")
@@ -199,9 +199,9 @@ def parse_members(texts: Iterable[str]) -> dict[str, str]:
         if name in machines:
             problem = f"{name} is named twice"
         elif _RESERVED.fullmatch(name):
-            problem = f"{name} is the name of another folder or file of the cluster"
+            problem = f"{name} is reserved for another directory or file of the cluster"
         elif problem is None and split_address(address)[1] == 65_535:
-            problem = "clients use the next port, and there is none"
+            problem = "the port must be below 65535, because clients use the next port"
         if problem is not None:
             raise ConfigurationError(f"{text}: {problem}")
         machines[name] = address
@@ -242,7 +242,7 @@ def _shape_problem(cluster: NewCluster, spec: EngineSpec) -> str | None:
 
 
 def size_problem(spec: EngineSpec, replicas: int) -> str | None:
-    """Return why an engine does not run with so many members, or None."""
+    """Return an error message if the engine needs more than `replicas` members, or None."""
     if replicas >= spec.min_members:
         return None
     return f"{spec.name} needs at least {spec.min_members} members, not {replicas}"
@@ -270,12 +270,12 @@ def member_names(replicas: int) -> list[str]:
 
 
 def usual_base_port(replicas: int) -> int:
-    """Return `DEFAULT_BASE_PORT`; 0, for any free ports, if a program listens on one that a testnet needs there."""
+    """Return `DEFAULT_BASE_PORT` if the testnet's default ports are free, or 0 to request any free ports."""
     return DEFAULT_BASE_PORT if are_free(*range(DEFAULT_BASE_PORT, DEFAULT_BASE_PORT + 2 * replicas)) else 0
 
 
 def are_free(*ports: int) -> bool:
-    """Return whether a node could listen on these ports of loopback."""
+    """Return whether all these loopback ports can be bound."""
     for port in ports:
         with socket.socket() as probe:
             # Without this option, a port counts as used for a while after its last connection has ended (TIME_WAIT).
@@ -288,23 +288,25 @@ def are_free(*ports: int) -> bool:
 
 
 def choose_ports(base_port: int, count: int) -> range:
-    """Return consecutive ports from a base on; for base 0, free ones, reserved against other calls of this function.
+    """Return `count` consecutive ports starting at `base_port`. If `base_port` is 0, find and reserve free ports.
 
-    No system gives these ports to outgoing connections, so they are still free when a node restarts.
+    Reserved ports are outside the ephemeral range, so outgoing connections cannot take them while a node restarts.
     """
     if base_port:
         if base_port + count > 65536:
-            raise ConfigurationError(f"there are no {count} ports from {base_port} on")
+            raise ConfigurationError(
+                f"{count} ports starting at {base_port} would exceed 65535: choose a lower base port"
+            )
         return range(base_port, base_port + count)
     length = -(-count // _BLOCK) * _BLOCK
     starts = range(_NEVER_OUTGOING.start, _NEVER_OUTGOING.stop - length + 1, _BLOCK)
-    # Reservations are never released. Scattered ones would soon leave no long row, so they follow each other.
-    # But not those of another process: it would take the same ports next, if this one ends before its nodes start.
+    # Reservations are never released, so allocate them contiguously to avoid fragmentation. Start at a random port: a
+    # process with an adjacent range would take our ports next if this process exits before its nodes start.
     for start in (*_reserved_ends[-1:], *random.SystemRandom().sample(starts, len(starts))):
         if start in starts and _reserve(range(start, start + length)):
             _reserved_ends.append(start + length)
             return range(start, start + count)
-    raise ConfigurationError(f"no {count} ports in a row are free from {starts.start} to {_NEVER_OUTGOING[-1]}")
+    raise ConfigurationError(f"no {count} consecutive ports are free from {starts.start} to {_NEVER_OUTGOING[-1]}")
 
 
 def _reserve(ports: range) -> bool:
@@ -334,13 +336,13 @@ def _folder(path: Path) -> Path:
 
 
 def record_issued(authority: Path, name: str, credentials: Credentials) -> None:
-    """Keep a copy of a client's certificate in the authority's folder, so that it can be revoked."""
+    """Keep a copy of a client's certificate in the authority's directory, so that it can be revoked."""
     folder = authority / ISSUED_FOLDER / name
     try:
         for each in (folder.parent, folder):
             each.mkdir(mode=0o700, exist_ok=True)
     except OSError as error:
-        raise ConfigurationError(f"{folder} cannot be made: {error.strerror}") from error
+        raise ConfigurationError(f"{folder} cannot be created: {error.strerror}") from error
     certificate = credentials.certificate_pem
     create_file(folder / f"{certificate_digest(certificate).hex()}.pem", certificate, 0o644)
 
@@ -355,7 +357,7 @@ def write_client(
     peers: Mapping[str, str] | None = None,
     key: SigningKey | None = None,
 ) -> None:
-    """Write the folder of a client, by default with a new signing key; `genesis` is the text of the genesis file."""
+    """Write a client directory, by default with a new signing key; `genesis` is the text of the genesis file."""
     keys = _folder(_folder(directory) / "keys")
     write_signing_key(keys / "signing.key", key or SigningKey.generate())
     write_credentials(credentials, keys)

@@ -1,11 +1,10 @@
-"""Inspect a node's write-ahead log without changing or locking anything.
+"""Inspect a node's write-ahead log without modifying or locking it.
 
-Damage is classified as at the start of a node (`bftkit.host.storage.wal.recovery`), but the inspection goes on behind
-it. It also works on the log of a running node: records that are being written may be missing, or look like a torn end.
+Damage is classified as in `bftkit.host.storage.wal.recovery`, but the inspection continues past it. The node may be
+running, in which case records that are being written may be missing or look like a torn write.
 """
 
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
 
@@ -26,10 +25,10 @@ from bftkit.plugins import load_engines
 from bftkit.replication.replica.records import RecordKind
 
 Severity = Literal["torn", "fetched", "fatal"]
-"""What a damaged place means for the node."""
+"""How log damage affects the node's next start."""
 
 _MEANINGS: dict[Severity, str] = {
-    "torn": "an unfinished flush, under way or cut short by a crash: it was never relied on, and the next start "
+    "torn": "an unfinished flush, in progress or interrupted by a crash: it was never relied on, and the next start "
     "removes it",
     "fetched": "a batch that other members have: the node starts without it, and fetches it if needed",
     "fatal": "this was durable, and may have recorded a vote: the node does not start. Replace the member by one with "
@@ -37,13 +36,13 @@ _MEANINGS: dict[Severity, str] = {
 }
 
 _ATTEMPTS = 3
-"""How often to inspect a log again whose files have changed during the inspection."""
+"""Maximum number of attempts if the log's files change during the inspection."""
 
 _commits = msgspec.msgpack.Decoder(CommitEntry)
 
 
 class Damage(msgspec.Struct, frozen=True):
-    """A damaged place in a log."""
+    """The location and severity of damage in a log."""
 
     file: str
     offset: int
@@ -52,11 +51,11 @@ class Damage(msgspec.Struct, frozen=True):
     fault: str
     severity: Severity
     meaning: str
-    """The severity in words."""
+    """A human-readable explanation of the severity."""
 
 
 class SegmentSummary(msgspec.Struct, frozen=True):
-    """One file of the log."""
+    """The record range and size of one segment file."""
 
     file: str
     first_index: int
@@ -74,7 +73,7 @@ class RecordCount(msgspec.Struct, frozen=True):
 
 
 class LogReport(msgspec.Struct):
-    """The content and the state of a log."""
+    """A summary of a log's contents and integrity."""
 
     folder: str
     segments: list[SegmentSummary] = []
@@ -87,9 +86,9 @@ class LogReport(msgspec.Struct):
     durable_index: int = 0
     """Records up to here were durable when the mark was written; later ones may be durable, too."""
     damaged_marks: int = 0
-    """Damaged copies of the mark, of two."""
+    """Number of damaged copies of the durable mark, out of two."""
     damage: list[Damage] = []
-    """In the order of the log; at most one fatal place per segment."""
+    """The damage found, in log order. The scan of a segment stops at its first fatal record."""
 
     @property
     def ok(self) -> bool:
@@ -103,7 +102,7 @@ class LogReport(msgspec.Struct):
 
 
 def log_place(path: Path) -> Path:
-    """Return the folder of a log, given a node's folder, its data folder, or the log's own one.
+    """Return the log directory, given a node directory, a data directory or the log directory itself.
 
     Raises ConfigurationError if there is no log.
     """
@@ -112,7 +111,9 @@ def log_place(path: Path) -> Path:
     data = Path(load_node_config(path / NODE_FILE, load_engines()).node.data) if (path / NODE_FILE).is_file() else path
     storage = open_existing(data)
     if storage is None or not storage.exists(LOG_DIRECTORY) or not storage.list(LOG_DIRECTORY):
-        raise ConfigurationError(f"there is no log in {data}: name the folder of a node, its data or its log")
+        raise ConfigurationError(
+            f"there is no log in {data}: pass a node directory, a data directory or a log directory"
+        )
     return data / LOG_DIRECTORY
 
 
@@ -128,7 +129,7 @@ def inspect_folder(path: Path) -> LogReport:
 
 
 def inspect_log(storage: Storage, directory: str = "") -> LogReport:
-    """Inspect a log; raises as `inspect_folder` does."""
+    """Inspect a log in `storage`. See `inspect_folder` for exceptions."""
     for _ in range(_ATTEMPTS - 1):
         before = list_segments(storage, directory)
         try:
@@ -153,8 +154,11 @@ class _Inspection:
         self._mark = self._read_mark()
         report.needed_from, report.durable_index = self._mark.first_index, self._mark.durable_index
         firsts = [first for first in present if first >= self._mark.first_index]
+        for needed in (self._mark.first_index, self._mark.newest_segment):
+            if needed and needed not in firsts:
+                self._note(self._path(needed), 0, needed, "the file is missing", "fatal")
         before: SegmentReader | None = None
-        for first in self._expected(firsts):
+        for first in firsts:
             before = self._segment(first, before, last=first == firsts[-1])
         report.records = [
             RecordCount(epoch, _name_of(kind), count) for (epoch, kind), count in sorted(self._counts.items())
@@ -180,13 +184,6 @@ class _Inspection:
         self.report.damaged_marks = slot.damaged
         return read_mark(slot) or Mark()
 
-    def _expected(self, firsts: list[int]) -> Iterator[int]:
-        """Yield the segments, and report those that the mark refers to and that are missing."""
-        for needed in (self._mark.first_index, self._mark.newest_segment):
-            if needed and needed not in firsts:
-                self._note(self._path(needed), 0, needed, "the file is missing", "fatal")
-        yield from firsts
-
     def _segment(self, first: int, before: SegmentReader | None, *, last: bool) -> SegmentReader | None:
         """Read a segment; return it if the next one must continue its hash chain."""
         path = self._path(first)
@@ -197,7 +194,7 @@ class _Inspection:
             self.report.segments.append(SegmentSummary(path, first, first - 1, self._storage.size(path)))
             return None
         place = reader.header.first_index, reader.header.previous
-        # `before` is None for the first segment, and behind damage, where the hash chain is unknown.
+        # `before` is None for the first segment and after damage, where the hash chain is unknown.
         if before is not None and place != (before.next_index, before.chain):
             self._note(path, 0, first, f"it does not follow from {before.path}", "fatal")
         for scanned in reader.walk(can_skip=lambda header: self._can_skip(reader, header, last)):

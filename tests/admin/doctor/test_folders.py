@@ -238,7 +238,7 @@ def test_snapshots(node):
 
 
 def test_backup(net):
-    expect("backup", net, "WARN", "none was saved")
+    expect("backup", net, "WARN", "no backup was saved")
     for hours, status in ((1, "PASS"), (30, "WARN"), (300, "FAIL"), (-30, "WARN")):
         at = (datetime.now(UTC) - timedelta(hours=hours)).isoformat()
         (net / "last-backup.json").write_text(json.dumps({"at": at, "height": 7, "file": "b"}))
@@ -251,7 +251,7 @@ def test_the_disk_of_a_member_on_another_machine_is_not_judged_here(net):
     for folder in net.glob("n?"):
         move(folder, f"{folder.name}.invalid:7000")
     for code in ("address", "listen", "peers", "disk-sync", "log"):
-        expect(code, net, "SKIP", "n0, n1, n2, n3: it runs on another machine")
+        expect(code, net, "SKIP", "n0, n1, n2, n3: the node runs on another machine")
     expect("keys", net, "PASS")
 
 
@@ -263,7 +263,7 @@ def test_a_node_alone_skips_the_checks_of_the_cluster(node):
 def test_a_check_that_raises_warns_and_a_wrong_folder_is_an_error(node):
     found = examine(Site(node, None, 1), DoctorCheck("broken", lambda site: [1 // 0]))
     assert (found.status, "ZeroDivisionError" in found.evidence) == ("WARN", True)
-    with pytest.raises(ConfigurationError, match="name the folder of a node"):
+    with pytest.raises(ConfigurationError, match="pass a node or cluster directory"):
         Site(node / "keys", None, 1)
 
 

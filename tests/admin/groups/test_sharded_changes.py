@@ -107,7 +107,7 @@ async def test_groups_move_to_a_new_machine_and_back_to_those_that_they_left(net
     await net.create("--replicas 3 --groups 3 --engine raft")
     await net.until_leaders_differ()
     assert "needs 3 machines" in (await net("cluster remove n0", 1))["error"]
-    assert "no member of any group" in (await net("cluster remove n9", 1))["error"]
+    assert "not a member of any group" in (await net("cluster remove n9", 1))["error"]
     planned = await net("cluster add n3 --dry-run")
     assert not (net.where / "n3").exists()
     assert (await net("cluster add n3"))["to_start"] == str(net.where / "n3")
@@ -150,7 +150,7 @@ async def test_changes_go_through_the_groups_in_turn_and_skip_those_that_are_don
     files = [each["file"] for each in (await net(f"cluster weigh n0 2 --out {tmp_path}/weigh.json"))["groups"]]
     await net(f"engine submit {' '.join(files)}")
     assert [config.members[0].weight for config in await net.configs()] == [2, 2, 2]
-    assert "no member of any group" in (await net("cluster weigh n9 2", 1))["error"]
+    assert "not a member of any group" in (await net("cluster weigh n9 2", 1))["error"]
     await net("clients add guest")
     await net("clients revoke guest --group 2")
     assert (await net("clients revoke guest"))["skipped"] == [2]

@@ -90,13 +90,13 @@ async def test_a_change_succeeds_although_the_folder_cannot_be_updated(tmp_path,
             assert await anyio.to_thread.run_sync(run, [*words, *where]) == FINE
             told = capsys.readouterr()
             assert json.loads(told.out)["live"]
-            assert f"has changed, but its folder here could not be updated: {chain} cannot be written" in told.err
+            assert f"has changed, but its local directory could not be updated: {chain} cannot be written" in told.err
         assert not (net.folder / "n4" / "bftkit.toml").exists(), "it is retired all the same"
         del net.nodes["n4"]
 
         add = ["cluster", "add", "n5", *where]
         assert await anyio.to_thread.run_sync(run, add) == USAGE
-        assert json.loads(capsys.readouterr().out)["error"].startswith("the group knows n5 already")
+        assert json.loads(capsys.readouterr().out)["error"].startswith("n5 was added to the group")
         chain.rmdir()
         assert await anyio.to_thread.run_sync(run, add) == FINE
         assert json.loads(capsys.readouterr().out)["folder"] == str(net.folder / "n5")

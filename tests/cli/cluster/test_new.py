@@ -70,9 +70,9 @@ def test_the_page_names_each_folder_with_its_machine_and_ports(prod):
         ("db4=0.0.0.0", "0.0.0.0"),
         ("db1=host", "twice"),
         ("../db4=host", "a name must have"),
-        ("client=host", "another folder"),
-        ("operator-2=host", "another folder"),
-        ("renewed=host", "another folder"),
+        ("client=host", "another directory"),
+        ("operator-2=host", "another directory"),
+        ("renewed=host", "another directory"),
         ("db4=db1.example.org:27101", "db1.example.org:27101"),
     ],
 )

@@ -139,7 +139,7 @@ def test_a_damaged_log_is_found_in_its_group(net):
     assert not document("wal inspect net/n1/data", CHECK_FAILED)["ok"]
     found = checks("doctor --timeout 0.1", CHECK_FAILED)
     assert found["log"][1].startswith(f"group 1: n1: {segment.name}")
-    assert (found["keys"], found["backup"][0]) == (("PASS", "n0, n1: key and genesis fit"), "PASS")
+    assert (found["keys"], found["backup"][0]) == (("PASS", "n0, n1: key and genesis match"), "PASS")
     assert checks("doctor --timeout 0.1 --group 0", CHECK_FAILED)["log"][0] == "PASS"
 
 

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit import ConfigurationError, Rejected
-from bftkit.admin.groups.offer import offer_epochs
+from bftkit.admin.groups.moves import offer_epochs
 from bftkit.admin.member_changes import with_learner, with_member, with_weight, without_member
 from bftkit.admin.operator import Operator
 from bftkit.admin.testnet import NewCluster, write_testnet

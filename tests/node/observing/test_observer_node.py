@@ -291,9 +291,9 @@ def test_config_check_finds_a_mistake_in_an_observers_file(tmp_path):
     ("name", "options", "words"),
     [
         ("n0", {}, "exists"),
-        ("far/n0", {}, "has a certificate already"),
-        ("far/client", {}, "has a certificate already"),
-        ("o 1", {}, "the name of its folder"),
+        ("far/n0", {}, "already has a certificate"),
+        ("far/client", {}, "already has a certificate"),
+        ("o 1", {}, "named after its directory"),
         ("o1", {"address": "0.0.0.0:1"}, "all interfaces"),
         ("o1", {"group": 3}, "not sharded"),
     ],

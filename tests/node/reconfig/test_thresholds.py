@@ -105,7 +105,7 @@ async def test_a_pending_change_is_cancelled_with_the_same_threshold(tmp_path, c
         second = net.folder / "operator-2" / "signing.key"
         assert await command(net, "engine", "sign", file, "--key", second, "--yes") == FINE
         assert await command(net, "engine", "submit", file, "--timeout", 0.5) == CHECK_FAILED
-        assert "the change may still come" in capsys.readouterr().err
+        assert "the change may still take effect" in capsys.readouterr().err
         await net.until_changing()
         assert await command(net, "engine", "cancel") == CHECK_FAILED
         assert await command(net, "engine", "cancel", "--of", file, "--out", other, "--json") == FINE

@@ -237,7 +237,7 @@ def test_the_key_is_in_one_place(net):
     assert file.read_text().startswith("# a remark")
     assert [len(list((net / name).rglob("consensus*"))) for name in ("n0", "s0")] == [0, 2]
     assert (net / "s0/keys/consensus.key").read_bytes() == secret
-    with pytest.raises(ConfigurationError, match="has a signer already"):
+    with pytest.raises(ConfigurationError, match="already has a signer"):
         new_signer(net / "second", net / "n0")
     with pytest.raises(ConfigurationError, match="are with its signer"):
         keys_folder(net / "n0")

@@ -189,7 +189,7 @@ async def test_tls_admits_only_the_newest_certificate_of_its_own_node(tmp_path):
     own = node.node / "keys/signer"
     shutil.copytree(own, tmp_path / "stolen")
     write_certificates(node.signer, own)
-    with pytest.raises(ConfigurationError, match="other files"):
+    with pytest.raises(ConfigurationError, match="files other than"):
         write_certificates(node.signer, own.parent)
     async with running(node.signer):
         for files in (tmp_path / "stolen", own.parent):

@@ -1,1 +1,1 @@
-"""Backups for operators: save one from a cluster or from the folder of a node, and restore it into a new cluster."""
+"""Save backups from a cluster or a node directory, and restore them. Start with `from_members.py`."""

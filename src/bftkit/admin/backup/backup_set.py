@@ -1,6 +1,7 @@
-"""The backup of a sharded cluster: a folder with one backup for each group, and a list of those saved into it.
+"""The backup of a sharded cluster: a directory with one backup file per group, and an index.
 
-Each group's backup is consistent by itself. The groups share no log, so their backups are of no common instant.
+Each group's backup is consistent by itself. The groups do not share a log, so the set as a whole is not a point-in-time
+snapshot.
 """
 
 from collections.abc import Sequence
@@ -35,13 +36,18 @@ class _SavedGroups(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class BackupSet:
-    """Such a folder. One process at a time may add to it."""
+    """A directory with one backup per group. Only one process at a time may add to it."""
 
     @reading_files()
     def __init__(self, folder: Path, first: Genesis | None = None) -> None:
-        """Open the folder. With `first`, the first genesis of any group of a cluster, it may be new or empty.
+        """Open a backup directory, or create it if `first` is given.
 
-        Raises ConfigurationError if it holds something else, or backups of another cluster than that.
+        Args:
+            folder: The backup directory.
+            first: The first genesis of any group of the cluster.
+
+        Raises:
+            ConfigurationError: The directory contains unrelated files, or backups of another cluster.
         """
         self.folder = folder
         path = folder / LIST_FILE
@@ -49,9 +55,11 @@ class BackupSet:
             try:
                 self._list = msgspec.json.decode(read_json_file(path, LIST_FORMAT), type=_SavedGroups)
             except DECODE_ERRORS as error:
-                raise ConfigurationError(f"{path} is no list of backups: {error}") from error
+                raise ConfigurationError(f"{path} is not a valid backup index: {error}") from error
         elif first is None or folder.is_file() or any(folder.glob("*")):
-            raise ConfigurationError(f"{folder} is no backup of a sharded cluster, which is a folder with {LIST_FILE}")
+            raise ConfigurationError(
+                f"{folder} is not a backup of a sharded cluster: expected a directory with {LIST_FILE}"
+            )
         else:
             self._list = _SavedGroups(first.groups or (), {})
             folder.mkdir(mode=0o700, exist_ok=True)
@@ -62,33 +70,39 @@ class BackupSet:
 
     @property
     def saved(self) -> dict[int, SavedBackup]:
-        """The backups that were saved here and are still here, by group."""
+        """The indexed backups whose files still exist, by group."""
         return {group: each for group, each in sorted(self._list.saved.items()) if self.file(group).is_file()}
 
     @property
     def missing(self) -> list[int]:
-        """The groups without a file."""
+        """The groups that have no backup file."""
         return [group for group in range(len(self._list.groups)) if not self.file(group).is_file()]
 
     def file(self, group: int) -> Path:
-        """Return the place for the backup of a group."""
+        """Return the path of a group's backup file."""
         return self.folder / f"group-{group}.backup"
 
     def add(self, group: int, saved: SavedBackup) -> None:
-        """Note that the file of a group is written; raises ConfigurationError if that fails."""
+        """Record a group's backup in the index. Raise ConfigurationError if the index cannot be written."""
         self._list.saved[group] = saved
         write_json(self.folder / LIST_FILE, self._list)
 
     def verified(self, groups: int | None, *, allow_mixed: bool) -> Sequence[BackupFile]:
-        """Return the backups, for a cluster of so many groups; None accepts any number.
+        """Verify and return the backups of all groups.
 
-        Raises ConfigurationError if the number differs, or a file is missing, damaged, or of another group or cluster;
-        and, without `allow_mixed`, if it is not the one that was saved into this folder.
+        Args:
+            groups: The expected number of groups, or None to accept any number.
+            allow_mixed: Accept files that do not match the index, such as copies from another backup set.
+
+        Raises:
+            ConfigurationError: The number of groups differs, or a file is missing, is damaged, belongs to another group
+                or cluster, or does not match the index.
         """
         if groups not in (None, len(self._list.groups)):
             raise ConfigurationError(
-                f"{self.folder} is of a cluster with {len(self._list.groups)} groups, and the new one has {groups}: "
-                f"keys belong to their groups, so write it with --groups {len(self._list.groups)}"
+                f"{self.folder} comes from a cluster with {len(self._list.groups)} groups, and the new one has "
+                f"{groups}: keys cannot move between groups, so create the cluster with --groups "
+                f"{len(self._list.groups)}"
             )
         if self.missing:
             raise ConfigurationError(f"{self.folder} is incomplete: it lacks {named_groups(self.missing)}")
@@ -100,7 +114,7 @@ class BackupSet:
             found = backup.manifest.saved_at, backup.manifest.checkpoint.height
             if not allow_mixed and (listed is None or (listed.at, listed.height) != found):
                 raise ConfigurationError(
-                    f"{backup.path}, of {found[0]:%Y-%m-%d %H:%M}, was not saved into this folder: pass --allow-mixed "
-                    "if the application can go on with groups of different ages"
+                    f"{backup.path} ({found[0]:%Y-%m-%d %H:%M}) was not saved as part of this backup set: pass "
+                    "--allow-mixed if the application tolerates groups restored from different times"
                 )
         return backups

@@ -17,18 +17,18 @@ from bftkit.protocol.reconfig.change import short_schema_digest
 
 
 class ProgramComparison(msgspec.Struct, frozen=True):
-    """How a program relates to the schemas of all groups."""
+    """The result of comparing a program with the schemas of all groups."""
 
     differences: list[str]
-    """The reasons for which a node would refuse the program."""
+    """The incompatibilities that would make a node reject the program."""
     changes: list[str]
-    """What an upgrade to it would change."""
+    """The schema changes that an upgrade to the program would make."""
     digest: str
-    """Identifies the program's schema, as a request for an upgrade shows it."""
+    """Short digest of the program's schema, as shown in an upgrade request."""
 
 
 def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | None) -> ProgramComparison:
-    """Compare as a node does at its start.
+    """Run the schema compatibility check that a node performs at startup.
 
     Args:
         machine: The program.
@@ -51,7 +51,7 @@ def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | 
     program, found, changed = machine.interface.program, list[str](), list[str]()
     for name, is_sharded, schema in states:
         if schema is None:
-            raise ConfigurationError("the state has no schema, because its application is no Replicated class")
+            raise ConfigurationError("the state has no schema, because its application is not a Replicated class")
         if name not in ("", program.name):
             found.append(f"the application is named {name}, not {program.name}")
         found += differences(schema, program.schema, is_sharded=is_sharded)
@@ -61,7 +61,7 @@ def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | 
 
 
 async def _read_cluster(directory: Path) -> list[tuple[str, bool, Schema | None]]:
-    """Return for each group the name of the application, whether there are other groups, and the schema."""
+    """Return each group's application name, whether the cluster is sharded, and the group's schema."""
     async with Client.open(directory, sessions=0) as client:
         answers = [await group.query(SCHEMA_QUERY) for group in client.groups]
     name = cluster_of(directory).cluster.required_application()

@@ -1,4 +1,4 @@
-"""Save a backup from the folder of one node, without a network and without a quorum. The folder is only read."""
+"""Save a backup from a single node's directory, offline and without a quorum. The directory is not modified."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -53,25 +53,34 @@ from bftkit.replication.replica.settings import ReplicaSettings
 
 
 class _Survivor(NamedTuple):
-    """What is left of a node."""
+    """The on-disk data of the node that is being backed up."""
 
     storage: Storage
     data: Path
     first: Genesis
-    """Genesis of the first epoch of its cluster."""
+    """Genesis of the cluster's first epoch."""
     application: str
     links: tuple[EpochTransition, ...] = ()
-    """Transitions to the epoch that it joined."""
+    """Transitions from the first epoch to the epoch in which the node joined."""
 
 
 def save_from_folder(
     folder: Path, path: Path, application: str = "", group: int | None = None
 ) -> tuple[SavedBackup, Genesis]:
-    """Write the newest intact snapshot of a node as a backup; return it with the first genesis of its cluster.
+    """Save a node's newest intact snapshot as a backup.
 
-    `folder` is the node's, or its data folder. `application` ("package.module:Class") checks the state, by default the
-    one that the genesis file names. Raises ConfigurationError if the folder is no node's or the file cannot be written,
-    and Rejected if there is no usable snapshot. A machine of a sharded cluster has a node for each `group`.
+    Args:
+        folder: The node directory or its data directory.
+        path: The backup file to write.
+        application: The "package.module:Class" that verifies the state. Defaults to the class in the genesis file.
+        group: The group to back up, in a sharded cluster.
+
+    Returns:
+        A description of the backup, and the cluster's first genesis.
+
+    Raises:
+        ConfigurationError: The directory does not belong to a node, or the file cannot be written.
+        Rejected: There is no usable snapshot.
     """
     node, problems = _survivor(folder, _config_in(folder, group), group), []
     names = node.storage.list(SNAPSHOT_DIRECTORY) if node.storage.exists(SNAPSHOT_DIRECTORY) else []
@@ -86,7 +95,7 @@ def save_from_folder(
 
 
 def _save_snapshot(node: _Survivor, name: str, path: Path, application: str, source: str) -> SavedBackup:
-    # Not with a `SnapshotStore`: that removes unfinished files, and the node may be writing one.
+    # Avoid `SnapshotStore`: it removes unfinished files, and a running node may be writing one.
     file = join(SNAPSHOT_DIRECTORY, name)
     info = read_snapshot(node.storage, file, int(name.removesuffix(SUFFIX)), CHUNK_BYTES)
     if isinstance(info, str):
@@ -113,9 +122,9 @@ def _save_snapshot(node: _Survivor, name: str, path: Path, application: str, sou
 
 @contextmanager
 def _version_in_database(data: Path, snapshot: SnapshotManifest) -> Iterator[tuple[MerkleRoot, Iterator[bytes]]]:
-    """Yield identity and stream of the typed state that a snapshot names; raises UnusableSnapshot."""
+    """Yield the Merkle root and byte stream of a snapshot's typed state, or raise UnusableSnapshot."""
     if snapshot.database not in DATABASES:
-        raise UnusableSnapshot("it names no database of a node")
+        raise UnusableSnapshot("the snapshot refers to an unknown database")
     try:
         file = data.absolute() / STATE_DIRECTORY / snapshot.database
         with closing(SqliteDatabase(str(file), read_only=True)) as database:
@@ -131,14 +140,15 @@ def _version_in_database(data: Path, snapshot: SnapshotManifest) -> Iterator[tup
 def replay_folder(
     folder: Path, path: Path, application: str = "", group: int | None = None
 ) -> tuple[SavedBackup, Genesis]:
-    """Execute the log of a stopped node behind its snapshot, and write that state, which no quorum has certified.
+    """Replay a stopped node's log on top of its snapshot, and save the resulting uncertified state.
 
-    This works on a copy beside `path`, and takes the memory of a node. Arguments and result are those of
-    `save_from_folder`. Raises as that does, and as a node does that cannot start from this folder.
+    The replay works on a temporary copy next to `path` and needs as much memory as a running node. See
+    `save_from_folder` for the arguments, result and exceptions. Errors that would prevent the node from starting are
+    also raised.
     """
     config = _config_in(folder, group)
     if config is None:
-        raise ConfigurationError(f"--replay needs the whole folder of a node, and {folder} has no {NODE_FILE}")
+        raise ConfigurationError(f"--replay needs the complete node directory, but {folder} has no {NODE_FILE}")
     node = _survivor(folder, config, group)
     genesis = node.links[-1].genesis() if node.links else node.first
     try:
@@ -170,7 +180,7 @@ def replay_folder(
 
 
 def _present_state(executor: Executor, state: StateKeeper) -> tuple[MerkleRoot, Iterable[bytes]]:
-    """Return the identity and the bytes of the executor's state."""
+    """Return the Merkle root and the bytes of the executor's current state."""
     if executor.rows is not None:
         return executor.flush().head(CHUNK_BYTES), executor.snapshot()
     info = state.snapshots.save(executor.height, executor.snapshot(), b"")
@@ -192,19 +202,19 @@ def _execute_log(replica: Replica, executor: Executor, log: Log, state: StateKee
     while jobs:
         result = loop.work(jobs)
         if result.is_full:
-            raise ConfigurationError("the disk of the backup has no room for a copy of the state")
+            raise ConfigurationError("the backup disk has no room for a copy of the state: free some space")
         jobs = result.undone
         roots = {event.position: event.state_root for event in result.events if isinstance(event, Executed)}
         if roots.get(stable.position) not in (None, stable.state_root):
             raise Rejected(
-                f"at height {stable.height} the log leads to another state than a quorum has certified: "
+                f"at height {stable.height} the replayed state differs from the certified state: "
                 f"{application_name(executor.application)} is not the cluster's application, or is not deterministic"
             )
     return replica.commits.executing
 
 
 def first_genesis_in(folder: Path, group: int | None) -> Genesis:
-    """Return the first genesis of a node from a folder as that of `save_from_folder`; raises ConfigurationError."""
+    """Return the first genesis stored in a node or data directory, or raise ConfigurationError."""
     return _survivor(folder, _config_in(folder, group), group).first
 
 
@@ -218,21 +228,23 @@ def _survivor(folder: Path, config: NodeConfig | None, group: int | None) -> _Su
         data = group_folders(folder).get(group, folder)
     storage = open_existing(data)
     if storage is None:
-        raise ConfigurationError(f"{folder} is neither the folder nor the data folder of a node that has run")
+        raise ConfigurationError(f"{folder} is neither the directory nor the data directory of a node that has run")
     if config is not None and config.node.chain:
         chain = own_chain(config)
         links = links_until_joined(chain, config)
         return _Survivor(storage, data, chain.genesis, config.genesis.cluster.application, links)
-    # Operators may have written the next engine into the genesis file, so the copy from the first start comes first.
+    # Prefer the copy made at the first start: operators may have edited the genesis file to request a hot swap.
     if (data / FIRST_GENESIS_FILE).is_file():
         genesis = load_genesis(data / FIRST_GENESIS_FILE, load_engines())
         if genesis.groups and data == folder:
-            raise ConfigurationError(f"{folder} is of one group: name the folder of its machine, and pass --group")
+            raise ConfigurationError(f"{folder} holds only one group: pass the machine's directory and --group")
         genesis = group_genesis(genesis, group)
     elif config is not None:
         genesis = config.genesis
     else:
-        raise ConfigurationError(f"{folder} has no {FIRST_GENESIS_FILE}: name the folder with the node's {NODE_FILE}")
+        raise ConfigurationError(
+            f"{folder} has no {FIRST_GENESIS_FILE}: pass the directory that contains the node's {NODE_FILE}"
+        )
     return _Survivor(
         storage, data, first_genesis(genesis, load_engine(genesis.cluster.engine)), genesis.cluster.application
     )

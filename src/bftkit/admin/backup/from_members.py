@@ -1,9 +1,11 @@
 """Save a backup from the members of a running cluster (decision 0060).
 
-A barrier in the log gives a height above every acknowledged command. The members are asked for a snapshot of at least
-that height, which they take at their next checkpoint; further barriers move an idle log there. The certificate proves
-the roots of a state but not its bytes, so the bytes are those that f + 1 members offer, verified chunk by chunk.
-One offer suffices if the checkpoint covers the bytes too (decision 0100).
+A log barrier yields a height that covers every acknowledged command. The members are asked for a snapshot at or above
+that height, which they take at their next checkpoint. Additional barriers advance an idle log to that checkpoint.
+
+A checkpoint certificate proves the state roots, but not always the snapshot bytes. The backup therefore uses a snapshot
+that f + 1 members offer, and verifies each chunk. One offer suffices if the checkpoint also covers the bytes (decision
+0100).
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
@@ -43,35 +45,35 @@ from bftkit.protocol.state.stream import certifies_bytes, verify_chunk
 from bftkit.protocol.wire.sanitize import printable
 
 POLL_S = 0.05
-"""Pause between two requests for the snapshots, while the members write them."""
+"""Polling interval while the members write their snapshots."""
 BARRIERS_PER_POLL = 32
-"""Most barriers between two such requests."""
+"""Maximum number of barriers between two polls."""
 AGREEMENT_S = 2.0
-"""How long to wait for other members to confirm an offer once a quorum has made one, before asking for new ones."""
+"""How long to wait for matching offers after a quorum has responded, before requesting new snapshots."""
 ATTEMPTS = 3
-"""How often a new snapshot is requested: under load, members may take theirs at different checkpoints."""
+"""Maximum number of snapshot requests. Under load, members may take their snapshots at different checkpoints."""
 CHUNKS_AT_ONCE = 8
-"""Chunks that are requested together, and are in memory together."""
+"""Number of chunks that are requested concurrently and held in memory."""
 FIRST_PATIENCE_S = 1.0
-"""Time for so many chunks before another member gets its turn; it doubles when all of them were too slow."""
+"""Initial timeout for a batch of chunks before the next member is tried. Doubles when every member has timed out."""
 
 OLD_SIGNERS = "the signers of its snapshot may all be hostile by now: save from its data directory if you trust it"
 UNCONFIRMED = "fewer than f + 1 members offer these bytes, and no checkpoint certifies them"
 
 
 class BackupOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """How a backup is fetched."""
+    """Options for fetching a backup from a running cluster."""
 
     application: str = ""
-    """Checks bytes that too few members confirm, as "package.module:Class"; empty: that of the genesis file."""
+    """The "package.module:Class" that verifies an unconfirmed snapshot. Defaults to the class in the genesis file."""
     address: str = ""
-    """The member that leads to the others, as in `Client.open`."""
+    """Address of a member through which to discover the others, as in `Client.open`."""
     group: int | None = None
-    """The group of a sharded cluster."""
+    """The group to back up, in a sharded cluster."""
     timeout_s: float = 10.0
-    """How long the members may take to decide a request, or to answer one."""
+    """Timeout for each request to the members."""
     wait_s: float = 600.0
-    """How long they may take to reach a checkpoint and to write its snapshot."""
+    """How long the members may take to reach a checkpoint and write its snapshot."""
 
 
 _OfferKey = tuple[MerkleRoot, tuple[str, ...]]
@@ -85,28 +87,34 @@ class _Offer(NamedTuple):
 
     @property
     def key(self) -> _OfferKey:
-        """Return what tells this offer from one that was tried before."""
+        """The key that identifies this offer among those already tried."""
         return self.manifest.head, self.members
 
 
 async def save_backup(where: Path, path: Path, options: BackupOptions | None = None) -> SavedBackup:
-    """Write a backup with every command acknowledged before this call; `where` is the folder of the cluster.
+    """Save a backup that includes every command acknowledged before this call.
 
-    The file replaces `path` once it is complete and verified.
+    Args:
+        where: The cluster directory.
+        path: The backup file. It is replaced only after the new backup is complete and verified.
+        options: Timeouts and connection options.
+
+    Returns:
+        A description of the backup.
 
     Raises:
-        ConfigurationError: the folder has no operator's key, or the file cannot be written.
-        Rejected: the members do not accept the key.
-        NotReady: the cluster decides nothing, or no member delivers a certified state.
+        ConfigurationError: The directory has no operator key, or the file cannot be written.
+        Rejected: The members do not accept the key.
+        NotReady: The cluster is not committing, or no member delivers a certified state.
     """
     async with _connected(where, path, options or BackupOptions()) as members:
         return await members.save_present_state()
 
 
 async def save_from_member(where: Path, path: Path, member: str, options: BackupOptions | None = None) -> SavedBackup:
-    """Write the newest certified snapshot that one member has. It needs no quorum, and lacks all later commands.
+    """Save one member's newest certified snapshot. This needs no quorum, but omits all later commands.
 
-    Raises as `save_backup`, and Rejected if that member has no usable snapshot.
+    Raises the same exceptions as `save_backup`, and Rejected if the member has no usable snapshot.
     """
     async with _connected(where, path, options or BackupOptions()) as members:
         return await members.save_newest_of(member)
@@ -133,7 +141,7 @@ async def _open_session(where: Path, options: BackupOptions) -> None:
 
 
 class _Members:
-    """The members of a cluster as the sources of one backup."""
+    """Selects a snapshot from the members' offers and downloads it."""
 
     def __init__(
         self,
@@ -163,8 +171,8 @@ class _Members:
             try:
                 height = await self._admin.barrier(timeout=self._options.timeout_s)
             except NotReady as error:
-                raise NotReady(f"the cluster decides nothing ({error}). {_way_on(lists)}") from error
-            if not height:  # a snapshot needs one, and barriers have none
+                raise NotReady(f"the cluster is not committing ({error}). {_way_on(lists)}") from error
+            if not height:  # a snapshot needs a nonzero height, and barriers do not increase the height
                 await self._open_session()
             saved = await self._save_from_height(max(1, height))
             if saved is not None:
@@ -172,7 +180,7 @@ class _Members:
         raise NotReady(f"no member has delivered a certified state: {self._described_problems()}")
 
     async def _save_from_height(self, height: int) -> SavedBackup | None:
-        """Save a snapshot of at least this height; return None if even a correct member could not deliver its own."""
+        """Save a snapshot at or above `height`. Return None if the offers disagree, or f + 1 members fail."""
         deadline, unconfirmed_from = anyio.current_time() + self._options.wait_s, float("inf")
         tried, failed = set[_OfferKey](), set[str]()
         while anyio.current_time() < deadline:
@@ -183,8 +191,8 @@ class _Members:
                 >= self._chain.genesis.config.quorum.quorum
             ):
                 unconfirmed_from = min(unconfirmed_from, anyio.current_time() + AGREEMENT_S)
-            # A Byzantine member may invent ever new offers, so it has one turn by itself. The smallest offer comes
-            # first: an invented one then costs no more than a true one.
+            # A Byzantine member can fabricate any number of offers, so each member gets only one unconfirmed attempt.
+            # Try the smallest offer first, so that a fabricated offer costs no more than a genuine one.
             for offer in sorted(offers, key=lambda offer: (len(offer.members) < needed, offer.manifest.head.size)):
                 is_confirmed, key = len(offer.members) >= needed, offer.key
                 is_certified = certifies_bytes(offer.manifest.checkpoint, offer.manifest.head)
@@ -209,7 +217,7 @@ class _Members:
         )
 
     async def _try_until_confirmed(self, offer: _Offer, height: int, tried: Container[_OfferKey]) -> SavedBackup | None:
-        """Try an offer that too few members confirm, and give it up for another one that enough of them do.
+        """Download an unconfirmed offer, but abandon it as soon as enough members confirm an untried offer.
 
         A Byzantine member can be the first to offer, and then deliver slowly.
         """
@@ -227,7 +235,7 @@ class _Members:
             tasks.start_soon(fetch)
             while not tasks.cancel_scope.cancel_called:
                 await anyio.sleep(AGREEMENT_S)
-                with suppress(NotReady, Rejected):  # the download goes on, and reports its own problems
+                with suppress(NotReady, Rejected):  # the download continues and reports its own errors
                     for other in await self._offers(await self._lists(height), height):
                         is_other = other.key not in tried
                         if is_other and len(other.members) >= self._admin.equal_answers_needed:
@@ -237,7 +245,7 @@ class _Members:
         return saved
 
     async def _advance_log(self, lists: dict[str, SnapshotList]) -> None:
-        """Order barriers while a correct member waits for its next checkpoint; else give the members time to write."""
+        """Submit barriers while a correct member is waiting for its next checkpoint. Otherwise sleep briefly."""
         needed = self._admin.equal_answers_needed
         missing = sorted([0] * needed + [each.positions_missing for each in lists.values()])[-needed]
         for _ in range(min(missing, BARRIERS_PER_POLL)):
@@ -247,10 +255,10 @@ class _Members:
 
     async def save_newest_of(self, member: str) -> SavedBackup:
         if member not in self._admin.names:
-            raise Rejected(f"there is no member {member!r}; there are {', '.join(self._admin.names)}")
+            raise Rejected(f"there is no member {member!r}; the members are {', '.join(self._admin.names)}")
         answer = await self._admin.ask_one(member, self._request_for(0), timeout=self._options.timeout_s)
         if answer is None:
-            raise NotReady(f"{member} does not answer: --from-folder reads the folder of a member that does not run")
+            raise NotReady(f"{member} does not answer: use --from-folder to back up a stopped member")
         held = self._list_in(member, answer)
         offers = await self._offers({} if held is None else {member: held}, 0)
         for offer in sorted(offers, key=lambda offer: -offer.manifest.checkpoint.height):
@@ -264,7 +272,7 @@ class _Members:
         return msgspec.structs.replace(self._request, height=height, chunk=chunk)
 
     async def _lists(self, height: int) -> dict[str, SnapshotList]:
-        """Request a snapshot of at least this height; return what each member has. Rejected if the key is refused."""
+        """Request a snapshot at or above `height` and return each member's list. Raise Rejected for a refused key."""
         answers = await self._admin.ask(self._request_for(height), timeout=self._options.timeout_s, by_all=False)
         lists = {name: held for name, answer in answers.items() if (held := self._list_in(name, answer)) is not None}
         refusals = sum(answer.refusal is not None and answer.is_final for answer in answers.values())
@@ -288,7 +296,7 @@ class _Members:
             if certificate.checkpoint.height >= height
         ]
         if claims:
-            await self._chain.refresh()  # the checkpoint may be of a new epoch
+            await self._chain.refresh()  # the checkpoint may belong to a new epoch
         offers: dict[tuple[Checkpoint, MerkleRoot], _Offer] = {}
         for member, certificate, head in claims:
             manifest = self._manifest(certificate, head)
@@ -318,11 +326,11 @@ class _Members:
     # -- fetching it ------------------------------------------------------------------------------
 
     async def _try(self, offer: _Offer, *, is_confirmed: bool) -> SavedBackup | None:
-        """Fetch a snapshot into the file; if it is not usable, note why, and return None."""
+        """Download a snapshot into the backup file. If it is unusable, record the reason and return None."""
         manifest = offer.manifest
         try:
             if manifest.head.size > disk_usage(self._path.absolute().parent).free:
-                problem = f"the state has {manifest.head.size:,} bytes, too many for the disk of {self._path}"
+                problem = f"the state ({manifest.head.size:,} bytes) does not fit on the disk of {self._path}"
                 raise ConfigurationError(problem) if is_confirmed else UnusableSnapshot(problem)
             with writing_backup(self._path, manifest) as writer:
                 sources = await self._download(offer, writer)
@@ -333,11 +341,11 @@ class _Members:
         return SavedBackup.of(self._path, manifest, ", ".join(sources), check)
 
     async def _download(self, offer: _Offer, writer: BackupWriter) -> Sequence[str]:
-        """Write all chunks, each from a member that delivers it in time; return those members."""
+        """Download all chunks, switching members on failure or timeout. Return the members that supplied chunks."""
         chunks, timeout_s = offer.manifest.head.chunks, self._options.timeout_s
         waiting, slow, delivered = list(offer.members), list[str](), dict[str, None]()
         number, patience_s = 0, min(FIRST_PATIENCE_S, timeout_s)
-        problem = "it does not deliver its snapshot in time"
+        problem = "the snapshot download timed out"
         while number < chunks:
             if not waiting:
                 if not slow or patience_s >= timeout_s:
@@ -360,7 +368,7 @@ class _Members:
     async def _chunks(
         self, member: str, manifest: BackupManifest, numbers: range, timeout: float
     ) -> list[bytes] | None:
-        """Return verified chunks; None if one does not come in time. Raises if the member refuses or forges one."""
+        """Fetch and verify chunks, or return None on timeout. Raise UnusableSnapshot for a refused or forged chunk."""
         answers: dict[int, AdminResponse | None] = {}
 
         async def request(number: int) -> None:
@@ -388,10 +396,10 @@ def _body_of(answer: AdminResponse) -> bytes:
 
 
 def _way_on(lists: dict[str, SnapshotList]) -> str:
-    """Return what can be saved without a quorum."""
+    """Return advice on how to save a backup without a quorum."""
     heights = {name: held.snapshots[0][0].checkpoint.height for name, held in lists.items() if held.snapshots}
     snapshots = ", ".join(f"{name} has height {height}" for name, height in sorted(heights.items()))
     return (
-        f"If its quorum is lost for good, --from MEMBER saves the newest snapshot of a member "
-        f"({snapshots or 'no member that answers has one'}), and --from-folder with --replay all that its log holds."
+        "If the quorum is permanently lost, --from MEMBER saves the newest snapshot of a member "
+        f"({snapshots or 'no reachable member has one'}), and --from-folder with --replay also recovers its log."
     )

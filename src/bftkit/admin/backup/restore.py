@@ -1,4 +1,4 @@
-"""Put a backup into the folder of a new cluster: its genesis names the state, and each member gets the file."""
+"""Restore a backup into a new cluster: record the start state in the genesis, and copy the file to each member."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -32,10 +32,10 @@ from bftkit.replication.replica.settings import declare_name
 
 
 class RestoredBackup(msgspec.Struct, frozen=True, kw_only=True):
-    """What a new cluster starts from."""
+    """The start state of a restored cluster."""
 
     height: int
-    """The first command of the new cluster gets a greater height."""
+    """The start height. The first command of the new cluster executes above it."""
     generation: int
     backup_height: int
     """Height of the backup in the old cluster; later blocks of that cluster are lost."""
@@ -47,9 +47,9 @@ class RestoredBackup(msgspec.Struct, frozen=True, kw_only=True):
     application_version: int
     members: tuple[str, ...]
     origin: str
-    """Name of the cluster that the backup is of."""
+    """Name of the cluster that was backed up."""
     origin_genesis: str
-    """Digest of its first genesis, as `bftkit verify` shows it."""
+    """Digest of the original cluster's first genesis, as shown by `bftkit verify`."""
     is_certified: bool = msgspec.field(name="certified")
     has_dropped_change: bool = msgspec.field(name="dropped_change")
     """Whether a reconfiguration was pending in the backup; it does not take place in the new cluster."""
@@ -63,7 +63,7 @@ def restore_backup(
     generation: int | None = None,
     reset_time: bool = False,
 ) -> RestoredBackup:
-    """Make a backup the start of the cluster that `testnet new` or `cluster new` has written into a folder.
+    """Restore a backup into a cluster directory newly created by `testnet new` or `cluster new`.
 
     A call that was interrupted can be repeated.
 
@@ -84,9 +84,11 @@ def restore_backup(
     """
     genesis, backup = _new_cluster(directory), BackupFile(path)
     if backup.manifest.first.groups:
-        raise ConfigurationError(f"{path} holds only one group of a sharded cluster: name the folder with all of them")
+        raise ConfigurationError(f"{path} holds only one group of a sharded cluster: pass the whole backup directory")
     if genesis.groups:
-        raise ConfigurationError(f"{path} is of a cluster with one group, and the new one has {len(genesis.groups)}")
+        raise ConfigurationError(
+            f"{path} comes from a cluster with one group, and the new one has {len(genesis.groups)}"
+        )
     return _restore([backup], genesis, directory, allow_uncertified, generation, reset_time)[0]
 
 
@@ -99,7 +101,7 @@ def restore_groups(
     generation: int | None = None,
     reset_time: bool = False,
 ) -> list[RestoredBackup]:
-    """Do as `restore_backup` for all groups of a sharded cluster; raises also as `BackupSet.verified`."""
+    """Restore all groups of a sharded cluster. See `restore_backup` and `BackupSet.verified` for exceptions."""
     genesis = _new_cluster(directory)
     backups = BackupSet(folder).verified(len(genesis.groups) or 1, allow_mixed=allow_mixed)
     return _restore(backups, genesis, directory, allow_uncertified, generation, reset_time)
@@ -107,7 +109,7 @@ def restore_groups(
 
 def _new_cluster(directory: Path) -> GenesisConfig:
     if not (directory / GENESIS_FILE).is_file():
-        raise ConfigurationError(f"{directory} holds no cluster: write one with `bftkit cluster new` or `testnet new`")
+        raise ConfigurationError(f"{directory} holds no cluster: create one with `bftkit cluster new` or `testnet new`")
     return load_genesis(directory / GENESIS_FILE, load_engines())
 
 
@@ -119,7 +121,7 @@ def _restore(
     generation: int | None,
     reset_time: bool,
 ) -> list[RestoredBackup]:
-    """Check the backups of all groups, and only then write."""
+    """Validate the backups of all groups, and then write them into the new cluster."""
     genesis_files = {member.name: _genesis_of_unused(directory / member.name) for member in genesis.members}
     for backup in backups:
         if not backup.manifest.is_certified and not allow_uncertified:
@@ -134,7 +136,7 @@ def _restore(
     blocks = [_start_block(backup, generation, reset_time) for backup in backups]
     starts = [*map(_start_of, backups, blocks)]
     groups = [group_genesis(genesis, group) for group in range(len(genesis.groups))] or [genesis]
-    # Clients and operators have copies, too. The one of the whole cluster comes last.
+    # Clients and operators also have copies of the genesis. The top-level copy is written last.
     others = (*directory.glob(f"*/{GENESIS_FILE}"), *directory.glob(f"{CLIENTS_FOLDER}/*/{GENESIS_FILE}"))
     files = [file.resolve() for file in (*genesis_files.values(), *others, directory / GENESIS_FILE)]
     contents = {file: _with_starts(file, starts) for file in files}
@@ -157,13 +159,13 @@ def new_generation(heights: Sequence[int], requested: int | None) -> int:
     generation = old + 1 if requested is None else requested
     if not old < generation <= LAST_GENERATION:
         raise ConfigurationError(
-            f"the backup is of generation {old}, so --generation must be above {old} and at most {LAST_GENERATION}"
+            f"the backup has generation {old}, so --generation must be above {old} and at most {LAST_GENERATION}"
         )
     return generation
 
 
 def _start_block(backup: BackupFile, generation: int, reset_time: bool) -> LastBlock:
-    # The count of blocks continues, so that a client can tell whether a session is younger than the backup.
+    # The block count continues, so that a client can detect a session that is newer than the backup.
     height = generation * GENERATION_SPAN + block_count(backup.manifest.checkpoint.height)
     block = backup.start_block(height, reset_time=reset_time)
     if reset_time and _time_ahead_ms(block):
@@ -198,14 +200,14 @@ def _restored(backup: BackupFile, block: LastBlock, start: StartSection, genesis
 
 
 def _genesis_of_unused(folder: Path) -> Path:
-    """Return the genesis file of a member; raise ConfigurationError if its folder is not here, or it has run."""
+    """Return a member's genesis path. Raise ConfigurationError if the member is missing or has already run."""
     if not (folder / NODE_FILE).is_file():
-        raise ConfigurationError(f"{folder} is missing: restore before you move the folders to their machines")
+        raise ConfigurationError(f"{folder} is missing: restore before you move the node directories to their machines")
     config = load_node_config(folder, load_engines())
     if group_folders(Path(config.node.data)) or open_existing(config.node.data) is not None:
         raise ConfigurationError(
-            f"{folder} has run before. A backup goes into a cluster that was never started: write a new one with "
-            "`bftkit cluster new` or `testnet new`"
+            f"{folder} has run before. A backup can only be restored into a cluster that was never started: create one"
+            " with `bftkit cluster new` or `testnet new`"
         )
     return Path(config.node.genesis)
 
@@ -224,7 +226,7 @@ def _start_of(backup: BackupFile, block: LastBlock) -> StartSection:
 
 
 def _require_new_keys(backup: BackupFile, genesis: GenesisConfig, directory: Path) -> None:
-    """Refuse a member with a key of the origin: its progress marks from there would look like those of a lost log."""
+    """Reject member keys reused from the original cluster: their old progress marks would indicate a lost log."""
     configs = (backup.manifest.first.config, *(link.config for link in backup.manifest.links))
     old = {member.public_key for config in configs for member in config.members + config.learners}
     for member in genesis.members:
@@ -236,7 +238,7 @@ def _require_new_keys(backup: BackupFile, genesis: GenesisConfig, directory: Pat
 
 
 def _require_limits(backup: BackupFile, genesis: GenesisConfig, directory: Path) -> None:
-    """Refuse limits under which a part of the backup's state could not be read, or written again."""
+    """Reject limits that are too low to read or rewrite the backed-up state."""
     old = backup.manifest.genesis.config.limits
     for name in ("max_key_bytes", "max_row_bytes", "max_result_bytes", "max_answer_bytes", "session_reply_bytes"):
         if getattr(genesis.limits, name) < getattr(old, name):
@@ -261,7 +263,7 @@ def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: 
         try:
             machine = load_application(genesis.cluster.application, folder)
         except ConfigurationError:
-            return  # it need not be installed here: each node compares its program at its start
+            return  # the application need not be installed here: each node checks its program at startup
     if isinstance(machine, TypedMachine) and (schema := backup.schema()) is not None:
         machine.interface.program.require_extends(schema, is_sharded=bool(genesis.groups))
     elif (installed := supported_version(machine)) < needed:
@@ -271,7 +273,11 @@ def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: 
 
 
 def _with_starts(file: Path, starts: Sequence[StartSection]) -> bytes | None:
-    """Return a genesis file with the start of each group, or None if it has them; ConfigurationError for other ones."""
+    """Return a genesis file's content with the start sections added, or None if it already has them.
+
+    Raises:
+        ConfigurationError: The file has different start sections, or a different number of groups.
+    """
     genesis, replace = load_genesis(file, load_engines()), msgspec.structs.replace
     present = [group.start for group in genesis.groups] or [genesis.start]
     if present == starts:
@@ -290,7 +296,7 @@ def _with_starts(file: Path, starts: Sequence[StartSection]) -> bytes | None:
 
 
 def _copy(sources: dict[Path, Path]) -> None:
-    """Copy a file to each target, or to none that was not there before."""
+    """Copy each source to its target. On failure, remove the targets that this call created."""
     new = [target for target in sources if not target.exists()]
     try:
         for target, path in sources.items():

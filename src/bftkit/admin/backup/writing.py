@@ -1,4 +1,4 @@
-"""What all ways to save a backup share: checking the state, writing the file, and the record of the last backup."""
+"""Write and verify a backup file, and record the most recent backup."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -21,35 +21,38 @@ from bftkit.protocol.state.stream import certifies_bytes, verify_stream
 from bftkit.protocol.wire.auth import verify
 
 LAST_BACKUP_FILE = "last-backup.json"
-"""Name of the record of the last backup, in the folder of a cluster."""
+"""File in the cluster directory that records the most recent backup."""
 
 StateCheck = Literal["root", "members", "application", "none"]
-"""What shows that the bytes are the certified state: the state root, which covers them for a typed application; the
-word of members of which one is correct; the root that the application computes from them here; or nothing yet."""
+"""How a backup's bytes were verified against its checkpoint.
+
+With "root", the state root covers the bytes. With "members", at least one correct member offered them. With
+"application", the application recomputed the root locally. With "none", they are not verified yet.
+"""
 
 
 class SavedBackup(msgspec.Struct, frozen=True, kw_only=True):
-    """A backup that was written."""
+    """The description of a saved backup."""
 
     file: LongText
     at: datetime
     height: Number
-    """The backup has the effect of every command up to this height, and of none behind it."""
+    """The backup reflects exactly the commands up to and including this height."""
     epoch: Number
     state_root: LongText
     size: Number
     """Length of the state in bytes."""
     source: LongText
-    """The members or the folder that it came from."""
+    """The members or the directory that supplied the state."""
     is_complete: bool = msgspec.field(name="complete")
-    """Whether it is sure to hold every command that was acknowledged before it was requested."""
+    """Whether the backup is guaranteed to include every command acknowledged before it was requested."""
     is_certified: bool = msgspec.field(name="certified")
-    """Whether a quorum has signed height and roots."""
+    """Whether a quorum signed the height and the state roots."""
     checked_by: StateCheck
 
     @classmethod
     def of(cls, path: Path, manifest: BackupManifest, source: str, check: StateCheck) -> "SavedBackup":
-        """Describe a file that may lack the newest commands."""
+        """Describe a backup from its manifest, with `is_complete` set to False."""
         return cls(
             file=str(path.absolute()),
             at=manifest.saved_at,
@@ -65,23 +68,23 @@ class SavedBackup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class UnusableSnapshot(Exception):
-    """A snapshot cannot be fetched, or is not the certified state; another one may do."""
+    """A snapshot cannot be fetched or does not match its checkpoint. The caller may try another snapshot."""
 
 
 def record_backup(where: Path, at: datetime, height: int | None, file: str) -> None:
-    """Note a backup in the folder of its cluster; one of several groups has no height. Raises ConfigurationError."""
+    """Record a backup in the cluster directory, or raise ConfigurationError. `height` is None for a sharded backup."""
     write_json(where / LAST_BACKUP_FILE, {"at": at, "height": height, "file": file})
 
 
 @contextmanager
 def scratch_folder(beside: Path) -> Iterator[Path]:
-    """Yield a temporary folder on the disk of a backup: the system's own may be too small for a state."""
+    """Yield a temporary directory next to a backup file. The system's temporary directory may be too small."""
     with TemporaryDirectory(prefix=f"{beside.name}.", suffix=".temporary", dir=beside.absolute().parent) as folder:
         yield Path(folder)
 
 
 class BackupWriter:
-    """A backup that is being written."""
+    """Writes the manifest and state chunks to a backup file, and verifies the result."""
 
     def __init__(self, path: Path, file: BinaryIO, manifest: BackupManifest) -> None:
         self._path, self._file, self._manifest = path, file, manifest
@@ -96,10 +99,15 @@ class BackupWriter:
         return iter(partial(self._file.read, self._manifest.head.chunk_bytes), b"")
 
     def check(self, application: str, *, is_confirmed: bool) -> StateCheck:
-        """Compare the complete state with its checkpoint; raise UnusableSnapshot if it differs.
+        """Verify the written state against its checkpoint, and return the method used.
 
-        `is_confirmed` says that a correct member has these bytes. Otherwise they are loaded into `application`
-        ("package.module:Class"), which takes as much memory as it does in a node.
+        Args:
+            application: The "package.module:Class" that loads the state if no cheaper check applies. Loading needs as
+                much memory as a running node.
+            is_confirmed: Whether a correct member is known to have these bytes.
+
+        Raises:
+            UnusableSnapshot: The state does not match the checkpoint.
         """
         manifest = self._manifest
         try:
@@ -124,21 +132,21 @@ class BackupWriter:
                 return "none"  # the application is not installed here, or too old
             except (ApplicationError, StorageError) as error:
                 problem = str(error)
-        # A cluster that names no application may run any, so the default one may just be the wrong judge.
+        # If the genesis specifies no application, a mismatch may only mean that the cluster does not run the default.
         if application:
             raise UnusableSnapshot(problem)
         return "none"
 
 
 def trusts_one_member(manifest: BackupManifest) -> bool:
-    """Return whether no epoch of a cluster has expected Byzantine members, so that the word of one of them counts."""
+    """Return whether every epoch used the crash fault model, so that a single member can be trusted."""
     configs = (manifest.first.config, *(link.config for link in manifest.links))
     return all(config.fault_model is FaultModel.CRASH for config in configs)
 
 
 @contextmanager
 def writing_backup(path: Path, manifest: BackupManifest) -> Iterator[BackupWriter]:
-    """Yield a writer; its file takes the place of `path` if the block ends without an exception, durably."""
+    """Yield a writer whose file durably replaces `path` if the block exits without an exception."""
     if path.exists() and not path.is_file():
         raise ConfigurationError(f"{path} is not a regular file")
     with writing_private_file(path) as file:

@@ -1,4 +1,4 @@
-"""Files that bring a new cluster onto its machines: a systemd unit, a Containerfile, and a page of instructions."""
+"""Deployment files: systemd units, a Containerfile, a Helm chart and instructions. Start with `page.md`."""
 
 from importlib.resources import files
 from pathlib import Path
@@ -11,7 +11,7 @@ from bftkit.host.storage.plain_file import replace_file
 UNIT_FILE = "bftkit@.service"
 SIGNER_UNIT_FILE = "bftkit-signer@.service"
 CONTAINER_FOLDER = "container"
-"""A folder without keys, because a build sends all files of its folder to the container engine."""
+"""The container build context. It must not contain keys, because a build uploads all of its files."""
 PAGE_FILE = "README.md"
 
 _GROUPS = """
@@ -21,12 +21,12 @@ are added or removed. One service runs all groups of its machine. `cluster statu
 
 
 def write_unit(folder: Path, unit: str = UNIT_FILE) -> None:
-    """Write the systemd unit into the folder of a node or a signer."""
+    """Write the systemd unit into the directory of a node or a signer."""
     replace_file(folder / unit, _text(unit).encode())
 
 
 def write_instructions(directory: Path, genesis: GenesisConfig) -> None:
-    """Write the page that says what to copy where, and the Containerfile, into the folder of a new cluster."""
+    """Write the deployment instructions and the Containerfile into a new cluster directory."""
     rows = []
     for member in genesis.members:
         (host, port), (_, client_port) = split_address(member.peer_address), split_address(member.client_address)

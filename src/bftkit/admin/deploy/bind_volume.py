@@ -1,7 +1,7 @@
-"""The init container of a member's pod: bind the member to its first volume, for good (decision 0092).
+"""The init container of a member's pod: permanently bind the member to its first volume (decision 0092).
 
-The volume gets a random identity, which goes into a ConfigMap that becomes immutable in the same request. The API
-server then accepts that identity again, as after a crash, and no other.
+The volume gets a random ID. A single request stores the ID in a ConfigMap and makes the ConfigMap immutable. The API
+server then accepts the same ID again, for example after a crash, but rejects any other ID.
 """
 
 import json
@@ -22,11 +22,11 @@ from bftkit.host.storage.plain_file import replace_file
 from bftkit.node.safety.data_folder import prepare_data_folder
 
 BOUND_FILE = "volume"
-"""Without this file in its data folder, the chart does not let a member begin a log."""
+"""Marker file in a bound data directory. Without it, the chart does not let a member create a log."""
 
 
 def bind_volume(data: Path, record: Callable[[str], bool]) -> bool:
-    """Return whether a data folder is its member's first; `record` accepts only the first identity that it gets."""
+    """Try to bind a data directory and return whether it is bound. `record` must accept only the first ID it gets."""
     bound, proposed = data / BOUND_FILE, data / f"{BOUND_FILE}.proposed"
     if not bound.exists():  # so a restart needs no API server
         prepare_data_folder(data)
@@ -40,8 +40,12 @@ def bind_volume(data: Path, record: Callable[[str], bool]) -> bool:
 
 
 def record_in_config_map(account: Path, path: str, identity: str) -> bool:
-    """Return whether the ConfigMap at a path of the API now has this identity; raises if that is unknown."""
-    # Not the default context: from Python 3.13 on, that refuses the authorities of older clusters.
+    """Store a volume ID in the ConfigMap at the API path `path`. Return False if it already holds a different ID.
+
+    Raises:
+        TemporaryProblem: The response is inconclusive.
+    """
+    # Since Python 3.13, the default context rejects the CA certificates of older Kubernetes clusters.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(account / "ca.crt")
     token = (account / "token").read_text(encoding="utf-8")
@@ -51,19 +55,19 @@ def record_in_config_map(account: Path, path: str, identity: str) -> bool:
         api.request("PATCH", path, json.dumps({"immutable": True, "data": {"volume": identity}}), headers)
         answer = api.getresponse()
         text = answer.read().decode(errors="replace")
-    # An admission policy refuses with the same code, and must not pass for a lost volume.
+    # An admission policy rejects with the same status, and must not be mistaken for a lost volume.
     is_taken = answer.status == HTTPStatus.UNPROCESSABLE_ENTITY and "field is immutable" in text
     if answer.status != HTTPStatus.OK and not is_taken:
-        raise TemporaryProblem(f"the API server answers {answer.status}: {text}")
+        raise TemporaryProblem(f"the API server returned {answer.status}: {text}")
     return not is_taken
 
 
 def main(data: str, account: str, path: str) -> None:
-    """Bind a data folder, or fail if that is undecided. The node itself refuses a folder that is not bound."""
+    """Bind a data directory, and fail if the outcome is unknown. The node itself rejects an unbound directory."""
     try:
         bind_volume(Path(data), partial(record_in_config_map, Path(account), path))
     except (BftkitError, OSError, HTTPException) as error:
-        sys.exit(f"a first start must be recorded in {path} of Kubernetes: {error}")
+        sys.exit(f"cannot record the first start in the Kubernetes ConfigMap {path}: {error}")
 
 
 if __name__ == "__main__":

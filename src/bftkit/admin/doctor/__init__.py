@@ -1,1 +1,1 @@
-"""`bftkit doctor`: coded checks of a machine, a node's folder and a running cluster. `examination.py` lists them."""
+"""The `bftkit doctor` checks for machines, node directories and running clusters. Start with `examination.py`."""

@@ -1,4 +1,4 @@
-"""Checks of a node's disk and of what is stored there."""
+"""Checks of a node's disk, log and snapshots."""
 
 import os
 import statistics
@@ -27,14 +27,14 @@ from bftkit.replication.replica.sync.log_budget import STATES_ON_DISK
 
 SLOW_SYNC_MS = 10
 UNUSABLE_SYNC_MS = 200
-"""A commit takes several syncs in a row; beyond this, leaders time out."""
+"""Sync latency above which leaders time out, because a commit needs several consecutive syncs."""
 _SYNCS = 20
 _REMOTE = ("nfs", "cifs", "smb", "fuse", "9p", "afpfs", "virtiofs", "vboxsf")
 
 
 def data_folder(node: LocalNode) -> Iterator[Observation]:
-    """This user can use the data folder, or create it."""
-    way_out = "Give the folder to the user who runs the node, on a writable disk; run this check as that user."
+    """Check that the current user can write to the data directory or create it."""
+    way_out = "Put the directory on a writable disk, make the node's user its owner, and run this check as that user."
     for disk in dict.fromkeys(each.disk for each in (node, *node.groups.values())):
         if (problem := folder_problem(disk) if disk.is_dir() else "it is a file") is not None:
             yield Observation("FAIL", f"{disk}: {problem}", way_out)
@@ -42,7 +42,7 @@ def data_folder(node: LocalNode) -> Iterator[Observation]:
 
 
 def disk_space(node: LocalNode) -> Iterator[Observation]:
-    """The disk has room for the log at its limit and for three snapshots, in each group of the machine."""
+    """Check that the disk has room for a full log and three snapshots per hosted group."""
     yield judge_space([*map(_disk_use, node.groups.values() or [node])], node.config.storage.log_limit())
 
 
@@ -51,7 +51,7 @@ def _disk_use(node: LocalNode) -> DiskUse:
     log, snapshots = _sizes(storage, LOG_DIRECTORY), _sizes(storage, SNAPSHOT_DIRECTORY)
     database = sum(_sizes(storage, STATE_DIRECTORY).values())
     used = sum(log.values()) + sum(snapshots.values()) + database
-    # A database holds the versions of its snapshots itself, so its size says little about that of one state.
+    # The database also holds the snapshot versions, so its size overestimates the size of one state.
     state = max([database // STATES_ON_DISK, *snapshots.values()])
     return DiskUse(free_bytes=free_bytes_in(node.disk), used_bytes=used, state_bytes=state)
 
@@ -66,7 +66,7 @@ def _sizes(storage: Storage | None, directory: str) -> dict[str, int]:
 
 
 def disk_sync(node: LocalNode) -> Iterator[Observation]:
-    """A short write is durable soon. The probe is a file without a name, of 80 KiB at most."""
+    """Measure the latency of small synced writes, using an anonymous temporary file of at most 80 KiB."""
     times: list[float] = []
     with tempfile.TemporaryFile(dir=node.disk, buffering=0) as probe:
         while len(times) < _SYNCS and sum(times) < 1000:
@@ -76,14 +76,14 @@ def disk_sync(node: LocalNode) -> Iterator[Observation]:
             times.append(1000 * (time.perf_counter() - began))
     median = statistics.median(times)
     status: Verdict = "FAIL" if median > UNUSABLE_SYNC_MS else "WARN" if median > SLOW_SYNC_MS else "PASS"
-    way_out = "Every vote waits for a sync: put the data folder on a local SSD that no busy program shares."
+    way_out = "Every vote waits for a sync: put the data directory on a dedicated local SSD."
     yield Observation(status, f"median {median:.1f} ms, slowest {max(times):.1f} ms", way_out)
 
 
 def file_system_kind(node: LocalNode) -> Iterator[Observation]:
-    """The data folder is on a local file system that outlives a restart."""
+    """Check that the data directory is on a local, persistent file system."""
     kind = file_system(node.disk)
-    way_out = "Put the data folder on a local disk or volume, with ext4 or XFS."
+    way_out = "Put the data directory on a local disk or volume, with ext4 or XFS."
     if kind == UNKNOWN:
         raise CannotCheck("this system does not list its mounts")
     if kind in IN_MEMORY:
@@ -91,26 +91,26 @@ def file_system_kind(node: LocalNode) -> Iterator[Observation]:
     elif kind == "overlay":
         yield Observation("WARN", "overlay: the log is deleted with the container", way_out)
     elif kind.startswith(_REMOTE):
-        yield Observation("WARN", f"{kind}: syncs and locks may not hold on it", way_out)
+        yield Observation("WARN", f"{kind}: syncs and locks may be unreliable", way_out)
     else:
         yield Observation("PASS", kind)
 
 
 def log(node: LocalNode) -> Iterator[Observation]:
-    """Every durable record of the log is intact, and of this release's format."""
+    """Check that every durable log record is intact and has a format that this release supports."""
     replace = "Replace the member by one with a new identity: `bftkit cluster replace`."
     if not node.has_started and not _sizes(open_existing(node.data), LOG_DIRECTORY):
-        raise CannotCheck("it has not started yet")
+        raise CannotCheck("the node has not started yet")
     if not os.access(node.data, os.R_OK | os.X_OK):
-        raise CannotCheck("this user may not read the data folder")
+        raise CannotCheck("this user may not read the data directory")
     try:
         report = inspect_folder(node.data)
         if not report.ok:
             report = inspect_folder(node.data)  # a running node may have begun or removed a segment meanwhile
     except UnsupportedFormat as error:
-        yield Observation("FAIL", str(error), "Run the release that has written it.")
+        yield Observation("FAIL", str(error), "Run the release that wrote the log.")
     except ConfigurationError:
-        yield Observation("FAIL", "it has run before, and its log is gone", replace)
+        yield Observation("FAIL", "the node has run before, and its log is gone", replace)
     except StorageError as error:
         yield Observation("FAIL", str(error), replace)
     else:
@@ -124,7 +124,7 @@ def log(node: LocalNode) -> Iterator[Observation]:
 
 
 def snapshots(node: LocalNode) -> Iterator[Observation]:
-    """The snapshots are intact."""
+    """Check that the snapshots are intact."""
     storage, damaged, intact = open_existing(node.data), [], 0
     for name in _sizes(storage, SNAPSHOT_DIRECTORY):
         height, path = name.removesuffix(SUFFIX), f"{SNAPSHOT_DIRECTORY}/{name}"

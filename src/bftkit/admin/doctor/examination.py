@@ -1,4 +1,4 @@
-"""The list of all checks, and how they are run. Their codes are stable: scripts read them."""
+"""The registry and runner of all checks. Check codes are stable, because scripts depend on them."""
 
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -7,30 +7,30 @@ from typing import NamedTuple, get_args
 
 import msgspec
 
-from bftkit.admin.doctor import application, disk, files, machine, members
+from bftkit.admin.doctor import disk, files, machine, members
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict
 from bftkit.admin.doctor.site import LocalNode, Site
 from bftkit.admin.each_group import by_groups
 
 PATIENCE_S = 30.0
-"""How long a check may take, beyond the time for which members may be waited for."""
+"""Timeout for one check, in addition to the time spent waiting for members."""
 
 PASSED_LINES = 4
-"""Most lines about groups for a check that finds no problem."""
+"""Maximum number of per-group output lines for a passing check."""
 
-_UNCHECKED = "This is unchecked: remove the cause, and run `doctor` again."
+_UNCHECKED = "The check did not complete: fix the cause, and run `doctor` again."
 _ORDER: tuple[Verdict, ...] = get_args(Verdict)
 
 
 class DoctorCheck(NamedTuple):
-    """One check: it examines either the whole site, or each node's folder."""
+    """A check that examines either the whole site or each node directory."""
 
     code: str
     of_site: Callable[[Site], Iterable[Observation]] | None = None
     of_node: Callable[[LocalNode], Iterable[Observation]] | None = None
-    if_it_hangs: Observation = Observation("WARN", "it has not finished in time", _UNCHECKED)
+    if_it_hangs: Observation = Observation("WARN", "the check timed out", _UNCHECKED)
     per_group: bool = False
-    """Whether it runs for each group of a sharded cluster."""
+    """Whether the check runs once per group in a sharded cluster."""
 
 
 class CheckOutcome(msgspec.Struct, frozen=True):
@@ -41,7 +41,7 @@ class CheckOutcome(msgspec.Struct, frozen=True):
     evidence: str
     """One line for each finding."""
     way_out: str | None
-    """What to do; None unless the status is WARN or FAIL."""
+    """The suggested remedy, or None unless the status is WARN or FAIL."""
 
 
 _HANGS = Observation("FAIL", "a sync does not return", "Replace the disk, or the member: `bftkit cluster replace`.")
@@ -50,7 +50,7 @@ CHECKS = (
     DoctorCheck("clock-sync", machine.clock_sync),
     DoctorCheck("open-files", machine.open_files),
     DoctorCheck("config", of_node=files.config),
-    DoctorCheck("application", of_node=application.application),
+    DoctorCheck("application", of_node=files.application),
     DoctorCheck("file-modes", files.file_modes),
     DoctorCheck("keys", of_node=files.keys),
     DoctorCheck("signer", of_node=files.signer),
@@ -86,7 +86,7 @@ CHECKS = (
 
 
 def examine(site: Site, check: DoctorCheck, patience_s: float = PATIENCE_S) -> CheckOutcome:
-    """Run one check. It never raises: a check that lacks something is a SKIP, one that crashes a WARN."""
+    """Run one check without raising. A missing prerequisite yields SKIP, and an unexpected exception yields WARN."""
     findings: list[Observation] = []
     if check.of_site is not None:
         for part in site.groups() if check.per_group else [site]:
@@ -100,9 +100,7 @@ def examine(site: Site, check: DoctorCheck, patience_s: float = PATIENCE_S) -> C
                 found = _attempt(partial(check.of_node, parts[group]), patience_s, check.if_it_hangs)
                 findings += [finding._replace(subject=node.name, group=group) for finding in found]
     findings = findings or [
-        Observation(
-            "SKIP", "there is no node's folder here" if check.of_node and not site.nodes else "nothing to examine"
-        )
+        Observation("SKIP", "no node directory found" if check.of_node and not site.nodes else "nothing to examine")
     ]
     status = max((finding.status for finding in findings), key=_ORDER.index)
     problems = [finding for finding in findings if finding.status in ("WARN", "FAIL")]
@@ -118,7 +116,7 @@ def examine(site: Site, check: DoctorCheck, patience_s: float = PATIENCE_S) -> C
 def _attempt(
     run: Callable[[], Iterable[Observation]], patience_s: float, if_it_hangs: Observation
 ) -> list[Observation]:
-    """Return what a check finds, in a thread that is left behind if a disk or a resolver hangs."""
+    """Run a check in a daemon thread and return its findings. The thread is abandoned if a disk or resolver hangs."""
     findings: list[Observation] = []
 
     def collect() -> None:
@@ -127,7 +125,9 @@ def _attempt(
         except CannotCheck as reason:
             findings.append(Observation("SKIP", str(reason)))
         except Exception as error:  # a damaged installation can raise anything; the other checks must still run
-            findings.append(Observation("WARN", f"it could not run: {type(error).__name__}: {error}", _UNCHECKED))
+            findings.append(
+                Observation("WARN", f"the check could not run: {type(error).__name__}: {error}", _UNCHECKED)
+            )
 
     thread = threading.Thread(target=collect, name="bftkit doctor", daemon=True)
     thread.start()
@@ -136,7 +136,7 @@ def _attempt(
 
 
 def _lines(findings: Iterable[Observation], group: int | None) -> Iterator[str]:
-    """Yield each evidence about a group once, behind the names of all its subjects."""
+    """Yield each distinct finding for a group, prefixed with the names of its subjects."""
     subjects: dict[str, dict[str, None]] = {}
     for finding in findings:
         if finding.group == group:

@@ -1,6 +1,8 @@
-"""Checks of configuration files, keys and certificates."""
+"""Checks of configuration files, the application, keys and certificates."""
 
 import stat
+import subprocess
+import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -31,17 +33,33 @@ from bftkit.host.platform import private_file_problem
 from bftkit.node.from_files import EditedGenesis
 from bftkit.node.signing.channel import ChannelLost, SignerHello, dial_signer
 from bftkit.plugins import load_engines
+from bftkit.replication.replica.settings import declare_name
+
+IMPORT_S = 60.0
+"""Timeout for the subprocess that imports the application."""
+
+_PROGRAM = """
+import os, sys
+from bftkit.errors import ConfigurationError
+from bftkit.node.load_application import import_application, name_at
+try:
+    import_application(sys.argv[1])
+except ConfigurationError as error:
+    sys.exit(str(error))
+print("\\n" + name_at(sys.argv[1]), flush=True)
+os._exit(0)  # the module may have started threads
+"""
 
 OLD_BACKUP = timedelta(hours=26)
-"""A daily backup may be two hours late."""
+"""Backup age that triggers a warning. It allows a daily backup to be two hours late."""
 STALE_BACKUP = timedelta(days=8)
 
-START_SIGNER = "Start the signer, or read its log. The member goes on when it is back."
+START_SIGNER = "Start the signer, or read its log. The member resumes when the signer is back."
 RENEW = "Issue a new one: `bftkit certs renew`."
 
 
 def config(node: LocalNode) -> Iterator[Observation]:
-    """The node's file and its genesis file are valid."""
+    """Check that the node configuration and the genesis file are valid."""
     try:
         problems = node.load().warnings
     except ConfigurationError as error:
@@ -55,7 +73,7 @@ def config(node: LocalNode) -> Iterator[Observation]:
 
 
 def file_modes(site: Site) -> Iterator[Observation]:
-    """Private keys are private, and other users cannot change a node's files."""
+    """Check that other users can neither read private keys nor modify a node's files."""
     private: list[Path] = []
     others: list[Path] = []
     if site.cluster is not None:
@@ -84,7 +102,7 @@ def file_modes(site: Site) -> Iterator[Observation]:
 
 
 def keys(node: LocalNode) -> Iterator[Observation]:
-    """The node's key is the one that its group has for it, and the genesis is the one that it has started with."""
+    """Check that the node's key matches the membership, and that its genesis is unchanged since the first start."""
     settings = node.config
     own = "" if settings.signer.address else settings.keys.consensus
     paths = [Path(path) for path in (own, settings.keys.operator) if path]
@@ -98,11 +116,11 @@ def keys(node: LocalNode) -> Iterator[Observation]:
     except ConfigurationError as error:
         yield _failure(error, "Restore the member's own keys and genesis file.")
     else:
-        yield Observation("PASS", "key and genesis fit")
+        yield Observation("PASS", "key and genesis match")
 
 
 def signer(node: LocalNode) -> Iterator[Observation]:
-    """The node's signer answers, and the certificate for it has days left."""
+    """Check that the node's signer is reachable and that the link's certificate is not about to expire."""
     own = node.config.signer
 
     async def greet() -> None:
@@ -110,7 +128,7 @@ def signer(node: LocalNode) -> Iterator[Observation]:
             return
 
     if not own.address:
-        yield Observation("PASS", "the node needs none: it holds its key")
+        yield Observation("PASS", "no signer is needed: the node holds its key")
         return
     try:
         anyio.run(greet)
@@ -124,7 +142,7 @@ def signer(node: LocalNode) -> Iterator[Observation]:
 
 
 def _failure(error: ConfigurationError, way_out: str) -> Observation:
-    """Return a FAIL with this way out, unless the file is only closed to this user."""
+    """Return a FAIL with the given remedy, or with advice on permissions if a file was unreadable."""
     if isinstance(error.__cause__, PermissionError):
         way_out = "Let the node's user read that file, and run this check as that user."
     return Observation("FAIL", str(error), way_out)
@@ -136,7 +154,7 @@ def _require_private(path: Path) -> None:
 
 
 def tls(node: LocalNode) -> Iterator[Observation]:
-    """The node uses TLS."""
+    """Check that the node uses TLS."""
     if node.config.runtime.insecure:
         status: Verdict = "WARN" if node.is_for_tests else "FAIL"
         yield Observation(
@@ -147,7 +165,7 @@ def tls(node: LocalNode) -> Iterator[Observation]:
 
 
 def certificate(node: LocalNode) -> Iterator[Observation]:
-    """The node's certificate is its own, fits its key, and has days left."""
+    """Check that the certificate belongs to the node, matches its key, and is not about to expire."""
     settings = node.config
     if settings.runtime.insecure:
         raise CannotCheck("TLS is off")
@@ -166,14 +184,14 @@ def certificate(node: LocalNode) -> Iterator[Observation]:
 
 
 def authority(node: LocalNode) -> Iterator[Observation]:
-    """The authority that the node trusts has issued its certificate, and has days left."""
+    """Check that the trusted CA issued the node's certificate and is not about to expire."""
     if node.config.runtime.insecure:
         raise CannotCheck("TLS is off")
     yield _judge_authority(Path(node.config.keys.tls_certificate), Path(node.config.keys.authority))
 
 
 def client(site: Site) -> Iterator[Observation]:
-    """The client's files are valid, and its certificate has days left."""
+    """Check that the client's files are valid and its certificate is not about to expire."""
     site.require_cluster()
     try:
         folder, file = site.client()
@@ -201,7 +219,7 @@ def _judge_authority(path: Path, authority_path: Path) -> Observation:
     for issuer in trusted:
         if not has_issued(issuer, issued):
             continue
-        way_out = "Create a new authority, and issue all certificates anew."
+        way_out = "Create a new authority, and reissue all certificates."
         return judge_expiry(_days_until(issuer.not_valid_after_utc), way_out)
     return Observation("FAIL", f"{authority_path.name} has not issued {path.name}", copy)
 
@@ -217,12 +235,12 @@ class _LastBackup(msgspec.Struct):
 
 
 def backup(site: Site) -> Iterator[Observation]:
-    """A backup was saved from this cluster's folder recently."""
+    """Check that a backup was recently saved from this cluster directory."""
     path, way_out = site.require_cluster() / LAST_BACKUP_FILE, "Run `bftkit snapshot save FILE` daily."
     try:
         last = msgspec.json.decode(path.read_bytes(), type=_LastBackup)
     except FileNotFoundError:
-        yield Observation("WARN", "none was saved from this folder", way_out)
+        yield Observation("WARN", "no backup was saved from this directory", way_out)
         return
     except DECODE_ERRORS as error:
         yield Observation("WARN", f"{path} cannot be read: {error}", way_out)
@@ -236,3 +254,42 @@ def backup(site: Site) -> Iterator[Observation]:
     old = f"{age.days} days" if age.days > 1 else f"{hours} h"
     extent = "all groups" if last.height is None else f"height {last.height:,}"
     yield Observation(status, f"{old} old, {extent}: {last.file}", way_out)
+
+
+def application(node: LocalNode) -> Iterator[Observation]:
+    """Check that the application is importable from the node directory and has the name that the cluster expects."""
+    name, folder, here = node.config.genesis.cluster.application, node.folder.resolve(), Path.cwd()
+    if not name:
+        yield Observation("PASS", "the genesis specifies no application: `node run` runs the key-value store")
+        return
+    if name.startswith("__main__:"):
+        raise CannotCheck("the application is part of the program that opens the node")
+    node.require_here()
+    found, problem = _try_import(name, folder)
+    found_here, problem_here = (found, problem) if here == folder else _try_import(name, here)
+    named, required = found or found_here, node.config.genesis.cluster.required_application()
+    way_out = f"Install it for {sys.executable}, or put its module into the node's directory."
+    if problem and problem_here:
+        yield Observation("FAIL", problem, way_out)
+    elif named != required:
+        yield Observation(
+            "FAIL", f"{name} has the name {named}, and the cluster runs {required}", f"{declare_name(required)}."
+        )
+    elif problem and not node.is_for_tests:
+        yield Observation("WARN", f"{name} is found in {here}, but not in {folder}, where systemd starts it", way_out)
+    elif problem or problem_here:
+        yield Observation("PASS", f"{name} can be imported if the node is started in {here if problem else folder}")
+    else:
+        yield Observation("PASS", f"{name} can be imported")
+
+
+def _try_import(name: str, directory: Path) -> tuple[str, str]:
+    """Import the class in a new process, which writes no bytecode; return the application's name, or the problem."""
+    command = [sys.executable, "-B", "-P", "-c", _PROGRAM, name]
+    done = subprocess.run(
+        command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True, timeout=IMPORT_S, check=False
+    )
+    if done.returncode == 0:
+        return done.stdout.decode(errors="replace").removesuffix("\n").rpartition("\n")[2], ""
+    lines = done.stderr.decode(errors="replace").strip().splitlines()
+    return "", lines[-1] if lines else f"importing {name} ends the process with code {done.returncode}"

@@ -1,4 +1,4 @@
-"""What a check finds, and the judgements that checks of folders and of running members share."""
+"""Check result types, and the thresholds shared by local and remote checks."""
 
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
@@ -9,10 +9,10 @@ from bftkit.host.network.certificate_watch import WARNED_DAYS
 from bftkit.replication.replica.sync.log_budget import needed_bytes, wanted_log_bytes
 
 Verdict = Literal["SKIP", "PASS", "WARN", "FAIL"]
-"""In ascending order: the highest of a check's findings is its result."""
+"""Check statuses in ascending severity. A check's result is its most severe finding."""
 
 URGENT_DAYS = 7
-"""A certificate that expires sooner fails its check."""
+"""A certificate with fewer days remaining than this fails its check."""
 
 
 class Observation(NamedTuple):
@@ -21,24 +21,24 @@ class Observation(NamedTuple):
     status: Verdict
     evidence: str
     way_out: str = ""
-    """What the operator can do; for WARN and FAIL."""
+    """The suggested remedy for a WARN or FAIL."""
     subject: str = ""
-    """The member or folder that it is about; empty for the machine or the cluster."""
+    """The affected member or directory. Empty for findings about the machine or the cluster."""
     group: int | None = None
-    """The group of a sharded cluster that it is about."""
+    """The affected group, in a sharded cluster."""
 
 
 class CannotCheck(Exception):
-    """A check lacks what it needs; the text says what. Its result is SKIP."""
+    """A prerequisite of a check is missing. The check is reported as SKIP with this message."""
 
 
 def size(count: int) -> str:
-    """Return a number of bytes for people."""
+    """Format a byte count in MiB or GiB."""
     return f"{count / (1 << 30):,.1f} GiB" if count >= 1 << 30 else f"{count / (1 << 20):,.0f} MiB"
 
 
 def judge_expiry(days: int, way_out: str) -> Observation:
-    """Judge the whole days that a certificate has left."""
+    """Rate a certificate by the number of full days until it expires."""
     if days < 0:
         return Observation("FAIL", "it has expired", way_out)
     status: Verdict = "FAIL" if days < URGENT_DAYS else "WARN" if days < WARNED_DAYS else "PASS"
@@ -46,7 +46,7 @@ def judge_expiry(days: int, way_out: str) -> Observation:
 
 
 def judge_space(groups: Sequence[DiskUse], max_log_bytes: int | None) -> Observation:
-    """Judge a disk by the space that the logs with their limit, and the snapshots, of all its groups can take."""
+    """Rate a disk's free space against the maximum log and snapshot sizes of all groups stored on it."""
     states, free = [each.state_bytes for each in groups], min(each.free_bytes for each in groups)
     needed = sum(needed_bytes(wanted_log_bytes(max_log_bytes, state), state) for state in states)
     space = free + sum(each.used_bytes for each in groups)

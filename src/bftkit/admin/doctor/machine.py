@@ -1,4 +1,4 @@
-"""Checks of this machine: its clock, its limits, and its network as a node will use it."""
+"""Checks of this machine's clock, resource limits and network."""
 
 import errno
 import socket
@@ -18,14 +18,14 @@ from bftkit.node.safety.data_folder import TARGET_OPEN_FILES
 LEAST_OPEN_FILES = 256
 CONNECT_S = 3.0
 _TIME_ERROR = 5
-"""Result of ntp_adjtime(3) for a clock that no service keeps right."""
+"""Return value of ntp_adjtime(3) for an unsynchronised clock."""
 
 
 def clock_sync(site: Site) -> Iterator[Observation]:
-    """The kernel's clock is synchronised."""
+    """Check that the kernel clock is synchronised."""
     state = clock_state()
     if state < 0:
-        raise CannotCheck("this system does not say whether its clock is synchronised")
+        raise CannotCheck("this system does not report whether its clock is synchronised")
     if state == _TIME_ERROR:
         way_out = "Run a time service such as chrony: certificates and scheduled changes depend on the time."
         yield Observation("WARN", "the kernel reports an unsynchronised clock", way_out)
@@ -34,10 +34,10 @@ def clock_sync(site: Site) -> Iterator[Observation]:
 
 
 def open_files(site: Site) -> Iterator[Observation]:
-    """A node that is started from here can raise its limit of open files far enough."""
+    """Check that the hard limit on open files is high enough for a node."""
     hard = open_file_limits()[1]
     if hard >= TARGET_OPEN_FILES:
-        yield Observation("PASS", f"a node gets the {TARGET_OPEN_FILES:,} that it wants")
+        yield Observation("PASS", f"a node can open the recommended {TARGET_OPEN_FILES:,} files")
     else:
         evidence = f"the hard limit is {hard:,}, which leaves room for {hard // 4:,} clients"
         way_out = f"Raise it to {TARGET_OPEN_FILES}: `ulimit -Hn`, or LimitNOFILE in the systemd unit."
@@ -45,7 +45,7 @@ def open_files(site: Site) -> Iterator[Observation]:
 
 
 def address(node: LocalNode) -> Iterator[Observation]:
-    """The addresses at which the node is reached resolve, and not to loopback if its peers are elsewhere."""
+    """Check that the node's advertised addresses resolve, and not to loopback if it has remote peers."""
     node.require_here()
     own = node.addresses
     is_spread = any(not is_loopback(split_address(peer)[0]) for peer in _peer_addresses(node).values())
@@ -70,7 +70,7 @@ def address(node: LocalNode) -> Iterator[Observation]:
 
 
 def listen(node: LocalNode) -> Iterator[Observation]:
-    """The node can listen at its addresses, or does so now."""
+    """Check that the node can bind its listen addresses, or is already listening on them."""
     node.require_here()
     parts = node.groups.values()
     users = {each: [part] for part in parts for each in (part.addresses.listen, part.addresses.client_listen)}
@@ -102,7 +102,7 @@ def _bind(place: str) -> None:
 
 
 def _is_locked(data: Path) -> bool:
-    """Return whether a node holds the lock of its log. Only for a port in use: the probe could delay a start."""
+    """Return whether a node holds the log lock. Call this only if its port is in use: probing could delay startup."""
     try:
         with (data / "log" / "lock").open("rb") as file:
             try_lock(file.fileno(), shared=True)
@@ -114,7 +114,7 @@ def _is_locked(data: Path) -> bool:
 
 
 def peers(node: LocalNode) -> Iterator[Observation]:
-    """The other members accept a TCP connection from this machine, at the addresses in the node's files."""
+    """Check that the other members accept TCP connections from this machine at their configured addresses."""
     node.require_here()
     if node.is_for_tests and not node.is_named:
         raise CannotCheck("all members are on this machine, see members")
@@ -125,7 +125,7 @@ def peers(node: LocalNode) -> Iterator[Observation]:
         known = {name: place for name, place in known.items() if name in names}
     with ThreadPoolExecutor(16) as pool:
         problems = dict(zip(known, pool.map(_connect, known.values()), strict=True))
-    way_out = "Start those members, open the firewall, or give their present addresses in [peers]."
+    way_out = "Start those members, open the firewall, or set their current addresses in [peers]."
     if node.of_group is not None:
         way_out += " Ignore a machine that the group has left."
     for name, problem in problems.items():

@@ -1,4 +1,4 @@
-"""Checks of a running cluster, from the answers of its members."""
+"""Checks of a running cluster, based on its members' status reports."""
 
 import re
 from collections.abc import Iterator
@@ -22,19 +22,21 @@ SKEW_S = 1
 WRONG_CLOCK_S = 60
 LAG_HEIGHTS = 1_000
 
-EXPLAIN = "`bftkit cluster explain` says what each member waits for."
+EXPLAIN = "`bftkit cluster explain` shows what each member is waiting for."
 _CORRECTABLE = {SKIP_SETTING, PROGRAM_SETTING, "cluster.min_faults", "engine_version"}
-"""Shared settings that a member takes anew at each start."""
+"""Shared settings that a member reloads at every start."""
 
 
 def members(site: Site) -> Iterator[Observation]:
-    """Every member answers a client; one that the client cannot dial is heard by other members."""
+    """Check that every member responds to the client or, if the client cannot dial it, to other members."""
     answers = site.answers
     way_out = "Start the member and read its log; or replace it: `bftkit cluster replace`."
     if not answers.answering:
         if site.folders and all(node.is_for_tests and not node.has_started for node in site.folders):
             raise CannotCheck("this testnet has not been started yet")
-        way_out = "Start the members; before their first start this is expected. Else see the addresses and firewalls."
+        way_out = (
+            "Start the members; before their first start this is expected. Otherwise check addresses and firewalls."
+        )
         if answers.problem:
             yield Observation("FAIL", answers.problem, way_out)
     hidden = Survey(answers.statuses).hidden
@@ -50,7 +52,7 @@ def members(site: Site) -> Iterator[Observation]:
 
 
 def quorum(site: Site) -> Iterator[Observation]:
-    """The cluster can decide, also after one more failure."""
+    """Check that the cluster has a quorum and can tolerate one more failure."""
     statuses = site.running().statuses
     diagnosis, survey = diagnose(statuses), Survey(statuses)
     if not diagnosis.can_decide:
@@ -64,7 +66,7 @@ def quorum(site: Site) -> Iterator[Observation]:
 
 
 def links(site: Site) -> Iterator[Observation]:
-    """All running members are connected to each other."""
+    """Check that all running members are connected to each other."""
     statuses = site.running().statuses
     running = Survey(statuses).running
     for line in refused_connections(statuses):
@@ -81,16 +83,16 @@ def links(site: Site) -> Iterator[Observation]:
 
 
 def _after_refusal(line: str) -> str:
-    """Return the way out of a refusal: a restart does not change what a member has from its first start."""
+    """Return the remedy for a refused connection. A restart cannot change settings fixed at the first start."""
     _, differ, detail = line.partition(" differ (")
     named = set(re.findall(r"(?:^|; )([\w.]+): ", detail))
     if "another genesis" in line or (differ and "settings" in line and not (named and named <= _CORRECTABLE)):
         return KEPT_SETTINGS
-    return "Correct what the refusal names, and restart that member."
+    return "Correct the reported problem, and restart that member."
 
 
 def progress(site: Site) -> Iterator[Observation]:
-    """No member is stalled, and a cluster that has work decides something."""
+    """Check that no member is stalled and that pending work is being committed."""
     for name, reason in Survey(site.answers.statuses).stalls.items():
         yield Observation("FAIL", f"stalled: {reason}", EXPLAIN, name)
     answers = site.running()
@@ -109,7 +111,7 @@ def progress(site: Site) -> Iterator[Observation]:
 
 
 def lag(site: Site) -> Iterator[Observation]:
-    """Every member has executed what most have decided, or nearly."""
+    """Check that no member's execution lags far behind the median committed height."""
     answers = site.running()
     decided = median_high(status.height for status in answers.answering)
     for status in answers.answering:
@@ -121,7 +123,7 @@ def lag(site: Site) -> Iterator[Observation]:
 
 
 def states(site: Site) -> Iterator[Observation]:
-    """Members at one height have one state, and none is frozen."""
+    """Check that members at the same height have the same state, and that no member is frozen."""
     answering, way_out = site.running().answering, "Find the command that is not deterministic: `bftkit check-app`."
     for status in answering:
         if status.frozen is not None and status.frozen.forgot:
@@ -137,16 +139,16 @@ def states(site: Site) -> Iterator[Observation]:
             held = "; ".join(f"{listed(owners)}: {root[:8]}" for (root, _), owners in roots.items())
             yield Observation("FAIL", f"different states at height {height:,} ({held})", way_out)
     if compared:
-        yield Observation("PASS", "members at one height have one state")
+        yield Observation("PASS", "members at the same height have the same state")
     else:
-        # Under load no two answers are of one height. Members compare their states themselves, at each checkpoint.
+        # Under load, the reported heights rarely match. Members also compare their states at each checkpoint.
         yield Observation(
             "PASS", f"none differs up to the checkpoint at position {min(each.stable for each in answering):,}"
         )
 
 
 def versions(site: Site) -> Iterator[Observation]:
-    """All members, and this tool, are of one release."""
+    """Check that all members and this tool run the same release."""
     found = [(status.id, status.versions) for part in _running(site) for status in part.answers.answering]
     groups = grouped([*dict.fromkeys(found), ("this tool", own_versions())])
     if len(groups) == 1:
@@ -159,7 +161,7 @@ def versions(site: Site) -> Iterator[Observation]:
 
 
 def settings(site: Site) -> Iterator[Observation]:
-    """The members' files, as far as they are here, and the running members have equal settings."""
+    """Check that shared settings match across local member directories and running members."""
     limits: dict[str, int | None] = {}
     genesis_files: set[Path] = set()
     for node in (*site.folders, *site.nodes):
@@ -167,7 +169,7 @@ def settings(site: Site) -> Iterator[Observation]:
             genesis_files.add(Path(node.config.node.genesis).resolve())
             limits[node.name] = node.config.storage.log_limit()
     folders = list(dict.fromkeys(node.folder.resolve() for node in (*site.folders, *site.nodes)))
-    # What a folder has by itself is the matter of other checks.
+    # Other checks report the problems within a single directory.
     own = [problem for folder in folders for problem in check_cluster_files([folder], load_engines())]
     for problem in check_cluster_files(folders, load_engines()):
         if problem not in own and problem.severity == "error":
@@ -185,15 +187,15 @@ def settings(site: Site) -> Iterator[Observation]:
     if len(groups) > 1:
         held = "; ".join(f"{listed(names)}: {size(limit) if limit else 'auto'}" for limit, names in groups.items())
         yield Observation(
-            "WARN", f"max_log_bytes differs ({held})", "Give all members one value: only the highest holds."
+            "WARN", f"max_log_bytes differs ({held})", "Give all members the same value: only the highest takes effect."
         )
     if len(limits) < 2:
-        raise CannotCheck("it needs two members' folders or answers")
+        raise CannotCheck("the check needs the directories or responses of two members")
     yield Observation("PASS", f"equal on {len(limits)} members")
 
 
 def clock_skew(site: Site) -> Iterator[Observation]:
-    """The clocks of the members agree with each other, and with this machine's."""
+    """Check that the members' clocks agree with each other and with the local clock."""
     machines, (before, after) = _machines(site), site.answers.asked_ms
     times = {name: float(machine.time_ms) for name, machine in machines.items()} | {"this machine": after}
     usual = median_low(times.values())
@@ -208,7 +210,7 @@ def clock_skew(site: Site) -> Iterator[Observation]:
 
 
 def agreed_time(site: Site) -> Iterator[Observation]:
-    """The agreed time is not ahead of the members' clocks."""
+    """Check that the agreed time is not ahead of the members' clocks."""
     way_out = "Check the clocks. If they are right, wait that long, or save a backup and restore it with --reset-time."
     for cause in agreed_time_ahead(Survey(site.running().statuses)):
         yield Observation("FAIL", cause.text, way_out)
@@ -216,7 +218,7 @@ def agreed_time(site: Site) -> Iterator[Observation]:
 
 
 def failure_domains(site: Site) -> Iterator[Observation]:
-    """No machine, and no failure domain, has so many members that the others are no quorum."""
+    """Check that a quorum survives the loss of any machine or failure domain that hosts several members."""
     machines, survey = _machines(site), Survey(site.answers.statuses)
     hosts = grouped((name, machine.host) for name, machine in machines.items())
     domains = grouped((name, machine.failure_domain) for name, machine in machines.items() if machine.failure_domain)
@@ -225,12 +227,12 @@ def failure_domains(site: Site) -> Iterator[Observation]:
     for place, names in places:
         if len(names) > 1 and len(survey.names) - len(names) < survey.quorum:
             way_out = "Move members to other machines, racks or zones. A testnet may ignore this."
-            yield Observation("WARN", f"{listed(names)} are {place}, and the others are no quorum", way_out)
+            yield Observation("WARN", f"{listed(names)} are {place}, and the others do not form a quorum", way_out)
     yield Observation("PASS", f"{len(machines)} members, {len(hosts)} machines, {len(domains)} named failure domains")
 
 
 def member_disks(site: Site) -> Iterator[Observation]:
-    """The disk of every running member has enough space."""
+    """Check that every running member has enough disk space."""
     for name, reports in _reports(site).items():
         if disks := [each.disk for each in reports if each.disk is not None]:
             yield judge_space(disks, reports[0].max_log_bytes)._replace(subject=name)
@@ -242,7 +244,7 @@ def member_disks(site: Site) -> Iterator[Observation]:
 
 
 def member_tls(site: Site) -> Iterator[Observation]:
-    """Every running member has a certificate with days left."""
+    """Check that every running member has a certificate that is not about to expire."""
     for name, machine in ((name, each) for name, reports in _reports(site).items() for each in reports):
         if machine.certificate_days is None:
             yield Observation("WARN", "it runs without TLS", "Set insecure = false in [runtime].", name)
@@ -251,7 +253,7 @@ def member_tls(site: Site) -> Iterator[Observation]:
 
 
 def member_signers(site: Site) -> Iterator[Observation]:
-    """Every running member that has a signer gets signatures from it."""
+    """Check that every running member with a signer receives signatures from it."""
     statuses = [status for status in site.running().answering if status.signer]
     for status in statuses:
         if status.signer_problem:
@@ -263,24 +265,24 @@ def member_signers(site: Site) -> Iterator[Observation]:
 
 
 def _running(site: Site) -> list[Site]:
-    """Return the groups in which a member answers; raises CannotCheck if there is none."""
+    """Return the groups in which a member answers. Raises CannotCheck if there is none."""
     if not (running := [part for part in site.groups() if part.answers.answering]):
         raise CannotCheck("no member answers")
     return running
 
 
 def _reports(site: Site) -> dict[str, list[MachineReport]]:
-    """Return what each machine has said of itself, in each of its groups."""
+    """Return each machine's reports, one per hosted group."""
     reports: dict[str, list[MachineReport]] = {}
     for part in _running(site):
         for name, report in part.answers.machines.items():
             reports.setdefault(name, []).append(report)
     if not reports:
-        raise CannotCheck("no member has described its machine")
+        raise CannotCheck("no member returned a machine report")
     return dict(sorted(reports.items()))
 
 
 def _machines(site: Site) -> dict[str, MachineReport]:
     if not site.running().machines:
-        raise CannotCheck("no member has described its machine")
+        raise CannotCheck("no member returned a machine report")
     return site.answers.machines

@@ -1,4 +1,4 @@
-"""What the checks examine: the folders on this machine, and the answers of running members."""
+"""The inputs of the checks: local directories and the responses of running members."""
 
 import time
 from contextlib import suppress
@@ -30,26 +30,26 @@ from bftkit.node.safety.first_start import FirstStart
 from bftkit.plugins import load_engines
 
 SECOND_LOOK_S = 1.0
-"""Pause before the second request for statuses, which shows whether members that wait or lag make progress."""
+"""Delay before the second status request, which shows whether waiting or lagging members are making progress."""
 
 
 @dataclass
 class LocalNode:
-    """The folder of one node. `config`, and all that follows from it, raises CannotCheck if its files have errors."""
+    """A node directory. `config` and the properties derived from it raise CannotCheck if the files are invalid."""
 
     folder: Path
     is_named: bool
-    """Whether the operator has named this folder, and not only the cluster's folder around it."""
+    """Whether the operator specified this directory itself, rather than the enclosing cluster directory."""
     of_group: NodeConfig | None = None
-    """The settings in one group, if this stands for a part of a machine of a sharded cluster."""
+    """The group-specific configuration, if this object represents one group on a sharded machine."""
 
     def load(self) -> NodeConfig:
-        """Return the settings, without examining the key files; raises ConfigurationError."""
+        """Return the settings, without examining the key files. Raises ConfigurationError."""
         return load_node_config(self.folder, load_engines(), check_keys=False)
 
     @cached_property
     def config(self) -> NodeConfig:
-        """The settings."""
+        """The node's configuration."""
         try:
             return self.of_group or self.load()
         except ConfigurationError as error:
@@ -57,7 +57,7 @@ class LocalNode:
 
     @cached_property
     def groups(self) -> "dict[int | None, LocalNode]":
-        """The machine's node in each of its groups; without sharding, or with errors, this one under None."""
+        """One `LocalNode` per hosted group, or `{None: self}` if the node is unsharded or misconfigured."""
         with suppress(CannotCheck):
             if self.config.genesis.groups:
                 return {group: replace(self, of_group=each) for group, each in hosted_groups(self.config).items()}
@@ -65,7 +65,7 @@ class LocalNode:
 
     @property
     def name(self) -> str:
-        """The name of the member, or else of the folder."""
+        """The member's name, or the directory name if the configuration is invalid."""
         try:
             return self.config.node.name
         except CannotCheck:
@@ -73,7 +73,7 @@ class LocalNode:
 
     @property
     def addresses(self) -> OwnAddresses:
-        """Where the node listens and is reached."""
+        """The node's listen addresses and advertised addresses."""
         return own_addresses(self.config.node, self.config.genesis)
 
     @property
@@ -83,38 +83,38 @@ class LocalNode:
 
     @property
     def has_started(self) -> bool:
-        """Whether the node has ever run in its data folder."""
+        """Whether the node has ever run in its data directory."""
         return not all(FirstStart(Path(each.config.node.data)).is_allowed() for each in self.groups.values())
 
     def require_here(self) -> None:
-        """Raise CannotCheck if this is a copy in the operator's folder, for a node on another machine."""
+        """Raise CannotCheck if this directory is only the operator's copy of a remote node."""
         if not (self.is_named or self.is_for_tests or self.has_started):
-            raise CannotCheck("it runs on another machine: run `bftkit doctor FOLDER` there")
+            raise CannotCheck("the node runs on another machine: run `bftkit doctor FOLDER` there")
 
     @property
     def data(self) -> Path:
-        """The data folder, which may not exist yet."""
+        """The data directory, which may not exist yet."""
         self.require_here()
         return Path(self.config.node.data).absolute()
 
     @property
     def disk(self) -> Path:
-        """The data folder, or else the existing path in which the node would create it."""
+        """The data directory, or its nearest existing ancestor."""
         return next(path for path in (self.data, *self.data.parents) if path.exists())
 
 
 @dataclass
 class Answers:
-    """What the members have answered."""
+    """The responses collected from the members of one group."""
 
     statuses: list[NodeStatus | SilentNode] = field(default_factory=list)
     later: dict[str, NodeStatus] = field(default_factory=dict)
-    """A second status of each member, if one has waited or lagged."""
+    """A second status from each member, requested only if some member was waiting or lagging."""
     machines: dict[str, MachineReport] = field(default_factory=dict)
     asked_ms: tuple[float, float] = (0, 0)
     """This machine's wall clock before and after the request for `machines`."""
     problem: str = ""
-    """Why no member could be asked."""
+    """The error that occurred while querying the members, if any."""
 
     @property
     def answering(self) -> list[NodeStatus]:
@@ -123,19 +123,27 @@ class Answers:
 
 
 class Site:
-    """A node's folder, a cluster's folder, or both."""
+    """The target of a `doctor` run: a node directory, a cluster directory, or both."""
 
     @reading_files()
     def __init__(
         self, folder: Path | None, cluster: Path | None, timeout: float, address: str = "", group: int | None = None
     ) -> None:
-        """`folder` is of either kind. Raises ConfigurationError for a path that is neither.
+        """Find the nodes to examine.
 
-        `address` is that of `Client.open`. With `group`, the other groups of a sharded cluster are left out.
+        Args:
+            folder: A node or cluster directory.
+            cluster: The cluster directory. Defaults to the node directory's parent, if that holds a cluster.
+            timeout: Seconds to wait for each response.
+            address: See `Client.open`.
+            group: Examine only this group of a sharded cluster.
+
+        Raises:
+            ConfigurationError: A path is neither a node directory nor a cluster directory.
         """
         self.group = group
         self._answers: dict[int | None, Answers] = {}
-        """Shared with the sites in `groups`."""
+        """Cached responses by group, shared with the copies that `groups` returns."""
         self._timeout = timeout
         self._address = address
         self.nodes: list[LocalNode] = []
@@ -150,13 +158,13 @@ class Site:
         if cluster is not None and not _is_cluster(cluster):
             refuse_observer(cluster)
             raise ConfigurationError(
-                f"{cluster} has no {NODE_FILE} and no {CLIENT_FILE}: name the folder of a node, or of a cluster"
+                f"{cluster} has no {NODE_FILE} and no {CLIENT_FILE}: pass a node or cluster directory"
             )
         self.cluster = cluster
         self.folders: list[LocalNode] = (
             [LocalNode(file.parent, False) for file in sorted(cluster.glob(f"*/{NODE_FILE}"))] if cluster else []
         )
-        """The nodes in the cluster's folder."""
+        """The nodes in the cluster's directory."""
         self.nodes = self.nodes or self.folders
         """The nodes to examine."""
         self._numbers: list[int] = [] if group is None else [group]
@@ -167,26 +175,28 @@ class Site:
                 self._numbers = list(groups_in(cluster))
 
     def groups(self) -> "list[Site]":
-        """Return a site for each group to examine; this one if the cluster is not sharded."""
+        """Return one site per group to examine, or `[self]` if the cluster is not sharded."""
         sites = [copy(self) for _ in self._numbers]
         for site, group in zip(sites, self._numbers, strict=True):
             site.group = group
         return sites or [self]
 
     def require_cluster(self) -> Path:
-        """Return the cluster's folder; raises CannotCheck if there is none."""
+        """Return the cluster's directory. Raises CannotCheck if there is none."""
         if self.cluster is None:
-            raise CannotCheck(f"it needs a client's folder: pass {'--client' if self._address else '--cluster'}")
+            raise CannotCheck(
+                f"the check needs a client directory: pass {'--client' if self._address else '--cluster'}"
+            )
         return self.cluster
 
     def client(self) -> tuple[Path, ClientFile]:
-        """Return the client's folder and its settings; raises CannotCheck or ConfigurationError."""
+        """Return the client's directory and its settings. Raises CannotCheck or ConfigurationError."""
         file = find_client_file(self.require_cluster())
         return file.parent, read_client_file(file)
 
     @cached_property
     def answers(self) -> Answers:
-        """Ask the members, once and in all groups together; raises CannotCheck without a cluster's folder."""
+        """The members' responses, fetched once for all groups. Raises CannotCheck without a cluster directory."""
         ask = partial(self._ask, self.require_cluster())
         if not self._answers and not self._numbers:
             try:
@@ -199,13 +209,13 @@ class Site:
         return self._answers[self.group]
 
     def running(self) -> Answers:
-        """Return the answers; raises CannotCheck if no member has given one."""
+        """Return the members' responses. Raise CannotCheck if no member responded."""
         if not self.answers.answering:
             raise CannotCheck("no member answers")
         return self.answers
 
     async def _ask(self, cluster: Path, group: int | None, address: str) -> Answers:
-        """Raises NotReady if the group is not reached."""
+        """Collect status and machine reports from one group. Raise NotReady if it is unreachable."""
         answers, timeout = Answers(), self._timeout
         try:
             async with Client.open(

@@ -1,1 +1,1 @@
-"""Change a sharded cluster: all its groups in turn, and the machines that they are on."""
+"""Reconfigure the groups of a sharded cluster and move them between machines. Start with `operator.py`."""

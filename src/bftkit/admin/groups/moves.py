@@ -1,7 +1,7 @@
-"""Move groups between the machines of a sharded cluster, by the usual member changes.
+"""Move groups between the machines of a sharded cluster, using ordinary membership changes.
 
-There is no journal. The groups' chains show where each is, and a learner shows a move that has begun. So a run that was
-interrupted anywhere is finished by repeating it.
+No journal is needed: each group's epoch chain shows its current placement, and a learner indicates a move in progress.
+An interrupted run can therefore be completed by repeating it.
 """
 
 from collections import Counter
@@ -14,7 +14,6 @@ import anyio
 import msgspec
 
 from bftkit.admin.cluster_folder import ClusterFolder
-from bftkit.admin.groups.offer import offer_epochs
 from bftkit.admin.groups.turns import GroupTurns
 from bftkit.admin.member_changes import LEARNING, for_learner, joining, learning, leaving
 from bftkit.admin.node_folder import read_node_file
@@ -22,63 +21,74 @@ from bftkit.admin.operator import ANSWER_S, POLL_S, Operator
 from bftkit.admin.placement import GroupMove, Seats, choose_leaders, moves_to, place_groups
 from bftkit.admin.request_file import RequestFile
 from bftkit.admin.retirement import retire
+from bftkit.app.execution.requests import Reason
+from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse, OfferEpochs
 from bftkit.client.config import client_parts
 from bftkit.client.reconfigure import ChangeConditions, NextConfig
 from bftkit.client.status.node_status import NodeStatus
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.membership import Member
-from bftkit.errors import NotReady, Rejected
+from bftkit.errors import BftkitError, NotReady, Rejected
 from bftkit.host.config.addresses import address_hints
 from bftkit.host.config.groups import group_address
 from bftkit.host.network.authenticator import Authenticator
+from bftkit.host.network.connection import FramedConnection
+from bftkit.host.network.dialer import dial
+from bftkit.node.reconfig.epoch_history import links_after
 from bftkit.protocol.reconfig.change import keys_of
+from bftkit.protocol.wire.codec import Codec
+from bftkit.protocol.wire.framing import FrameType, frame_header
+
+RETRY_S = 0.1
+_ID = 1
+_responses: Codec[AdminResponse] = Codec(AdminResponse)
 
 
 class NewMachine(msgspec.Struct, frozen=True):
-    """A machine that groups move to. For one that has a group, or a folder here, the name is enough."""
+    """A destination for group moves. The name suffices if the machine hosts a group or has a local directory."""
 
     name: str
     address: str = ""
-    """Where members reach its group 0, "host:port"; empty: free ports of this machine."""
+    """Peer address of the machine's group 0, as "host:port". If empty, free local ports are chosen."""
     client_address: str = ""
     public_key: bytes = b""
-    """Of a machine whose folder is elsewhere; without it, one is written here."""
+    """Public key of a machine whose directory is elsewhere. If empty, a directory with a new key is created locally."""
     failure_domain: str = ""
 
 
 class MoveReport(msgspec.Struct):
-    """What was moved; what would be after a dry run, or with `to_start` or `request`."""
+    """The moves of one run. They are only planned after a dry run, or if `to_start` or `request` is set."""
 
     moves: list[GroupMove]
     members: list[tuple[str, ...]]
-    """The machines of each group afterwards."""
+    """The machines that host each group after the moves."""
     leaders: list[str]
-    """The machine that leads each group first."""
+    """The initial leader of each group."""
     to_start: str | None = None
-    """The folder of a new machine that was just written. Nothing has moved: start it, and repeat the call."""
+    """A newly created machine directory. If set, nothing has moved yet: start the machine and repeat the call."""
     request: RequestFile | None = None
-    """The next change, if only that was asked for: have it signed and submitted, and repeat the call."""
+    """The next change request, with `drafts`. Have it signed and submitted, and then repeat the call."""
 
 
 class Mover:
-    """One run: `survey`, then `plan`, then `carry_out`."""
+    """Plans and executes group moves. Call `survey`, `plan` and `carry_out` in that order."""
 
     def __init__(self, turns: GroupTurns, conditions: ChangeConditions, timeout: float) -> None:
         self._turns, self._conditions, self._timeout = turns, conditions, timeout
         self._folder = ClusterFolder(turns.where)
         self._chains: list[Sequence[EpochConfig]] = []
         self._addresses = address_hints(self._folder.genesis)
-        """Those of each machine's group 0."""
+        """The peer and client addresses of each machine's group 0."""
         self._domains: dict[str, str] = {}
         self._keys: dict[str, bytes] = {}
-        """The machines that have a group or are to get one, each with its newest key."""
+        """The newest public key of each machine that hosts or will host a group."""
         self._silent: set[str] = set()
         self._dead: set[str] = set()
-        """Members that have answered in none of their groups."""
+        """Members that did not respond in any of their groups."""
         self._down: dict[int, NotReady] = {}
 
     async def survey(self) -> None:
-        """Ask each group where it is. For one that does not answer, the client's files count."""
+        """Fetch each group's placement, falling back to the client's stored epoch chain for unreachable groups."""
         for group in range(len(self._folder.genesis.groups)):
             try:
                 async with self._turns.operator(group) as operator:
@@ -101,9 +111,9 @@ class Mover:
             self._domains[name] = read_node_file(folder).node.failure_domain if folder else ""
 
     async def plan(self, old: str, new: NewMachine | None, replication: int, *, dry_run: bool) -> MoveReport:
-        """Return the moves, and write the folder of a new machine; raises Rejected if the groups cannot move so."""
+        """Plan the moves and create a new machine's directory. Raise Rejected if the placement is impossible."""
         if old and not any(old in config.names() for chain in self._chains for config in chain):
-            raise Rejected(f"{old} is no member of any group; there are {', '.join(sorted(self._keys))}")
+            raise Rejected(f"{old} is not a member of any group; the machines are {', '.join(sorted(self._keys))}")
         is_unwritten = new is not None and await self._meet(new, old, dry_run=dry_run)
         domains = {name: self._domains[name] for name in sorted(self._keys) if name != old}
         if dead := sorted(self._dead - {old}):
@@ -124,16 +134,16 @@ class Mover:
         return report
 
     async def _meet(self, new: NewMachine, old: str, *, dry_run: bool) -> bool:
-        """Find key, addresses and failure domain of a machine; return whether its folder has yet to be written."""
+        """Determine a machine's key, addresses and failure domain. Return whether its directory must be created."""
         name, folder = new.name, self._folder
         if name == old:
             raise Rejected(f"the replacement of {old} needs a name of its own")
         if any(name in keys_of(chain[-1].members) for chain in self._chains):
             return False
-        # A replacement may stand on the same machine.
+        # A replacement may run on the same host.
         others = [each for each in self._keys if each != name and not (each == old and new.address)]
         taken = [address for each in others for address in self._addresses.get(each, ())]
-        if name in self._keys:  # a learner, whose folder may be gone from here: it must not get another key
+        if name in self._keys:  # a learner must keep its key, even if its directory is no longer here
             new = msgspec.structs.replace(new, public_key=self._keys[name])
         self._keys[name] = folder.new_machine(name, new.address, new.client_address, new.public_key, taken)
         self._addresses[name], here = folder.planned[name], folder.node_folder(name)
@@ -159,17 +169,19 @@ class Mover:
             for group in self._turns.groups:
                 members[group] = tuple(sorted({new if name == old else name for name in members[group]}))
                 if len(members[group]) < seats[group].size:
-                    raise Rejected(f"group {group} is on {new} already: `cluster remove {old}` chooses other machines")
+                    raise Rejected(f"group {group} is already on {new}: `cluster remove {old}` chooses other machines")
         else:
             if new and only is not None and new not in seats[only].members:
                 wished[only] = msgspec.structs.replace(seats[only], learners=(new,))
             members = place_groups(wished, domains, only, self._dead - {new})
         if new and not any(new in members[group] for group in self._turns.groups):
-            raise Rejected(f"no group would move to {new}: none would be spread better over machines and domains")
+            raise Rejected(
+                f"no group would move to {new}: no move improves the spread over machines and failure domains"
+            )
         return members
 
     async def carry_out(self, report: MoveReport, old: str, *, drafts: bool) -> None:
-        """Make the moves, and give each group its leader; with `drafts`, only put the next request into the report."""
+        """Execute the moves and assign the leaders. With `drafts`, only store the next request in the report."""
         for group in (group for group in self._turns.groups if group not in self._down):
             async with self._turns.operator(group) as operator:
                 leader = report.leaders[group]
@@ -193,7 +205,7 @@ class Mover:
         while True:
             config = operator.genesis.config
             if move.new and move.new not in keys_of(config.members):
-                # Before it is a learner, this shows that the machine runs. Afterwards it starts the node there.
+                # The first offer checks that the machine is up. Once it is a learner, the offer starts its node.
                 await self._offer(operator, move.new, self._timeout)
             await operator.wait_until_idle(self._timeout)
             if operator.links:  # after an interruption, the files may know only the member that leaves next
@@ -206,8 +218,8 @@ class Mover:
                 if request := await self._change(operator, partial(_led, step[0], leader), step[1], drafts=drafts):
                     return request
             except Rejected:
-                # The request of an interrupted run may have become visible only now, and make this step.
-                with suppress(Rejected, NotReady):  # the first refusal says more
+                # A request from an interrupted run may have just become visible, and may perform this step.
+                with suppress(Rejected, NotReady):  # the first error is more informative
                     await operator.wait_until_idle(self._timeout)
                 if operator.genesis.config == config:
                     raise
@@ -230,7 +242,7 @@ class Mover:
         return None
 
     async def _settle(self, operator: Operator) -> None:
-        """Wait until a quorum is in the newest epoch, and so needs no earlier member; write the client's chain."""
+        """Wait until a quorum has entered the newest epoch and no longer needs old members, then save the chain."""
         with anyio.move_on_after(self._timeout):
             while True:
                 with suppress(NotReady):  # the client is connecting to the new members
@@ -241,7 +253,7 @@ class Mover:
         raise NotReady(f"too few members are in epoch {len(operator.links)}")
 
     async def _inform(self, operator: Operator, old: str) -> None:
-        """Give the chain to the machines outside a group: for clients with old files, and nodes that missed a move."""
+        """Send the epoch chain to machines outside the group, for stale clients and nodes that missed a move."""
 
         async def inform(name: str) -> None:
             try:
@@ -261,19 +273,19 @@ class Mover:
         if name not in self._addresses:
             raise NotReady(f"the address of {name} is not known: repeat `cluster add {name}`, or remove it")
         group = operator.first.config.group
-        dial = client_parts(self._turns.where, as_operator=True, group=group)["connector"].dial
-        endpoint = Authenticator(lambda: dial.identity, {}, credentials=dial.credentials, checks_members=False)
+        own = client_parts(self._turns.where, as_operator=True, group=group)["connector"].dial
+        endpoint = Authenticator(lambda: own.identity, {}, credentials=own.credentials, checks_members=False)
         return await offer_epochs(operator, endpoint, name, group_address(self._addresses[name][1], group), timeout)
 
 
 def move_text(move: GroupMove) -> str:
-    """Return a move as a line."""
+    """Format a move as one line of text."""
     alone = f"with {move.new}" if move.new else f"without {move.old}"
     return f"group {move.group}: " + (f"{move.old} -> {move.new}" if move.old and move.new else alone)
 
 
 def _newest_keys(chains: Sequence[Sequence[EpochConfig]]) -> dict[str, bytes]:
-    """Return the key of each machine; where groups differ, one that no group has rotated out."""
+    """Return each machine's key. If groups disagree, prefer a key that no group has rotated out."""
     keys = [[keys_of(config.members + config.learners) for config in chain] for chain in chains]
     steps = [step for chain in keys for step in pairwise(chain)]
     rotated = {key for before, after in steps for name, key in before.items() if after.get(name, key) != key}
@@ -300,9 +312,65 @@ def _anew(leader: str, config: EpochConfig) -> EpochConfig:
 
 
 async def _is_led_by(operator: Operator, leader: str) -> bool:
-    """Return whether a member leads first in the epoch, and still does, unless it is down or leaders take turns."""
+    """Return whether `leader` is the epoch's initial leader and still leads.
+
+    The second condition is ignored if that member is down or the engine rotates leaders.
+    """
     config = operator.genesis.config
     statuses = {each.id: each for each in await operator.status() if isinstance(each, NodeStatus)}
     lasting = (each for each in statuses.values() if each.epoch == config.epoch and not each.view_for_each_position)
     named = Counter(each.leader for each in lasting if each.leader and leader in statuses)
     return config.first_leader() == leader and all(name == leader for name, _ in named.most_common(1))
+
+
+async def offer_epochs(operator: Operator, endpoint: Authenticator, name: str, address: str, timeout: float) -> str:
+    """Send the operator's epoch chain to a machine until it accepts, and return the machine's failure domain.
+
+    `bftkit.node.groups.arrival` is the receiving side.
+
+    Raises:
+        Rejected: The machine refuses the chain.
+        NotReady: The machine does not accept the chain within `timeout` seconds.
+    """
+    address, problem = operator.book.peers.get(name, address), "no answer in time"
+    with anyio.move_on_after(timeout):
+        while True:
+            try:
+                answer = await _send(operator, await dial(endpoint, address, name))
+            except BftkitError as error:
+                answer = AdminResponse(_ID, refusal=Reason.unavailable(str(error)))
+            if answer.refusal is None:
+                return answer.body.decode(errors="replace")
+            problem = answer.refusal.text
+            if answer.is_final:
+                raise Rejected(f"{name}: {problem}")
+            await anyio.sleep(RETRY_S)
+    raise NotReady(f"{name} at {address}: {problem}")
+
+
+async def _send(operator: Operator, connection: FramedConnection) -> AdminResponse:
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(connection.run, None, lambda records: None)
+        try:
+            answer = await _send_parts(operator, connection)
+        except BftkitError as error:  # the task group would wrap it
+            answer = AdminResponse(_ID, refusal=Reason.unavailable(str(error)))
+        tasks.cancel_scope.cancel()
+    return answer
+
+
+async def _send_parts(operator: Operator, connection: FramedConnection) -> AdminResponse:
+    replicas, sent = operator.genesis.config.membership().replicas, 0
+    records = tuple(filter(None, (operator.book.record(each.name, each.public_key) for each in replicas)))
+    while True:
+        links = links_after(operator.links, sent)
+        sent += len(links)
+        offer = OfferEpochs(operator.first, links, sent == len(operator.links), operator.addresses(), records)
+        request = ADMIN_REQUESTS.encode(AdminRequest(_ID, offer))
+        connection.send((frame_header(FrameType.ADMIN, len(request)), request))
+        answers: list[AdminResponse] = []
+        while not answers:
+            frames = [frame for frame in await connection.receive() if frame.type is FrameType.ADMIN_REPLY]
+            answers = [answer for frame in frames if (answer := _responses.decode(frame.payload)).id == _ID]
+        if offer.is_last or answers[0].refusal is not None:
+            return answers[0]

@@ -1,4 +1,4 @@
-"""An operator of all groups of a sharded cluster.
+"""Reconfigure all groups of a sharded cluster.
 
 ::
 
@@ -25,16 +25,30 @@ _AT_ONCE = ChangeConditions()
 
 
 class ShardedOperator(GroupTurns):
-    """Does what `Operator` does, with each group in turn, and moves groups between machines.
+    """Applies `Operator` actions to each group in sequence, and moves groups between machines.
 
-    Changes return the new epochs by group. They skip groups that are done, and raise at the first that fails, so
-    repeating a call finishes it. A `timeout` is in seconds, for each epoch.
+    A reconfiguration skips groups that already have the requested configuration, and stops at the first failure. Repeat
+    the call to complete it.
     """
 
     async def change(
         self, next_config: NextConfig, conditions: ChangeConditions, *, timeout: float = 30.0, member: str = ""
     ) -> dict[int, EpochRecord]:
-        """Begin another epoch in each group, or in each that has a `member`; see `Operator.change`."""
+        """Reconfigure each group. See `Operator.change`.
+
+        Args:
+            next_config: Maps a group's current configuration to the next one.
+            conditions: When the change may take effect.
+            timeout: Seconds to wait for each group.
+            member: If given, change only the groups that include this member.
+
+        Returns:
+            The new epoch of each changed group.
+
+        Raises:
+            Rejected: A group does not make the change.
+            NotReady: A group is unreachable.
+        """
 
         async def work(operator: Operator) -> EpochRecord:
             return await operator.with_pause(await operator.change(next_config, conditions, timeout=timeout))
@@ -42,19 +56,62 @@ class ShardedOperator(GroupTurns):
         return await self.each(work, next_config, member=member, timeout=timeout)
 
     async def swap(self, request: SwapRequest, *, timeout: float = 30.0) -> dict[int, EpochRecord]:
-        """Change the engine of each group."""
+        """Hot-swap the engine of each group.
+
+        Args:
+            request: The engine, its options and the conditions for the swap.
+            timeout: Seconds to wait for each group.
+
+        Returns:
+            The new epoch of each changed group.
+
+        Raises:
+            Rejected: A group does not make the change.
+            NotReady: A group is unreachable.
+        """
         return await self.change(next_engine(request), request, timeout=timeout)
 
     async def upgrade(self, version: int, *, timeout: float = 30.0) -> dict[int, EpochRecord]:
-        """Let each group run a later version of the application."""
+        """Upgrade the application in each group.
+
+        Args:
+            version: The new application version.
+            timeout: Seconds to wait for each group.
+
+        Returns:
+            The new epoch of each changed group.
+
+        Raises:
+            Rejected: A group does not make the change.
+            NotReady: A group is unreachable.
+        """
         return await self.change(partial(with_application_version, version=version), _AT_ONCE, timeout=timeout)
 
     async def raise_limits(self, limits: Mapping[str, int], *, timeout: float = 30.0) -> dict[int, EpochRecord]:
-        """Raise limits of each group."""
+        """Increase limits in each group.
+
+        Args:
+            limits: The new values by limit name.
+            timeout: Seconds to wait for each group.
+
+        Returns:
+            The new epoch of each changed group.
+
+        Raises:
+            Rejected: A group does not make the change.
+            NotReady: A group is unreachable.
+        """
         return await self.change(partial(with_limits, limits=limits), _AT_ONCE, timeout=timeout)
 
     async def history(self) -> dict[int, list[EpochRecord]]:
-        """Return the verified epochs of each group."""
+        """Fetch and verify the epoch history of each group.
+
+        Returns:
+            Each group's epochs, oldest first.
+
+        Raises:
+            NotReady: A group is unreachable.
+        """
 
         async def work(operator: Operator) -> list[EpochRecord]:
             return operator.history()
@@ -72,11 +129,23 @@ class ShardedOperator(GroupTurns):
         dry_run: bool = False,
         drafts: bool = False,
     ) -> MoveReport:
-        """Spread the groups and their leaders evenly, with one machine more or less; with both, one replaces the other.
+        """Rebalance groups and leaders, optionally adding, removing or replacing a machine.
 
-        `replication` is another number of members for each group. `dry_run` changes nothing, and `drafts` returns only
-        the next request, for other operators to sign. Raises Rejected if the groups cannot move so, and NotReady if a
-        group or a machine does not answer.
+        Args:
+            add: A machine to add.
+            remove: The name of a machine to remove. If `add` is also given, the new machine replaces it.
+            replication: The new number of members per group, or 0 to keep the current number.
+            conditions: When each change may take effect.
+            timeout: Seconds to wait for each reconfiguration.
+            dry_run: Only plan the moves.
+            drafts: Only prepare the next request, for other operators to sign.
+
+        Returns:
+            The moves and the resulting placement.
+
+        Raises:
+            Rejected: The requested placement is impossible.
+            NotReady: A group or machine is unreachable.
         """
         mover = Mover(self, conditions, timeout)
         await mover.survey()

@@ -1,4 +1,4 @@
-"""Make one change in the groups of a sharded cluster, one group after the other."""
+"""Apply an operation to the groups of a sharded cluster sequentially."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -18,10 +18,17 @@ T = TypeVar("T")
 
 
 class GroupTurns:
-    """The groups of the sharded cluster in a folder, or one `group` of it. It connects to one at a time.
+    """Connects to the groups of a sharded cluster one at a time.
 
-    `address` and `open_timeout` are as in `Operator.open`. `progress` is called with a line of text for each step.
-    Raises ConfigurationError if the cluster is not sharded, or has no such group.
+    Args:
+        where: The cluster directory.
+        address: See `Operator.open`.
+        group: Operate only on this group.
+        open_timeout: Seconds to wait for a connection to each group.
+        progress: Called with a line of text for each step.
+
+    Raises:
+        ConfigurationError: The cluster is not sharded, or has no such group.
     """
 
     def __init__(
@@ -43,11 +50,21 @@ class GroupTurns:
             raise ConfigurationError(f"the cluster in {where} is not sharded")
         group_genesis(genesis, group or 0)  # only for its exception
         self.groups: range = range(len(genesis.groups)) if group is None else range(group, group + 1)
-        """The groups that are meant."""
+        """The numbers of the selected groups."""
 
     @asynccontextmanager
     async def operator(self, group: int) -> AsyncIterator[Operator]:
-        """Connect to one group, and fetch its epochs; errors name the group."""
+        """Connect to one group and fetch its epochs. Error messages are prefixed with the group number.
+
+        Args:
+            group: The group number.
+
+        Yields:
+            An operator for the group.
+
+        Raises:
+            NotReady: The group is unreachable.
+        """
         try:
             opening = Operator.open(self.where, address=self.address, timeout=self._open_timeout, group=group)
             async with opening as operator:
@@ -66,11 +83,21 @@ class GroupTurns:
         timeout: float = 0.0,
         persists: bool = False,
     ) -> dict[int, T]:
-        """Call `work` with each group in turn; return its results by group.
+        """Run an operation on each group in sequence.
 
-        Groups are skipped if `next_config` would not change them, or they lack the `member`. Before that is judged, a
-        pending change gets `timeout` seconds to end. The first error ends the turns; with `persists`, the other groups
-        have theirs before Rejected is raised.
+        Args:
+            work: Called with each group's operator.
+            next_config: If given, skip groups whose configuration this function would not change.
+            member: If given, skip groups that do not include this member.
+            timeout: Seconds to wait for a pending change before evaluating `next_config`, or 0 to not wait.
+            persists: Continue after a group fails, and raise Rejected at the end.
+
+        Returns:
+            The results of `work` by group.
+
+        Raises:
+            Rejected: A group rejects the operation or falls back to its previous engine, or no group has `member`.
+            NotReady: A group is unreachable.
         """
         results, failures, is_known = {}, [], False
         for group in self.groups:
@@ -85,13 +112,13 @@ class GroupTurns:
                     if next_config is None or not _is_done(operator.genesis.config, next_config):
                         results[group] = await work(operator)
                     if any(link.fell_back for link in operator.links[known:]):
-                        raise Rejected("the new engine decided nothing, and the group has returned to the last one")
+                        raise Rejected("the new engine decided nothing, so the group fell back to the previous engine")
             except (NotReady, Rejected) as error:
                 if not persists:
                     raise
                 failures.append(str(error))
         if failures or not is_known:
-            raise Rejected("; ".join(failures) or f"{member} is no member of any group")
+            raise Rejected("; ".join(failures) or f"{member} is not a member of any group")
         return results
 
 

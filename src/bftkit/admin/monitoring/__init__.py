@@ -1,4 +1,4 @@
-"""Files for Prometheus and Grafana: alert rules, their tests and a dashboard, all made from `signals.SECTIONS`."""
+"""Generate Prometheus alert rules, their tests and a Grafana dashboard. Start with `signals.py`."""
 
 import json
 from pathlib import Path
@@ -13,14 +13,14 @@ DASHBOARD_FILE = "bftkit-dashboard.json"
 
 
 def write_monitoring_files(folder: Path, *, replace: bool = False) -> dict[str, Path]:
-    """Write the files into a folder, which is created if need be; return the paths of `rules`, `tests`, `dashboard`.
+    """Write the monitoring files into a directory. Return their paths under `rules`, `tests` and `dashboard`.
 
     Raises ConfigurationError if they cannot be written, or if one exists and `replace` is not set.
     """
     paths = {"rules": folder / RULES_FILE, "tests": folder / TESTS_FILE, "dashboard": folder / DASHBOARD_FILE}
     for path in paths.values():
         if path.exists() and not replace:
-            raise ConfigurationError(f"{path} exists, and may have changes of yours; --force replaces it")
+            raise ConfigurationError(f"{path} exists and may contain your changes; --force replaces it")
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:

@@ -10,14 +10,14 @@ from bftkit.admin.monitoring.signals import ALERTS, AlertRule, Signal
 RULES_FILE = "bftkit-alerts.yml"
 
 SETTLING_MINUTES = 15
-"""How long an example runs before the time of its alert counts: the longest window of a rate."""
+"""Warm-up time of a test series before the alert's `for` duration starts. Equals the longest rate window."""
 
 _TARGET = {"job": "bftkit", "instance": "db1:27102"}
 _GROUP = {"cluster_id": "prod", "group": "0"}
 
 
 def rules() -> dict[str, Any]:
-    """Return the content of the file of rules."""
+    """Return the content of the alert rules file."""
     return {"groups": [{"name": "bftkit", "rules": [_rule(signal, alert) for signal, alert in ALERTS]}]}
 
 
@@ -37,13 +37,13 @@ def _annotations(alert: AlertRule, labels: Mapping[str, str]) -> dict[str, str]:
 
 
 def duration(seconds: int) -> str:
-    """Return a duration as Prometheus writes it, in the largest unit that is exact."""
+    """Format a duration for Prometheus, using the largest unit that divides it evenly."""
     unit, length = next(each for each in (("h", 3_600), ("m", 60), ("s", 1)) if seconds % each[1] == 0)
     return f"{seconds // length}{unit}"
 
 
 def rule_tests() -> dict[str, Any]:
-    """Return the tests: each alert fires for its bad example, but not at once, and not for its good one."""
+    """Return tests that each alert fires after a delay for its bad example, and never for its good example."""
     tests = [_test(signal, alert, is_bad=is_bad) for signal, alert in ALERTS for is_bad in (False, True)]
     return {"rule_files": [RULES_FILE], "evaluation_interval": "1m", "tests": tests}
 
@@ -73,7 +73,7 @@ def _test(signal: Signal, alert: AlertRule, *, is_bad: bool) -> dict[str, Any]:
 
 
 def as_yaml(document: Mapping[str, Any], command: str = "bftkit config monitoring") -> str:
-    """Return a file of YAML for mappings, lists, texts and numbers, which names the command that writes it."""
+    """Serialise mappings, lists, strings and numbers as YAML, with a header that names the generating command."""
     return "\n".join([f"# Written by `{command}`.", *_lines(document), ""])
 
 

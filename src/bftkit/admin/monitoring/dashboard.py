@@ -1,4 +1,4 @@
-"""The dashboard for Grafana: a panel for each signal of one group, and a mark at each change of the engine."""
+"""The Grafana dashboard: one panel per signal, and an annotation for each hot swap."""
 
 import re
 from typing import Any
@@ -7,7 +7,7 @@ from bftkit.admin.monitoring.alert_rules import duration
 from bftkit.admin.monitoring.signals import ALL_GROUPS, GROUP, SECTIONS, WINDOW, Signal
 
 COLUMNS, WIDTH, HEIGHT = 4, 6, 7
-"""Panels in a line, and the size of each in Grafana's grid."""
+"""Number of panels per row, and the panel size in Grafana grid units."""
 
 _SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 _NODE_METRIC = re.compile(r"\b(?:bftkit|consensus)_\w+")
@@ -17,11 +17,11 @@ _ENGINE_CHANGES = (
     f" unless group by ({GROUP}, engine) (bftkit_engine_info offset $__interval)"
     f" and on ({GROUP}) bftkit_engine_info offset $__interval"
 )
-"""The engines that no member ran one step earlier, in a group that ran then."""
+"""Query that detects a hot swap: an engine that was absent one interval earlier, while the group was running."""
 
 
 def dashboard() -> dict[str, Any]:
-    """Return the dashboard, as Grafana imports and provisions it."""
+    """Return the dashboard's JSON model, for import or provisioning in Grafana."""
     panels: list[dict[str, Any]] = []
     top = 0
     for title, signals in (SECTIONS | {"All groups": ALL_GROUPS}).items():

@@ -1,10 +1,10 @@
-"""What operators watch: each signal is a panel of the dashboard, and its alerts are conditions on the same query."""
+"""The monitored signals. Each signal is a dashboard panel, and its alerts are conditions on the panel's query."""
 
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
 WINDOW = "[5m]"
-"""The window of rates in alerts; the dashboard puts its own in that place."""
+"""The rate window for alerts. The dashboard substitutes its own interval."""
 
 GROUP = "cluster_id, group"
 """The labels that all members of a group share."""
@@ -19,24 +19,24 @@ class AlertRule(NamedTuple):
     condition: str
     """PromQL that follows the query, such as "> 1"."""
     for_s: int
-    """How long it must hold."""
+    """How long the condition must hold before the alert fires."""
     severity: Literal["critical", "warning"]
     summary: str
-    """With labels as `{member}`."""
+    """The alert summary, with label placeholders such as `{member}`."""
     remedy: str
     example: Mapping[str, tuple[str, str]]
-    """For its tests: series, each with a good and a bad course. A course is "FIRST+STEP", with a step each minute."""
+    """Test data: good and bad values for each series, written as "FIRST+STEP" with one step per minute."""
 
 
 class Signal(NamedTuple):
-    """One query."""
+    """A PromQL query with its panel settings and alerts."""
 
     title: str
     query: str
     unit: str = "none"
-    """As Grafana names it."""
+    """The Grafana unit identifier."""
     by: tuple[str, ...] = ("member",)
-    """The labels that tell its series apart within a group."""
+    """The labels that distinguish the query's series within a group."""
     alerts: tuple[AlertRule, ...] = ()
 
 
@@ -49,21 +49,21 @@ def _p99(histogram: str) -> str:
 
 
 def _slow(histogram: str, good_s: float, bad_s: float) -> dict[str, tuple[str, str]]:
-    """Return an example in which all values are below `good_s`, or else between that and `bad_s`."""
+    """Return histogram test data whose good values are below `good_s`, and whose bad values reach up to `bad_s`."""
     courses = {good_s: ("0+60", "0+0"), bad_s: ("0+60", "0+60"), "+Inf": ("0+60", "0+60")}
     return {f'{histogram}_bucket{{le="{bound}"}}': course for bound, course in courses.items()}
 
 
 def _of_process(query: str) -> str:
-    """Give a series without the labels of a node those of the nodes at its target; workers are added up."""
+    """Sum a process metric over all workers, and attach the labels of the nodes at the same scrape target."""
     return f"sum by (job, instance) ({query}) * on (job, instance) group_right () (bftkit_live >= bool 0)"
 
 
-_EXPLAIN = "`bftkit cluster explain` says what the members wait for."
+_EXPLAIN = "`bftkit cluster explain` shows what the members are waiting for."
 
 _HEALTH = (
     Signal(
-        "Further failures tolerated",
+        "Additional failures tolerated",
         f"max by ({GROUP}) (bftkit_tolerated_failures)",
         by=(),
         alerts=(
@@ -72,7 +72,7 @@ _HEALTH = (
                 "< 0",
                 15,
                 "critical",
-                "No member hears a quorum, so the group decides nothing.",
+                "No member can reach a quorum, so the group cannot commit.",
                 _EXPLAIN,
                 {"bftkit_tolerated_failures": ("0+0", "-1+0")},
             ),
@@ -116,7 +116,7 @@ _HEALTH = (
                 60,
                 "critical",
                 "{member} is frozen, its event loop is blocked, or its worker does not run this group.",
-                "`bftkit cluster explain` says which. Do not delete the data of a frozen node.",
+                "`bftkit cluster explain` shows the cause. Do not delete the data of a frozen node.",
                 {"bftkit_live": ("1+0", "0+0")},
             ),
         ),
@@ -130,14 +130,14 @@ _HEALTH = (
                 "== 0",
                 300,
                 "warning",
-                "{member} answers no reads.",
+                "{member} is not serving reads.",
                 "Its /readyz has the reason.",
                 {"bftkit_ready": ("1+0", "0+0")},
             ),
         ),
     ),
     Signal(
-        "Signer signs",
+        "Signer up",
         "bftkit_signer_up",
         alerts=(
             AlertRule(
@@ -146,7 +146,7 @@ _HEALTH = (
                 60,
                 "warning",
                 "{member} gets no signatures from its signer.",
-                "`bftkit doctor` has the reason. The member goes on when its signer is back.",
+                "`bftkit doctor` shows the reason. The member resumes when its signer is back.",
                 {"bftkit_signer_up": ("1+0", "0+0")},
             ),
         ),
@@ -162,7 +162,7 @@ _HEALTH = (
                 60,
                 "critical",
                 "The signer of {member} refuses votes.",
-                "Its log shows whether a second node uses it. Else the node's data may have been restored.",
+                "Check the signer's log for a second node. Otherwise the node's data may have been restored.",
                 {"bftkit_signer_refusals_total": ("3+0", "3+1")},
             ),
         ),
@@ -197,7 +197,7 @@ _CONSENSUS = (
                 "> 0 and changes(bftkit_height[2m]) == 0",
                 60,
                 "critical",
-                "Commands wait at {member}, and nothing is decided.",
+                "Commands are waiting at {member}, but nothing commits.",
                 _EXPLAIN,
                 {"bftkit_waiting_commands": ("5+0", "5+0"), "bftkit_height": ("7+1", "7+0")},
             ),
@@ -223,7 +223,7 @@ _CONSENSUS = (
     Signal("Batches decided and not executed", "bftkit_height - bftkit_applied_height"),
     Signal("Leader", "bftkit_leads"),
     Signal(
-        "Changes of the leader in 15 minutes",
+        "Leader changes in 15 minutes",
         "increase(bftkit_leader_changes_total[15m])",
         alerts=(
             AlertRule(
@@ -231,7 +231,7 @@ _CONSENSUS = (
                 "> 5",
                 300,
                 "warning",
-                "{member} sees the leader change again and again.",
+                "{member} sees frequent leader changes.",
                 "Look for slow syncs, pauses of the event loop and long round trips.",
                 {"bftkit_leader_changes_total": ("1+0", "1+1")},
             ),
@@ -254,7 +254,7 @@ _PEERS = (
                 "== 0",
                 300,
                 "warning",
-                "{member} does not hear {peer}.",
+                "{member} receives no messages from {peer}.",
                 "`bftkit doctor` checks addresses and certificates.",
                 {'bftkit_peer_up{peer="n1"}': ("1+0", "0+0")},
             ),
@@ -263,7 +263,7 @@ _PEERS = (
     Signal("Round trip", "bftkit_peer_round_trip_seconds", "s", ("member", "peer")),
     Signal("Sent to peers", _rate("bftkit_peer_sent_bytes_total"), "Bps", ("member", "peer")),
     Signal(
-        "Difference of clocks",
+        "Clock offset",
         "abs(bftkit_peer_clock_offset_seconds)",
         "s",
         ("member", "peer"),
@@ -290,7 +290,7 @@ _PEERS = (
                 60,
                 "warning",
                 "The agreed time is more than 10 s ahead of the clock of {member}.",
-                "If that clock is right, timers and leases stand still: `bftkit doctor` says how to reset the time.",
+                "If that clock is correct, timers and leases are paused: `bftkit doctor` shows how to reset the time.",
                 {"bftkit_agreed_time_ahead_seconds": ("0+0", "3600+0")},
             ),
         ),
@@ -306,7 +306,7 @@ _PEERS = (
                 300,
                 "warning",
                 "The certificate of {member} expires within 30 days.",
-                "`bftkit certs renew` makes new ones.",
+                "Run `bftkit certs renew`.",
                 {"bftkit_certificate_expiry_timestamp_seconds": (f"{40 * _DAY_S}+0", f"{20 * _DAY_S}+0")},
             ),
         ),
@@ -315,7 +315,7 @@ _PEERS = (
 
 _DISK = (
     Signal(
-        "Syncs of the log, 99th percentile",
+        "Log sync time, 99th percentile",
         _p99("bftkit_sync_seconds"),
         "s",
         alerts=(
@@ -325,7 +325,7 @@ _DISK = (
                 600,
                 "warning",
                 "Syncs of {member} take more than 250 ms.",
-                "Give the data folder a disk of its own, or a faster one.",
+                "Move the data directory to a dedicated or faster disk.",
                 _slow("bftkit_sync_seconds", 0.01, 1.0),
             ),
         ),
@@ -346,9 +346,9 @@ _DISK = (
             ),
         ),
     ),
-    Signal("Size of the log", "bftkit_log_bytes", "bytes"),
-    Signal("Size of the state", "bftkit_state_bytes", "bytes"),
-    # A node knows these two times only since its start, but Prometheus has the earlier ones.
+    Signal("Size of the log", "Log size", "bytes"),
+    Signal("Size of the state", "State size", "bytes"),
+    # A restart resets these two timestamps, so use the history stored in Prometheus.
     Signal("Age of the snapshot", "time() - (max_over_time(bftkit_snapshot_timestamp_seconds[1d]) > 0)", "s"),
     Signal(
         "Age of the backup, up to two days",
@@ -362,7 +362,7 @@ _DISK = (
                 6 * 3_600,
                 "warning",
                 "No backup was fetched for more than a day.",
-                "`bftkit snapshot save` makes one.",
+                "Run `bftkit snapshot save`.",
                 {"bftkit_backup_timestamp_seconds": ("0+60", f"-{_DAY_S}+0")},
             ),
         ),
@@ -371,7 +371,7 @@ _DISK = (
 
 _PROCESS = (
     Signal(
-        "Pauses of the event loop, 99th percentile",
+        "Event loop pauses, 99th percentile",
         _p99("bftkit_event_loop_pause_seconds"),
         "s",
         alerts=(
@@ -381,23 +381,23 @@ _PROCESS = (
                 600,
                 "warning",
                 "The event loop of {member} pauses for more than 250 ms.",
-                "Its machine lacks processor time, or its program blocks the loop.",
+                "The machine is short of CPU time, or the program blocks the loop.",
                 _slow("bftkit_event_loop_pause_seconds", 0.01, 1.0),
             ),
         ),
     ),
-    Signal("Processor", _of_process(_rate("process_cpu_seconds_total")), "percentunit"),
+    Signal("Processor", _of_process(_rate("CPU")), "percentunit"),
     Signal("Memory", _of_process("process_resident_memory_bytes"), "bytes"),
     Signal("Open files", _of_process("process_open_fds")),
 )
 
 ALL_GROUPS: tuple[Signal, ...] = (
-    Signal("Further failures tolerated, by group", "max by (group) (bftkit_tolerated_failures)", by=("group",)),
+    Signal("Further failures tolerated, by group", "Additional failures tolerated, by group", by=("group",)),
     Signal("Commands executed, by group", f"max by (group) ({_rate('bftkit_commands_total')})", "ops", ("group",)),
     Signal("Groups that are ready, by machine", "sum by (member) (bftkit_ready or 0 * bftkit_live)"),
     Signal("Groups led, by machine", "sum by (member) (bftkit_leads)"),
 )
-"""The row of the dashboard that shows the whole cluster, and not the chosen group."""
+"""The signals of the dashboard row that covers the whole cluster instead of the selected group."""
 
 SECTIONS: dict[str, tuple[Signal, ...]] = {
     "Health": _HEALTH,
@@ -406,7 +406,7 @@ SECTIONS: dict[str, tuple[Signal, ...]] = {
     "Disk": _DISK,
     "Process": _PROCESS,
 }
-"""All signals, by the row of the dashboard."""
+"""The per-group signals, by dashboard row."""
 
 ALERTS: tuple[tuple[Signal, AlertRule], ...] = tuple(
     (signal, alert) for signals in SECTIONS.values() for signal in signals for alert in signal.alerts

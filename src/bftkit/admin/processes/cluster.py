@@ -1,7 +1,7 @@
-"""Start, find and stop the node processes of a cluster on this machine.
+"""Start, find and stop the node processes of a local cluster.
 
-The operating system reuses process ids. So a node's folder records the start time as well, and no other process is ever
-signalled.
+The operating system reuses process IDs. The PID file therefore also records the start time, which prevents signalling
+an unrelated process.
 """
 
 import os
@@ -11,7 +11,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -31,9 +31,9 @@ from bftkit.node import process as node_process
 from bftkit.node.safety.data_folder import prepare_data_folder
 
 PID_FILE = "node.pid"
-"""In a node's folder, or, if that is read-only, in its data folder: the process that runs the node."""
+"""The PID file. It is in the node directory, or in the data directory if the node directory is read-only."""
 LOG_FILE = "node.log"
-"""Beside `PID_FILE`: the node's log, one JSON object per line."""
+"""The node's log file, next to `PID_FILE`, with one JSON object per line."""
 STOP_TIMEOUT_S = 5.0
 """How long a node may take to stop before it is killed."""
 LAST_LINES_BYTES = 65_536
@@ -41,11 +41,11 @@ LAST_LINES_BYTES = 65_536
 
 
 class ProcessRecord(msgspec.Struct, frozen=True):
-    """A process, distinguished from later ones with the same id."""
+    """A process ID and start time, which together identify a process despite PID reuse."""
 
     pid: int
     started: int
-    """A number that stands for the time at which the process started."""
+    """An opaque value that represents the process start time."""
 
     @property
     def is_alive(self) -> bool:
@@ -55,10 +55,8 @@ class ProcessRecord(msgspec.Struct, frozen=True):
     def signal(self, number: int) -> None:
         """Send a signal if the process still runs."""
         if self.is_alive:
-            try:
+            with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
-            except ProcessLookupError:
-                return
 
 
 def record_of(pid: int) -> ProcessRecord:
@@ -67,7 +65,7 @@ def record_of(pid: int) -> ProcessRecord:
 
 
 def node_folders(directory: Path) -> list[Path]:
-    """List the node folders of a testnet, or the given folder of a single node; ConfigurationError if there is none."""
+    """Return the node directories at or directly below `directory`. Raise ConfigurationError if there are none."""
     if (directory / NODE_FILE).is_file():
         return [directory]
     found = sorted(path.parent for path in directory.glob(f"*/{NODE_FILE}"))
@@ -81,7 +79,7 @@ def node_folders(directory: Path) -> list[Path]:
 
 
 def read_record(folder: Path) -> ProcessRecord | None:
-    """Return the process that runs the node of a folder, or None."""
+    """Return the record of a node's process, or None if the node is not running."""
     for place in (folder, data_folder(folder)):
         try:
             record = msgspec.json.decode((place / PID_FILE).read_bytes(), type=ProcessRecord)
@@ -93,13 +91,13 @@ def read_record(folder: Path) -> ProcessRecord | None:
 
 
 def _writable_place(folder: Path) -> Path:
-    """Return the folder for the log and the process record of a node."""
+    """Return the directory for a node's log file and PID file."""
     require_posix("running node processes")
     return folder if os.access(folder, os.W_OK, effective_ids=True) else data_folder(folder)
 
 
 class NodeProcess:
-    """One node as a child of this process."""
+    """A node that runs as a child process."""
 
     def __init__(
         self,
@@ -109,7 +107,7 @@ class NodeProcess:
         program: ModuleType = node_process,
         arguments: Sequence[str] | None = None,
     ) -> None:
-        """Prepare to run a program's `main` with some arguments: by default, the node of the folder."""
+        """Prepare to run `program.main(arguments)`. By default, this runs the node in `folder`."""
         self.folder = folder
         self.name: str = folder.name
         self._place = _writable_place(folder)
@@ -126,7 +124,7 @@ class NodeProcess:
 
     @property
     def is_running(self) -> bool:
-        """Return whether the process runs."""
+        """Whether the process is running."""
         return self._process is not None and self._process.poll() is None
 
     @property
@@ -185,7 +183,7 @@ class NodeProcess:
             self._process.send_signal(number)
 
     def wait(self, timeout: float) -> bool:
-        """Wait for the end of the process and return whether it ended in time."""
+        """Wait up to `timeout` seconds for the process to exit, and return whether it did."""
         if self._process is not None:
             try:
                 self._process.wait(timeout)
@@ -196,7 +194,7 @@ class NodeProcess:
 
 
 class LocalCluster:
-    """All nodes of a testnet as children of this process. Use it as a context manager, which starts and stops them."""
+    """A context manager that runs all nodes of a testnet as child processes."""
 
     def __init__(self, directory: Path, processes: Sequence[NodeProcess] | None = None) -> None:
         """Prepare to start the given processes, or by default one per node."""
@@ -214,7 +212,7 @@ class LocalCluster:
 
     @property
     def pids(self) -> list[int]:
-        """List the ids of the nodes' processes."""
+        """The process IDs of the nodes."""
         return [node.pid for node in self.nodes.values()]
 
     def stop(self) -> None:
@@ -224,7 +222,7 @@ class LocalCluster:
 
 @contextmanager
 def temporary_testnet(purpose: str, directory: Path | None = None, **settings: Any) -> Iterator[Path]:
-    """Yield the folder of a new cluster with free ports, and remove it; `settings` are fields of `NewCluster`."""
+    """Yield a temporary cluster directory that uses free ports. `settings` are fields of `NewCluster`."""
     with tempfile.TemporaryDirectory(prefix=f"bftkit-{purpose}-", dir=directory) as folder:
         net = Path(folder) / "net"
         write_testnet(net, NewCluster(base_port=0, **settings))
@@ -243,10 +241,13 @@ def stop_nodes(nodes: Collection[NodeProcess]) -> None:
 
 
 def stop_recorded(directory: Path, *, kill: bool = False) -> list[str]:
-    """Stop the nodes of a folder that `bftkit up` started, and return their names; ConfigurationError without any node.
+    """Stop the nodes that `bftkit up` started in a directory, and return their names.
 
-    Folders are found by their process record: a member that was removed from the cluster has no configuration any more,
-    but may still run. With `kill` the nodes get SIGKILL at once, and no time to stop in order.
+    Nodes are found by their PID files, because a removed member has no configuration file but may still be running.
+    With `kill`, the nodes get SIGKILL immediately instead of a graceful shutdown.
+
+    Raises:
+        ConfigurationError: The directory contains no nodes.
     """
     folders = [directory, *sorted(path for path in directory.glob("*") if path.is_dir())]
     running = [(folder, record) for folder in folders if (record := read_record(folder))]

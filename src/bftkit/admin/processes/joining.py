@@ -19,36 +19,36 @@ from bftkit.host.config.loader import load_node_config
 from bftkit.plugins import load_engines
 
 START_TIMEOUT_S = 20.0
-"""How long the nodes have in all; it begins again whenever one of them makes progress with its log or a snapshot."""
+"""Overall startup timeout. It restarts whenever a node makes progress with its log or a snapshot."""
 JOIN_TIMEOUT_S = 5.0
-"""How long they have once each of them answers, or has logged a refusal."""
+"""Remaining time to join once every node has responded or logged a refused connection."""
 HEARD_S = 5.0
-"""How long the members must hear a node that the client does not reach, as behind NAT, until it counts as joined."""
+"""How long members must hear from a node that the client cannot reach (as with NAT) before it counts as joined."""
 POLL_S = 0.1
 
 
 class Joining(msgspec.Struct, kw_only=True):
-    """What has become of some node processes, by the names of their folders."""
+    """The startup outcome of node processes, identified by their directory names."""
 
     answering: set[str] = set()
-    """Those that reply to a client."""
+    """The nodes that respond to a client."""
     not_joined: dict[str, str] = {}
-    """Why nodes take no part; without those in `removed`."""
+    """The reason why each node has not joined, excluding the nodes in `removed`."""
     learners: list[str] = []
     """The nodes that have joined as learners; no client can read from them."""
     progress: dict[str, tuple[ActivityCode, int]] = {}
-    """How far the nodes are that work on their state."""
+    """The activity and progress of each node that is still recovering its state."""
     removed: list[str] = []
     """The nodes that the cluster has removed."""
     problems: list[str] = []
-    """What could not be written to the cluster's folder."""
+    """Errors from updating the cluster directory."""
 
 
 async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Joining:
-    """Wait until all nodes that still run are ready, or the time is over; `cluster` has a client's files.
+    """Wait until all running nodes are ready or the timeout expires. `cluster` must contain client files.
 
-    The members may have changed by a command elsewhere. The folder then gets the new epochs, and the folders of removed
-    members are retired. A machine of a sharded cluster has joined when it has in all its groups.
+    If the membership was changed from elsewhere, this saves the new epochs in `cluster` and retires the directories of
+    removed members. A machine in a sharded cluster counts as joined once it has joined all of its groups.
     """
     groups = groups_in(cluster)
     if not groups:
@@ -71,7 +71,7 @@ async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Join
 async def _wait_in(
     group: int | None, cluster: Path, nodes: Sequence[NodeProcess], expected: Collection[str]
 ) -> Joining:
-    """Wait in one group; `expected` are the nodes that count as its members until it answers."""
+    """Wait for the nodes of one group. `expected` is the assumed membership until the group responds."""
     outcome = Joining(not_joined=dict.fromkeys(expected, "it does not answer"))
     newest: Operator | None = None
     heard_since: dict[str, float] = {}
@@ -82,8 +82,8 @@ async def _wait_in(
             try:
                 async with Operator.open(cluster, timeout=2.0, group=group) as operator:
                     await operator.refresh()
-                    newest, (outcome, answering, heard) = operator, await _ask(cluster, operator, nodes)
-                now = anyio.current_time()
+                    newest, (outcome, heard) = operator, await _ask(cluster, operator, nodes)
+                answering, now = outcome.answering, anyio.current_time()
                 heard_since = {name: heard_since.get(name, now) for name in heard}
                 for name in [name for name, since in heard_since.items() if now - since >= HEARD_S]:
                     outcome.not_joined.pop(name, None)
@@ -109,8 +109,8 @@ async def _wait_in(
     return outcome
 
 
-async def _ask(cluster: Path, operator: Operator, nodes: Sequence[NodeProcess]) -> tuple[Joining, set[str], set[str]]:
-    """Return what the members report about the nodes, those that answer, and those that only members hear."""
+async def _ask(cluster: Path, operator: Operator, nodes: Sequence[NodeProcess]) -> tuple[Joining, set[str]]:
+    """Return the nodes' join status, and the nodes that only other members can reach."""
     statuses, names = await operator.status(), [node.name for node in nodes]
     if operator.first.groups:  # a machine that is not in this group may be in others
         names, removed = [each.name for each in operator.genesis.config.membership().replicas if each.name in names], []
@@ -119,10 +119,10 @@ async def _ask(cluster: Path, operator: Operator, nodes: Sequence[NodeProcess]) 
     answering = {status.id for status in statuses if isinstance(status, NodeStatus)}.intersection(names)
     reasons, members = not_joined(statuses), {status.id for status in statuses}
     config, running = operator.genesis.config, [status for status in statuses if isinstance(status, NodeStatus)]
-    # Clients do not connect to learners, so only the members can say how they are.
+    # Clients do not connect to learners, so only the members can report their status.
     for name in sorted(set(names) - members):
         if all(learner.name != name for learner in config.learners):
-            reasons[name] = f"it is no member of epoch {config.epoch}"
+            reasons[name] = f"it is not a member of epoch {config.epoch}"
         elif all(name not in status.peers for status in running):
             links = [(status.id, status.unconnected[name]) for status in running if name in status.unconnected]
             reasons[name] = (
@@ -138,5 +138,4 @@ async def _ask(cluster: Path, operator: Operator, nodes: Sequence[NodeProcess]) 
     progress = {name: (one.code, one.done) for name, one in activities.items() if one.done is not None}
     apart = {name: reasons[name] for name in names if name in reasons and name not in removed}
     learners = [learner.name for learner in config.learners if learner.name in names and learner.name not in apart]
-    outcome = Joining(answering=answering, not_joined=apart, learners=learners, progress=progress, removed=removed)
-    return outcome, answering, heard
+    return Joining(answering=answering, not_joined=apart, learners=learners, progress=progress, removed=removed), heard

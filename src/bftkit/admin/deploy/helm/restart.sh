@@ -1,7 +1,7 @@
 #!/bin/sh
 # Restart the members and observers of a cluster one at a time: sh restart.sh CLUSTER [NAMESPACE [SECONDS]]
 #
-# A pod is evicted, not deleted, so the disruption budget also holds against a drain at the same time.
+# A pod is evicted, not deleted, so the disruption budget also holds during a concurrent drain.
 set -eu
 cluster=${1:?usage: sh restart.sh CLUSTER [NAMESPACE [SECONDS]]}
 namespace=${2:-$cluster}
@@ -21,7 +21,7 @@ retry() {
 }
 
 all_ready() {
-    # A pod that is ending may still count as ready.
+    # A terminating pod may still count as ready.
     state='{.metadata.name}={.status.conditions[?(@.type=="Ready")].status}{.metadata.deletionTimestamp}'
     states=$(get pods --selector "$selector" --output "jsonpath={range .items[*]}$state{'\n'}{end}") || return
     for name in $sets; do

@@ -7,10 +7,10 @@ volumeRecords: {} # the ConfigMap that names the volume of each member
 observers: {}
 alertRules: {}
 
-# Keep your changes of the others in a file of your own.
+# Keep overrides of the remaining values in a separate file.
 image: "" # required: REGISTRY/NAME:TAG, built with container/Containerfile
 imagePullSecrets: []
-user: 10001 # and group; not 0
+user: 10001 # user and group ID; must not be 0
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
@@ -21,22 +21,22 @@ node:
   resources:
     requests: {cpu: "1", memory: 1Gi}
   storage: {size: 20Gi, className: ""}
-  # No two members share a value of this label of machines. Empty, for trials only: they may.
+  # Node label for anti-affinity between members. An empty value disables it (for testing only).
   spreadBy: kubernetes.io/hostname
-  startSeconds: 3600 # to read snapshot and log
-  blockedSeconds: 300 # a node that does not answer for so long is restarted
+  startSeconds: 3600 # time allowed for loading the snapshot and log
+  blockedSeconds: 300 # a node that is unresponsive for this long is restarted
 
 gateway:
   enabled: true
   replicas: 1
-  hosts: [] # names under which it is reached, beside those of its service
-  tlsSecret: "" # of the type kubernetes.io/tls; without one it serves plain HTTP
-  arguments: [] # further options of `bftkit gateway`
+  hosts: [] # host names in addition to the service's names
+  tlsSecret: "" # a kubernetes.io/tls secret; without one, the gateway serves plain HTTP
+  arguments: [] # additional options for `bftkit gateway`
   resources:
     requests: {cpu: 250m, memory: 256Mi}
 
 backup:
-  operatorSecret: "" # with an operator's key in a file *.key; without one there is no backup job
+  operatorSecret: "" # a secret with an operator key in a *.key file; without one there is no backup job
   schedule: "17 2 * * *"
   keep: 7
   deadlineSeconds: 7200
@@ -47,4 +47,4 @@ backup:
 # With the Prometheus Operator: a PodMonitor and a PrometheusRule. Without it, the rules are in a ConfigMap.
 prometheusOperator:
   enabled: false
-  labels: {} # by which your Prometheus selects them
+  labels: {} # labels that your Prometheus selects on

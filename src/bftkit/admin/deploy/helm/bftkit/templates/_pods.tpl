@@ -9,7 +9,7 @@ matchLabels:
   app.kubernetes.io/component: member
 {{- end }}
 
-{{/* What all pods share. */}}
+{{/* Settings shared by all pods. */}}
 {{- define "bftkit.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
@@ -23,7 +23,7 @@ securityContext:
 {{ toYaml (pick .Values "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName") }}
 {{- end }}
 
-{{/* What all containers share. */}}
+{{/* Settings shared by all containers. */}}
 {{- define "bftkit.container" -}}
 image: {{ quote .Values.image }}
 terminationMessagePolicy: FallbackToLogsOnError
@@ -47,7 +47,7 @@ storageClassName: {{ quote . }}
 {{- end }}
 {{- end }}
 
-{{/* A secret has no folders. A member's data has its name, so that its replacement can use the same volume. */}}
+{{/* A secret has no directories. A member's data directory is named after it, so that its replacement can use the same volume. */}}
 {{- define "bftkit.env.member" -}}
 BFTKIT_NODE__DATA: /data/{{ . }}
 BFTKIT_KEYS__CONSENSUS: consensus.key

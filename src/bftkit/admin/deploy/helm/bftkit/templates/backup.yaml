@@ -1,7 +1,7 @@
 {{- if .Values.backup.operatorSecret }}
 {{- $name := print .Values.cluster "-backup" }}
 {{- if lt (int .Values.backup.keep) 1 }}
-{{- fail "backup.keep is at least 1" }}
+{{- fail "backup.keep must be at least 1" }}
 {{- end }}
 apiVersion: v1
 kind: PersistentVolumeClaim

@@ -1,7 +1,7 @@
 {{- if not .Values.members }}
 {{- fail "there are no members: pass the values that `bftkit cluster new --kubernetes` writes" }}
 {{- end }}
-{{- /* A default would be pulled from a public registry, and be given the keys. */}}
+{{- /* A default image would be pulled from a public registry, and be given the keys. */}}
 {{- if not (and (kindIs "string" .Values.image) .Values.image) }}
 {{- fail "name your image in one string: --set image=REGISTRY/NAME:TAG" }}
 {{- end }}
@@ -30,6 +30,6 @@ metadata:
   namespace: {{ quote .Values.namespace }}
   labels: {{- include "bftkit.labels" . | nindent 4 }}
 spec:
-  # Not maxUnavailable: that overlooks a StatefulSet while it has no pod.
+  # maxUnavailable would ignore a StatefulSet while it has no pod.
   minAvailable: {{ sub (len .Values.members) .Values.faults }}
   selector: {{- include "bftkit.members" . | nindent 4 }}

@@ -17,7 +17,7 @@ spec:
   podMetricsEndpoints:
     - port: metrics
       interval: 5s
-      # The rules know a node by `instance`, and the address of a pod changes.
+      # The rules identify a node by `instance`, but pod addresses change.
       relabelings:
         - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
 {{- else }}

@@ -1,6 +1,6 @@
 {{- /* A StatefulSet for each node: with one template for all, each machine would get the secrets of all members. */}}
 {{- if hasKey .Values.node.env "BFTKIT_NODE__DATA" }}
-{{- fail "node.env must not set BFTKIT_NODE__DATA: a member's log belongs in the folder that it is bound to" }}
+{{- fail "node.env must not set BFTKIT_NODE__DATA: a member's log belongs in the directory that it is bound to" }}
 {{- end }}
 {{- range $role, $nodes := dict "member" .Values.members "observer" .Values.observers }}
 {{- range $set, $name := $nodes }}
@@ -86,7 +86,7 @@ spec:
               value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
             {{- end }}
             {{- if eq $role "member" }}
-            # From the secret, so that it outlasts the loss of the namespace with its volume records.
+            # Stored in the secret, so that it survives the loss of the namespace and its volume records.
             - name: BFTKIT_NODE__HAS_RUN
               valueFrom:
                 secretKeyRef: {name: {{ $secret }}, key: has-run}
@@ -97,7 +97,7 @@ spec:
             {{- end }}
             - {name: clients, containerPort: 27101}
             - {name: metrics, containerPort: 27102}
-          # Not /livez: that fails for a frozen node, which must stay as it is for its operator.
+          # Avoid /livez: it fails for a frozen node, which must stay up for inspection.
           startupProbe:
             httpGet: {path: /metrics, port: metrics}
             periodSeconds: 2

@@ -1,4 +1,4 @@
-{{- /* For each member, the record of its first volume, and an account that may write only that. */}}
+{{- /* For each member, the record of its first volume, and a service account that may write only that record. */}}
 {{- range $name, $record := .Values.volumeRecords }}
 {{- $labels := include "bftkit.labels" $ | fromYaml }}
 {{- $metadata := dict "name" $record "namespace" $.Values.namespace "labels" $labels | toYaml | nindent 2 }}
