@@ -55,7 +55,7 @@ def test_a_new_cluster_and_each_of_its_folders_is_fine(net):
             "runtime.insecure: n2 has true, and n0, n1, n3 false",
         ),
         ("n2/bftkit.toml", 'skip = ""', 'skip = "7/0"', 'node.skip: n2 has "7/0", and n0, n1, n3 ""'),
-        ("n2/bftkit.toml", 'name = "n2"', 'name = "n1"', "is for n1, too"),
+        ("n2/bftkit.toml", 'name = "n2"', 'name = "n1"', "also configures n1"),
         ("client/client.toml", "insecure = false", "insecure = true", "has true, and n0, n1, n2, n3 false"),
         ("client/genesis.toml", "group = 0", "group = 1", "has 1, and n0, n1, n2, n3 0"),
     ],

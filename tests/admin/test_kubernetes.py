@@ -51,7 +51,7 @@ def test_the_budget_holds_for_each_engine_that_the_group_can_change_to():
     [
         ("--kubernetes --groups 2", "sharded"),
         ("--kubernetes --member db1=10.0.0.1", "without a host"),
-        ("--kubernetes --member kubernetes", "other than"),
+        ("--kubernetes --member kubernetes", "must not be"),
         ("--kubernetes --member a --member a", "twice"),
         ("--kubernetes --id my_shop", "hyphens"),
         ("--kubernetes --namespace a.b", "a namespace"),

@@ -126,7 +126,7 @@ async def test_a_learner_that_was_never_started_gets_no_vote_and_can_be_removed(
             await join(operator, folder, member, "", ChangeConditions(allow_missing=True), 30)
             assert operator.genesis.config.learners == (member,)
             assert operator.genesis.config.epoch == 1
-            await operator.take_back()
+            await operator.cancel_change()
         assert (await leave(operator, folder, "n4", ChangeConditions(), 30)).live
         assert operator.genesis.config.learners == ()
         assert folder.node_folder("n4") is None

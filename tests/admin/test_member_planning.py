@@ -40,8 +40,8 @@ def test_unknown_and_duplicate_members_are_refused():
         (lambda: with_member(CONFIG, CONFIG.members[1]), "n1 is already a member"),
         (lambda: with_member_for(CONFIG, "n1", CONFIG.members[1]), "a name of its own"),
         (lambda: without_member(CONFIG, "n9"), "n9 is not a member of epoch 0; the members are n0, n1, n2, n3"),
-        (lambda: with_member_for(CONFIG, "n9", NEW), "n9 is no member"),
-        (lambda: with_key(CONFIG, "n9", b"k" * 32), "n9 is no member"),
+        (lambda: with_member_for(CONFIG, "n9", NEW), "n9 is not a member"),
+        (lambda: with_key(CONFIG, "n9", b"k" * 32), "n9 is not a member"),
     ):
         with pytest.raises(Rejected, match=reason):
             refused()

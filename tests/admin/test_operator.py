@@ -118,7 +118,7 @@ async def test_a_change_can_wait_for_a_time_and_be_taken_back_until_then(tmp_pat
         assert (report.live, report.sealed_at, report.epoch) == (False, 0, 1)
         assert report.from_time is not None
         assert abs(report.from_time - noon) < timedelta(milliseconds=1)
-        await operator.take_back()
+        await operator.cancel_change()
         soon = datetime.now(UTC) + timedelta(seconds=0.5)
         assert (await operator.swap(SwapRequest(engine="hotstuff", at=soon))).live
         assert datetime.now(UTC) >= soon
@@ -147,16 +147,16 @@ async def test_a_request_that_came_too_late_is_refused(tmp_path):
 async def test_another_operators_change_can_be_taken_back(tmp_path):
     async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
         with pytest.raises(Rejected, match="no change is in progress"):
-            await operator.take_back()
+            await operator.cancel_change()
         await net.stop("n3")
         node = net.nodes["n0"]
         node.runtime.changes.order(await signed_request(operator, engine="hotstuff"))
         await net.until_changing()
-        await operator.take_back()
+        await operator.cancel_change()
         await net.until_not_changing()
         report = await operator.swap(SwapRequest(engine="hotstuff", at=10**12, allow_missing=True))
         assert (report.live, report.sealed_at) == (False, 10**12), "a slip of the pen"
-        await operator.take_back()
+        await operator.cancel_change()
         await net.until_not_changing()
         assert (await operator.swap(SwapRequest(engine="hotstuff", allow_missing=True))).live
 
@@ -164,7 +164,7 @@ async def test_another_operators_change_can_be_taken_back(tmp_path):
 async def test_a_change_that_has_not_begun_is_taken_back_once_the_log_rules_it_out(tmp_path):
     async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
         change = (await signed_request(operator, engine="hotstuff")).request.change.digest()
-        await operator.take_back(cancel(operator.genesis, change, operator._signing_keys()))
+        await operator.cancel_change(cancel(operator.genesis, change, operator._signing_keys()))
         assert any(node.runtime.replica.changes.is_closed(change) for node in net.nodes.values())
 
 
@@ -308,7 +308,7 @@ async def test_no_request_is_sent_while_another_change_is_pending(tmp_path, monk
             patched.setattr(second, "_order", give)
             await second.carry_out(command)
         assert given == [], "a Byzantine member could have it ordered later"
-        await first.take_back()
+        await first.cancel_change()
         assert (await second.carry_out(command)).live
 
 
@@ -334,7 +334,7 @@ async def test_a_request_that_another_one_overtakes_is_refused_for_good(tmp_path
             while not node.runtime.replica.changes.state.over:
                 await anyio.sleep(0.01)
         monkeypatch.undo()
-        await first.take_back()
+        await first.cancel_change()
         with pytest.raises(Rejected, match="arrived too late"):
             node.runtime.changes.order(command)
 

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from bftkit.admin.request_file import RequestFile, in_words, merged, read_request
+from bftkit.admin.request_file import RequestFile, describe_request, merged, read_request
 from bftkit.core.epoch import Operators
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
@@ -73,7 +73,7 @@ def test_a_signature_is_valid_for_its_request_only(tmp_path):
 @pytest.mark.parametrize(
     ("request_file", "reason"),
     [
-        (replace(REQUEST, signatures={EVE.public_key.hex(): bytes(64)}), "is no operator"),
+        (replace(REQUEST, signatures={EVE.public_key.hex(): bytes(64)}), "is not an operator"),
         (replace(REQUEST, change=replace(REQUEST.change, config=GENESIS.config)), "the change is for epoch 0"),
     ],
 )
@@ -112,7 +112,7 @@ def test_every_difference_is_listed():
     members = (replace(old[0], weight=3), *old[1:3], replace(old[3], name="n9"))
     config = next_config(GENESIS, members=members, operators=Operators((ANN.public_key,)))
     change = change_of(GENESIS, config, at=40, allow_missing=True, allow_downgrade=True, not_before_ms=1_000)
-    text = "\n".join(in_words(RequestFile(GENESIS, change)))
+    text = "\n".join(describe_request(RequestFile(GENESIS, change)))
     for said in (
         "engine: scripted -> other",
         "n3 leaves",
@@ -133,14 +133,14 @@ def test_control_characters_in_names_are_escaped():
     eraser = Member("n9\x1b[1A\x1b[2K\r", b"9" * 32)
     config = next_config(GENESIS, operators=Operators((EVE.public_key,)), learners=(eraser,))
     request = RequestFile(GENESIS, change_of(GENESIS, config))
-    assert all(line.isprintable() for line in in_words(request))
+    assert all(line.isprintable() for line in describe_request(request))
 
 
 def test_an_option_that_returns_to_its_default_is_listed():
     """It is the engine's default then, which may be another value than before."""
     genesis = replace(GENESIS, config=replace(GENESIS.config, options=canonical({"rules": "two", "timeout_ms": 5})))
     config = replace(genesis.config, epoch=1, options=canonical({"timeout_ms": 7, "window": 9}))
-    said = in_words(RequestFile(genesis, change_of(genesis, config)))
+    said = describe_request(RequestFile(genesis, change_of(genesis, config)))
     assert said[1:4] == ["option rules: two -> the engine's default", "option timeout_ms: 5 -> 7", "option window = 9"]
 
 
@@ -155,4 +155,4 @@ def test_a_change_of_any_configuration_field_is_listed():
         if other is None:
             continue
         change = change_of(GENESIS, replace(GENESIS.config, **{field.name: other}))
-        assert f"{field.name}: {value} -> {other}" in in_words(RequestFile(GENESIS, change))
+        assert f"{field.name}: {value} -> {other}" in describe_request(RequestFile(GENESIS, change))

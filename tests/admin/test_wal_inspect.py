@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from bftkit.admin.wal_inspect import inspect_folder, inspect_log, log_place
+from bftkit.admin.wal_inspect import find_log_directory, inspect_folder, inspect_log
 from bftkit.errors import ConfigurationError, CorruptLog, StorageError, UnsupportedFormat
 from bftkit.host.storage.file_header import encode_preamble
 from bftkit.host.storage.files import FileStorage
@@ -118,10 +118,10 @@ def test_an_inspection_agrees_with_a_start():
 
 def test_a_folder_without_a_log_is_refused(tmp_path):
     with pytest.raises(ConfigurationError, match="there is no log"):
-        log_place(tmp_path)
+        find_log_directory(tmp_path)
     (tmp_path / "log").mkdir()
     with pytest.raises(ConfigurationError, match="there is no log"):
-        log_place(tmp_path)
+        find_log_directory(tmp_path)
 
 
 def test_the_log_of_a_node_is_read_while_it_is_written(tmp_path):

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from bftkit import BftkitError, RowProof
 from bftkit.admin.proof_file import ProofFile, judge_proof, read_proof
-from bftkit.admin.request_file import RequestFile, in_words, read_request
+from bftkit.admin.request_file import RequestFile, describe_request, read_request
 from bftkit.app.execution.command_proof import NotProved
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.sessions import _StoredSession
@@ -77,7 +77,7 @@ _READ: dict[type, Callable[[Readers, Any], Any]] = {
     ChainFile: lambda self, value: verify_chain_file(read_chain(self.as_json(value)), self.genesis_file),
     ProofFile: lambda self, value: judge_proof(read_proof(self.as_json(value)), self.genesis_file),
     RowEvidence: lambda self, value: RowProof.load(self.as_json(value), Target.notes).verify(self.directory),
-    RequestFile: lambda self, value: in_words(read_request(self.as_json(value))),
+    RequestFile: lambda self, value: describe_request(read_request(self.as_json(value))),
     BackupManifest: Readers.open_backup,
     SnapshotHeader: Readers.restore,
     _StoredSession: lambda self, value: self.restore(replace(self.header, sessions=canonical([value]))),

@@ -270,9 +270,9 @@ def _free_addresses(taken: Sequence[str], count: int = 2) -> tuple[str, str]:
     elsewhere = next((host for host, _ in places if host_key(host) not in (HOST, "localhost")), None)
     if elsewhere is not None:
         raise Rejected(f"other members are at {elsewhere}: pass --peer-address for the new one")
-    behind = max((port for _, port in places), default=FIRST_EPHEMERAL_PORT) + 1
-    is_usable = behind + count <= FIRST_EPHEMERAL_PORT and are_free(*range(behind, behind + count))
-    ports = (behind, behind + 1) if is_usable else choose_ports(0, count)
+    start = max((port for _, port in places), default=FIRST_EPHEMERAL_PORT) + 1
+    is_usable = start + count <= FIRST_EPHEMERAL_PORT and are_free(*range(start, start + count))
+    ports = (start, start + 1) if is_usable else choose_ports(0, count)
     return f"{HOST}:{ports[0]}", f"{HOST}:{ports[1]}"
 
 

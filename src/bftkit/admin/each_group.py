@@ -14,7 +14,7 @@ from bftkit.host.config.loader import NODE_FILE, NodeConfig, group_config
 from bftkit.node.from_files import is_placed
 from bftkit.node.safety.first_start import FirstStart
 
-GROUPS_AT_ONCE = 64
+CONCURRENT_GROUPS = 64
 """Maximum number of concurrent groups. Each needs a connection per member, and the open file limit is often 1,024."""
 
 T = TypeVar("T")
@@ -40,7 +40,7 @@ def stored_groups(folder: Path) -> dict[int, Path]:
 async def in_each_group(groups: Sequence[int], work: Callable[[int], Awaitable[T]]) -> dict[int, T | BftkitError]:
     """Run `work` for all groups concurrently, and return each group's result or error in the order of `groups`."""
     results: dict[int, T | BftkitError] = {}
-    limit = anyio.Semaphore(GROUPS_AT_ONCE)
+    limit = anyio.Semaphore(CONCURRENT_GROUPS)
 
     async def run(group: int) -> None:
         async with limit:

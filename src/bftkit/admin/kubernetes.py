@@ -55,7 +55,7 @@ _NAME = "[a-z](?:[a-z0-9-]{0,23}[a-z0-9])?"
 _NAMESPACE = "[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 
 
-class _Place(NamedTuple):
+class _Deployment(NamedTuple):
     """The name and Kubernetes namespace of a cluster."""
 
     cluster: str
@@ -104,7 +104,7 @@ def new_on_kubernetes(directory: Path, cluster: NewCluster, names: Sequence[str]
     _check_names([cluster.cluster_id, *names])
     if not re.fullmatch(_NAMESPACE, namespace):
         raise ConfigurationError(f"{namespace}: a namespace has up to 63 characters of a-z, 0-9 and inner hyphens")
-    place = _Place(cluster.cluster_id, namespace)
+    place = _Deployment(cluster.cluster_id, namespace)
     machines = parse_members(f"{name}={place.address(name)}" for name in names or member_names(cluster.replicas))
     genesis = write_testnet(directory, msgspec.structs.replace(cluster, machines=machines))
     add_client(directory, "gateway", is_reader=True)
@@ -132,12 +132,12 @@ async def record_running(directory: Path, timeout: float) -> None:
         FirstStart(data_folder(node)).mark_started()
 
 
-def _place_of(directory: Path) -> _Place:
+def _place_of(directory: Path) -> _Deployment:
     genesis = cluster_of(directory)
     found = re.search(rf"\.({_NAMESPACE})\.svc:", genesis.members[0].peer_address)
     if found is None or genesis.groups:
         raise ConfigurationError(f"{directory} was not made by `bftkit cluster new --kubernetes`")
-    return _Place(genesis.cluster.id, found[1])
+    return _Deployment(genesis.cluster.id, found[1])
 
 
 def tolerated_disruptions(fault_model: FaultModel, members: int) -> int:
@@ -188,7 +188,7 @@ def write_chart_files(directory: Path) -> dict[str, Any]:
     return values
 
 
-def _member_pods(directory: Path, place: _Place, epoch: EpochConfig) -> dict[str, str]:
+def _member_pods(directory: Path, place: _Deployment, epoch: EpochConfig) -> dict[str, str]:
     """Return the member of each StatefulSet. A learner with the address of a member is replacing it in its pod."""
     found: dict[str, str] = {}
     for member in epoch.members + epoch.learners:
@@ -204,8 +204,8 @@ def _member_pods(directory: Path, place: _Place, epoch: EpochConfig) -> dict[str
     return dict(sorted(found.items()))
 
 
-def _client_secret(directory: Path, place: _Place, name: str, *further: str) -> dict[str, Any]:
+def _client_secret(directory: Path, place: _Deployment, name: str, *extra: str) -> dict[str, Any]:
     """Return a Secret with a client's keys and the operator's up-to-date genesis and epoch chain."""
-    files = [directory / CLIENT_FOLDER / file for file in (GENESIS_FILE, CHAIN_FILE, *further)]
+    files = [directory / CLIENT_FOLDER / file for file in (GENESIS_FILE, CHAIN_FILE, *extra)]
     files += (directory / CLIENTS_FOLDER / name / KEYS_FOLDER).iterdir()
     return place.secret(name, files, {CLIENT_FILE: "\n".join([*FORMAT_LINES, f'name = "{name}"', 'keys = "."', ""])})

@@ -80,7 +80,7 @@ SCHEDULED_S = 3.0
 """How long to wait for a change that lacks only its scheduled height or time, before reporting it as scheduled."""
 UNREADY_S = 1.5
 """How long a replica may report that it cannot join the next epoch before the change is cancelled."""
-TAKE_BACK_S = 5.0
+CANCEL_TIMEOUT_S = 5.0
 """How long to wait for a cancellation to take effect."""
 
 OTHER_FIRST = "another change is in progress, which was ordered first"
@@ -249,9 +249,9 @@ class Operator:
             NotReady: No replica responds.
         """
         reports = (await self.refresh()).values()
-        return bool(self._pending(reports)) if cancellable else self._is_under_way(reports)
+        return bool(self._pending(reports)) if cancellable else self._is_in_progress(reports)
 
-    def _is_under_way(self, reports: Collection[EpochHistory]) -> bool:
+    def _is_in_progress(self, reports: Collection[EpochHistory]) -> bool:
         """Return whether a correct member of the newest epoch is in any phase of a change."""
         return bool(self._confirmed([bool(each.phase) for each in reports if each.epoch == self.genesis.config.epoch]))
 
@@ -577,14 +577,14 @@ class Operator:
                 f"{outcome}; the change may still take effect, and {way_out}: {refusal.reason}"
             ) from refusal
         # The epoch may have ended before the cancellation was ordered: then the change is live after all.
-        final = await self._outcome(change, TAKE_BACK_S, is_cancelled=True)
+        final = await self._outcome(change, CANCEL_TIMEOUT_S, is_cancelled=True)
         if isinstance(final, EpochRecord):
             return final
         if final is None:
             raise Rejected(f"{outcome}; the change was cancelled")
         raise ChangePending(f"{outcome}; the change may still take effect")
 
-    async def take_back(self, command: CancelChange | None = None) -> None:
+    async def cancel_change(self, command: CancelChange | None = None) -> None:
         """Cancel a change, regardless of which operator requested it.
 
         Args:
@@ -601,7 +601,7 @@ class Operator:
                 raise Rejected("no change is in progress")
             command = cancel(self.genesis, change, self._signing_keys())
         await self._order(command)
-        with anyio.move_on_after(TAKE_BACK_S):
+        with anyio.move_on_after(CANCEL_TIMEOUT_S):
             while self.genesis.config.epoch == epoch:
                 is_over = await self._is_over(command.change)
                 if self._pending((await self.refresh()).values()) != command.change and is_over:
@@ -630,7 +630,7 @@ class Operator:
             own = [history for history in reports if history.change == change.digest()]
             # Another operator's change may produce the same configuration, which is visible only once it is live.
             other_first = not is_cancelled and self._pending(reports) not in (b"", change.digest())
-            if histories and is_over and (is_cancelled or not self._is_under_way(reports)):
+            if histories and is_over and (is_cancelled or not self._is_in_progress(reports)):
                 return None
             is_unready = any(_is_at(history, ChangeStep.NOT_READY) for history in reports) and not is_cancelled
             unready_since = min(unready_since, now) if is_unready else math.inf
@@ -649,9 +649,12 @@ class Operator:
             return epoch_record(change.config, ends_at, live=False, from_time=from_time)
         silent = [f"{name} does not answer" for name in self._replicas.names if name not in histories]
         phases = [f"{name}: {history.phase.text}" for name, history in histories.items() if history.phase]
-        return "; ".join([*silent, *phases, *self._way_past(change, histories)]) or "the change was not ordered in time"
+        return (
+            "; ".join([*silent, *phases, *self._allow_missing_hint(change, histories)])
+            or "the change was not ordered in time"
+        )
 
-    def _way_past(self, change: Change, histories: Mapping[str, EpochHistory]) -> list[str]:
+    def _allow_missing_hint(self, change: Change, histories: Mapping[str, EpochHistory]) -> list[str]:
         """Suggest `--allow-missing` if the change could take effect without the members that are not ready."""
         old, members = self.genesis.config, change.config.membership()
         ready = [

@@ -15,7 +15,7 @@ Domains = Mapping[str, str]
 """The failure domain of each available machine. An empty string means that the machine is its own domain."""
 
 
-class Seats(msgspec.Struct, frozen=True):
+class Placement(msgspec.Struct, frozen=True):
     """The current placement and target size of one group."""
 
     size: int
@@ -36,7 +36,7 @@ class GroupMove(msgspec.Struct, frozen=True):
 
 
 def place_groups(
-    groups: Sequence[Seats], domains: Domains, only: int | None = None, down: Collection[str] = ()
+    groups: Sequence[Placement], domains: Domains, only: int | None = None, down: Collection[str] = ()
 ) -> list[tuple[str, ...]]:
     """Return the target members of each group. With `only`, place that group and leave the others unchanged.
 
@@ -56,12 +56,12 @@ def place_groups(
         others = Counter(domain[name] for name in placed[group] if name != old)
         return (name for name in domain if name not in down and others[domain[name]] <= others[domain[old]])
 
-    _level(placed, before, list(domain), targets)
+    _balance(placed, before, list(domain), targets)
     return [tuple(sorted(names)) for names in placed]
 
 
 def _complete(
-    names: list[str], seats: Seats, placed: Sequence[list[str]], domain: Domains, down: Collection[str]
+    names: list[str], seats: Placement, placed: Sequence[list[str]], domain: Domains, down: Collection[str]
 ) -> None:
     """Bring one group to its size, and spread it over the failure domains."""
     load = Counter(name for group in placed for name in group)
@@ -87,7 +87,7 @@ def choose_leaders(groups: Sequence[Sequence[str]], present: Sequence[str] = ())
     for own, members in zip(chosen, groups, strict=True):
         if not own:
             own.append(min(members, key=lambda name: chosen.count([name])))
-    _level(chosen, before, sorted({name for members in groups for name in members}), lambda group, _: groups[group])
+    _balance(chosen, before, sorted({name for members in groups for name in members}), lambda group, _: groups[group])
     return [own[0] for own in chosen]
 
 
@@ -95,7 +95,9 @@ _Targets = Callable[[int, str], Iterable[str]]
 """A function that returns the machines that may replace a given machine in a given group."""
 
 
-def _level(placed: list[list[str]], before: Sequence[Collection[str]], machines: list[str], targets: _Targets) -> None:
+def _balance(
+    placed: list[list[str]], before: Sequence[Collection[str]], machines: list[str], targets: _Targets
+) -> None:
     """Balance the load by applying augmenting paths until none remains."""
     while path := _augmenting_path(placed, before, machines, targets):
         for group, old, new in path:
@@ -129,7 +131,7 @@ def _augmenting_path(
     return ()
 
 
-def moves_to(group: int, seats: Seats, members: Collection[str], domains: Domains) -> list[GroupMove]:
+def moves_to(group: int, seats: Placement, members: Collection[str], domains: Domains) -> list[GroupMove]:
     """Return the moves that give a group these members, and no learners."""
     moves = [GroupMove(group, name, "") for name in seats.learners if name not in members]
     # A machine that leaves the cluster goes first: it may be down.

@@ -104,7 +104,7 @@ def read_request(path: Path) -> RequestFile:
     with decoding_file(path, "change request"):
         request = msgspec.json.decode(read_json_file(path, REQUEST_FORMAT), type=RequestFile)
         problem = request.problem()
-        in_words(request)  # a request that cannot be shown must not be signed
+        describe_request(request)  # a request that cannot be shown must not be signed
     if problem is not None:
         raise ConfigurationError(f"{path}: {printable(problem)}")
     return request
@@ -136,7 +136,7 @@ def merged(requests: Sequence[RequestFile]) -> RequestFile:
 # -- in words ------------------------------------------------------------------------------------
 
 
-def in_words(request: RequestFile) -> list[str]:
+def describe_request(request: RequestFile) -> list[str]:
     """Describe a request's changes and conditions, for an operator to review before signing.
 
     Control characters are escaped, because the request's author could use them in a name to hide a line.

@@ -24,7 +24,7 @@ import msgspec
 
 from bftkit.admin.deploy import write_instructions
 from bftkit.admin.node_folder import listen_for, write_identity, write_node
-from bftkit.admin.placement import Seats, choose_leaders, place_groups
+from bftkit.admin.placement import Placement, choose_leaders, place_groups
 from bftkit.client.config import OPERATOR_TLS_FOLDER
 from bftkit.core.engine import EngineSpec
 from bftkit.core.genesis_arguments import encode_arguments
@@ -65,10 +65,10 @@ from bftkit.protocol.wire.auth import SigningKey
 DEFAULT_BASE_PORT = 27100
 """First port of a testnet. Node i uses this port + 2 * i for peers, and the next port for clients."""
 
-_NEVER_OUTGOING = range(16_384, 32_768)
+_NON_EPHEMERAL_PORTS = range(16_384, 32_768)
 """Ports below the ephemeral port ranges of Linux, macOS and Windows."""
 _BLOCK = 16
-"""Number of ports per reservation block. `_NEVER_OUTGOING` starts at a multiple of this number."""
+"""Number of ports per reservation block. `_NON_EPHEMERAL_PORTS` starts at a multiple of this number."""
 _reserved_ends: list[int] = []
 """The exclusive end of each port range that this process has reserved."""
 _RESERVED = re.compile(r"clients?|authority|container|renewed|operator(-[0-9]+)?|readme\.md|.*\.(toml|json)")
@@ -221,7 +221,7 @@ def _groups(cluster: NewCluster, machines: list[str]) -> tuple[GroupSection, ...
     if cluster.groups == 1:
         return ()
     domains = {name: cluster.failure_domains.get(name, "") for name in machines}
-    placed = place_groups([Seats(cluster.replication or len(machines))] * cluster.groups, domains)
+    placed = place_groups([Placement(cluster.replication or len(machines))] * cluster.groups, domains)
     if idle := [name for name in machines if not any(name in members for members in placed)]:
         raise ConfigurationError(f"with these failure domains, no group would be on {', '.join(idle)}: choose more")
     return tuple(
@@ -299,14 +299,14 @@ def choose_ports(base_port: int, count: int) -> range:
             )
         return range(base_port, base_port + count)
     length = -(-count // _BLOCK) * _BLOCK
-    starts = range(_NEVER_OUTGOING.start, _NEVER_OUTGOING.stop - length + 1, _BLOCK)
+    starts = range(_NON_EPHEMERAL_PORTS.start, _NON_EPHEMERAL_PORTS.stop - length + 1, _BLOCK)
     # Reservations are never released, so allocate them contiguously to avoid fragmentation. Start at a random port: a
     # process with an adjacent range would take our ports next if this process exits before its nodes start.
     for start in (*_reserved_ends[-1:], *random.SystemRandom().sample(starts, len(starts))):
         if start in starts and _reserve(range(start, start + length)):
             _reserved_ends.append(start + length)
             return range(start, start + count)
-    raise ConfigurationError(f"no {count} consecutive ports are free from {starts.start} to {_NEVER_OUTGOING[-1]}")
+    raise ConfigurationError(f"no {count} consecutive ports are free from {starts.start} to {_NON_EPHEMERAL_PORTS[-1]}")
 
 
 def _reserve(ports: range) -> bool:

@@ -101,7 +101,7 @@ class LogReport(msgspec.Struct):
         return all(damage.severity != "fatal" for damage in self.damage)
 
 
-def log_place(path: Path) -> Path:
+def find_log_directory(path: Path) -> Path:
     """Return the log directory, given a node directory, a data directory or the log directory itself.
 
     Raises ConfigurationError if there is no log.
@@ -118,11 +118,11 @@ def log_place(path: Path) -> Path:
 
 
 def inspect_folder(path: Path) -> LogReport:
-    """Inspect the log at a path, see `log_place`.
+    """Inspect the log at a path, see `find_log_directory`.
 
     Raises StorageError if it cannot be read, UnsupportedFormat if another version wrote it.
     """
-    place = log_place(path)
+    place = find_log_directory(path)
     report = inspect_log(FileStorage(place))
     report.folder = str(place)
     return report

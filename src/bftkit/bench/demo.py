@@ -137,7 +137,7 @@ class Demo(ProcessFaults):
 
     def _on_crash(self, node: NodeProcess) -> None:
         if node.name not in self._crashed:
-            self._crashed[node.name] = node.how_it_ended()
+            self._crashed[node.name] = node.exit_summary()
             self._say(f"x {self._crashed[node.name]}")
 
     def on_event(self, event: dict[str, Any]) -> None:

@@ -42,7 +42,7 @@ def doctor(folder: Path | None, cluster: ClusterLocation | None, timeout: float,
     Nothing is modified. Without FOLDER or --cluster, it checks the node in the current directory if there is one,
     otherwise ./net, otherwise the current directory.
     """
-    from bftkit.admin.doctor.examination import CHECKS, PATIENCE_S, examine
+    from bftkit.admin.doctor.examination import CHECK_TIMEOUT_S, CHECKS, examine
     from bftkit.admin.doctor.site import Site
     from bftkit.host.config.loader import NODE_FILE
 
@@ -59,7 +59,7 @@ def doctor(folder: Path | None, cluster: ClusterLocation | None, timeout: float,
         )
     outcomes = []
     for check in CHECKS:
-        outcomes.append(examine(site, check, PATIENCE_S + 4 * timeout))
+        outcomes.append(examine(site, check, CHECK_TIMEOUT_S + 4 * timeout))
         if not as_json:
             click.echo(_lines(outcomes[-1]))
     counted = Counter(outcome.status for outcome in outcomes)

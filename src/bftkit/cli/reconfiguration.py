@@ -55,7 +55,7 @@ class EpochChange:
     """Additional `ChangeConditions` fields, beyond those set by the shared options."""
     member = ""
     """If set, only the groups that contain this member are reconfigured."""
-    persists = False
+    keep_going = False
     """Whether to continue with the remaining groups after one fails."""
     second_step: "NextConfig | None" = None
     """A second reconfiguration that follows the first, if any. Set by `plan`."""
@@ -79,7 +79,7 @@ class EpochChange:
         if selects_all_groups(options.cluster):
             if isinstance(options.conditions.at, int) and options.conditions.at:
                 raise click.UsageError("each group has its own heights: select one with --group, or use +N or a time")
-            turns = {"next_config": self.next_config, "member": self.member, "persists": self.persists}
+            turns = {"next_config": self.next_config, "member": self.member, "keep_going": self.keep_going}
             turns["timeout"] = options.timeout if changes else 0
         with explain_interruption(CHANGE_INTERRUPTED) if changes else nullcontext():
             report = for_each_group(options.cluster, partial(self._in_group, options), as_json=options.as_json, **turns)
@@ -322,7 +322,7 @@ def write_draft(file: Path, request: "RequestFile", *, as_json: bool) -> int:
 
 def saved_draft(file: Path, request: "RequestFile") -> Printed:
     """Write a request to its file; return its signers and the next step."""
-    from bftkit.admin.request_file import in_words
+    from bftkit.admin.request_file import describe_request
     from bftkit.host.storage.plain_file import write_json
 
     write_json(file, request)
@@ -330,7 +330,7 @@ def saved_draft(file: Path, request: "RequestFile") -> Printed:
         "file": str(file),
         "engine": request.change.config.engine,
         "epoch": request.change.config.epoch,
-        "changes": in_words(request),
+        "changes": describe_request(request),
         "signed_by": sorted(request.signatures),
         "missing": request.missing,
     }

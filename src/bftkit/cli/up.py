@@ -102,7 +102,7 @@ def _run(directory: Path, nodes: "list[NodeProcess]", page_port: int | None, *, 
         all_joined = _report_start(directory, nodes, as_json=as_json)
         ended = [node for node in nodes if not node.is_running]
         for node in ended:
-            print_progress(node.how_it_ended())
+            print_progress(node.exit_summary())
         if detach or not nodes:
             return FINE if all_joined else UNREACHABLE
         if not ended:
@@ -155,7 +155,7 @@ def _ended(nodes: "list[NodeProcess]", killed: Collection[str]) -> "list[NodePro
 
     ended = [node for node in nodes if not node.is_running and node.name not in killed]
     for node in ended:
-        print_progress(node.how_it_ended())
+        print_progress(node.exit_summary())
         nodes.remove(node)
     return [node for node in ended if node.exit_code not in (0, REMOVED) or all(each.name in killed for each in nodes)]
 

@@ -106,7 +106,7 @@ def withhold_chunks(node: Node) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("lie", [forge_state, forge_chunks, forge_height, withhold_chunks])
 async def test_one_byzantine_member_cannot_spoil_a_backup(tmp_path, monkeypatch, lie: Callable[[Node], None]):
-    monkeypatch.setattr(from_members, "FIRST_PATIENCE_S", 0.2)
+    monkeypatch.setattr(from_members, "INITIAL_CHUNK_TIMEOUT_S", 0.2)
     file = tmp_path / "backup"
     async with running(new_net(tmp_path / "net", "pbft", 4)) as net:
         await save_backup(net.folder, file, PATIENT)

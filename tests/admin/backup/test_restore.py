@@ -128,8 +128,8 @@ async def test_no_signature_of_the_origin_is_valid_even_with_the_same_name_and_o
     assert not judge_proof(replace(origin.proof, genesis=new), net.folder / "genesis.toml").ok
     async with running(net), Operator.open(net.folder) as operator:
         with pytest.raises(Rejected, match="a signature is not valid"):
-            await operator.take_back(cancel(old, bytes(32), read_operator_keys(origin.folder)))
-        await operator.take_back(cancel(new, bytes(32), read_operator_keys(origin.folder)))
+            await operator.cancel_change(cancel(old, bytes(32), read_operator_keys(origin.folder)))
+        await operator.cancel_change(cancel(new, bytes(32), read_operator_keys(origin.folder)))
 
 
 async def test_a_damaged_or_truncated_file_changes_nothing(tmp_path, origin):

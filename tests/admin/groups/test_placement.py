@@ -6,15 +6,15 @@ from itertools import combinations, product
 import pytest
 from hypothesis import given, strategies as st
 
-from bftkit.admin.placement import GroupMove, Seats, choose_leaders, moves_to, place_groups
+from bftkit.admin.placement import GroupMove, Placement, choose_leaders, moves_to, place_groups
 
 
 def machines(count: int) -> dict[str, str]:
     return {f"n{number}": "" for number in range(count)}
 
 
-def seated(placed) -> list[Seats]:
-    return [Seats(len(members), tuple(members)) for members in placed]
+def seated(placed) -> list[Placement]:
+    return [Placement(len(members), tuple(members)) for members in placed]
 
 
 def spread(placed, names) -> int:
@@ -37,7 +37,7 @@ shapes = given(groups=st.integers(2, 24), size=st.integers(1, 5), spare=st.integ
 @shapes
 def test_a_new_machine_takes_its_share_and_nothing_else_moves(groups, size, spare):
     few, more = machines(size + spare), machines(size + spare + 1)
-    before = place_groups([Seats(size)] * groups, few)
+    before = place_groups([Placement(size)] * groups, few)
     after = place_groups(seated(before), more)
     leaders = choose_leaders(before)
     for placed, names, led in ((before, few, leaders), (after, more, choose_leaders(after, leaders))):
@@ -51,7 +51,7 @@ def test_a_new_machine_takes_its_share_and_nothing_else_moves(groups, size, spar
 @shapes
 def test_the_groups_of_a_removed_machine_move_and_hardly_another(groups, size, spare):
     few = machines(size + spare)
-    before = seated(place_groups([Seats(size)] * groups, machines(size + spare + 1)))
+    before = seated(place_groups([Placement(size)] * groups, machines(size + spare + 1)))
     after = place_groups(before, few)
     assert spread(after, few) <= 1
     assert all(len(few.keys() & set(members)) == size for members in after)
@@ -63,7 +63,7 @@ def test_the_groups_of_a_removed_machine_move_and_hardly_another(groups, size, s
 def test_no_placement_is_better_spread_whatever_the_start(data, zones, size):
     domains = dict(zip(machines(len(zones)), zones, strict=True))
     start = st.lists(st.sampled_from([*domains, "gone"]), unique=True, max_size=4)
-    placed = place_groups([Seats(size, tuple(data.draw(start))) for _ in range(3)], domains)
+    placed = place_groups([Placement(size, tuple(data.draw(start))) for _ in range(3)], domains)
 
     def crowding(members) -> int:
         return squares(domains[name] for name in members)
@@ -78,25 +78,25 @@ def test_no_placement_is_better_spread_whatever_the_start(data, zones, size):
 @pytest.mark.full
 @given(groups=st.integers(2, 10), size=st.integers(1, 4), spare=st.integers(0, 3))
 def test_planning_anew_after_every_step_takes_no_more_moves(groups, size, spare):
-    seats, more = seated(place_groups([Seats(size)] * groups, machines(size + spare))), machines(size + spare + 1)
+    seats, more = seated(place_groups([Placement(size)] * groups, machines(size + spare))), machines(size + spare + 1)
     for _ in range(2 * len(all_moves(seats, place_groups(seats, more), more))):
         move = all_moves(seats, place_groups(seats, more), more)[0]
         members = seats[move.group].members
-        moved = Seats(size, tuple(move.new if name == move.old else name for name in members))
-        seats[move.group] = moved if move.new in seats[move.group].learners else Seats(size, members, (move.new,))
+        moved = Placement(size, tuple(move.new if name == move.old else name for name in members))
+        seats[move.group] = moved if move.new in seats[move.group].learners else Placement(size, members, (move.new,))
     assert not all_moves(seats, place_groups(seats, more), more)
 
 
 def test_no_failure_domain_is_crowded_between_two_moves():
     domains = {"n0": "a", "n1": "b", "n2": "b", "n3": "a"}
-    moves = moves_to(0, Seats(2, ("n0", "n1")), ("n2", "n3"), domains)
+    moves = moves_to(0, Placement(2, ("n0", "n1")), ("n2", "n3"), domains)
     assert {(move.old, move.new) for move in moves} == {("n0", "n3"), ("n1", "n2")}
 
 
 @pytest.mark.full
 @shapes
 def test_a_machine_that_is_down_gets_a_group_only_if_no_other_can(groups, size, spare):
-    before = place_groups([Seats(size)] * groups, machines(size + spare + 1))
+    before = place_groups([Placement(size)] * groups, machines(size + spare + 1))
     after = place_groups(seated(before), machines(size + spare), down={"n0"})
     assert {len(members) for members in after} == {size}
     assert not spare or all("n0" in old for old, new in zip(before, after, strict=True) if "n0" in new)

@@ -26,7 +26,7 @@ class FakeProcess:
     def start(self, may_fork):
         self.is_running = True
 
-    def how_it_ended(self):
+    def exit_summary(self):
         return f"{self.name} crashed"
 
 

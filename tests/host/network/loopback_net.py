@@ -98,7 +98,7 @@ async def loopback_net(
     net.machines = machines or {}
     with pytest.MonkeyPatch.context() as patient:
         patient.setattr(operator, "ANSWER_S", 60.0)
-        patient.setattr(operator, "TAKE_BACK_S", 60.0)
+        patient.setattr(operator, "CANCEL_TIMEOUT_S", 60.0)
         async with anyio.create_task_group() as tasks:
             net._tasks = tasks
             for name in net.names:

@@ -126,7 +126,7 @@ async def test_a_request_during_another_change_is_proposed_after_it(tmp_path, re
             before = len(reads)
             while len(reads) < before + 3:
                 await anyio.sleep(0.001)
-            await operator.take_back()
+            await operator.cancel_change()
             while len(logged) < 3:
                 await anyio.sleep(0.01)
             tasks.cancel_scope.cancel()

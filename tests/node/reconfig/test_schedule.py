@@ -210,7 +210,7 @@ async def test_an_entry_that_was_taken_back_is_proposed_again(tmp_path, monkeypa
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(keep_schedule, path, proposer_of(node, has_key=True))
             await net.until_changing()
-            await operator.take_back()
+            await operator.cancel_change()
             while len(logged) < 3:
                 await anyio.sleep(0.01)
             tasks.cancel_scope.cancel()

@@ -52,7 +52,7 @@ from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.settings import ReplicaSettings
 
 
-class _Survivor(NamedTuple):
+class _NodeData(NamedTuple):
     """The on-disk data of the node that is being backed up."""
 
     storage: Storage
@@ -82,7 +82,7 @@ def save_from_folder(
         ConfigurationError: The directory does not belong to a node, or the file cannot be written.
         Rejected: There is no usable snapshot.
     """
-    node, problems = _survivor(folder, _config_in(folder, group), group), []
+    node, problems = _node_data(folder, _config_in(folder, group), group), []
     names = node.storage.list(SNAPSHOT_DIRECTORY) if node.storage.exists(SNAPSHOT_DIRECTORY) else []
     for name in reversed(names):
         if name.endswith(SUFFIX) and name.removesuffix(SUFFIX).isdecimal():
@@ -94,7 +94,7 @@ def save_from_folder(
     raise Rejected(f"{folder} holds no usable snapshot: {reason}")
 
 
-def _save_snapshot(node: _Survivor, name: str, path: Path, application: str, source: str) -> SavedBackup:
+def _save_snapshot(node: _NodeData, name: str, path: Path, application: str, source: str) -> SavedBackup:
     # Avoid `SnapshotStore`: it removes unfinished files, and a running node may be writing one.
     file = join(SNAPSHOT_DIRECTORY, name)
     info = read_snapshot(node.storage, file, int(name.removesuffix(SUFFIX)), CHUNK_BYTES)
@@ -149,7 +149,7 @@ def replay_folder(
     config = _config_in(folder, group)
     if config is None:
         raise ConfigurationError(f"--replay needs the complete node directory, but {folder} has no {NODE_FILE}")
-    node = _survivor(folder, config, group)
+    node = _node_data(folder, config, group)
     genesis = node.links[-1].genesis() if node.links else node.first
     try:
         settings = ReplicaSettings.of(config.node.name, genesis, load_engine(genesis.config.engine))
@@ -172,14 +172,14 @@ def replay_folder(
         if not executor.height:
             raise Rejected(f"{folder} holds neither a snapshot nor a command that can be executed")
         end = CheckpointCertificate(Checkpoint(position, executor.height, ZERO_DIGEST, *executor.roots()), None)
-        head, stream = _present_state(executor, state)
+        head, stream = _current_state(executor, state)
         manifest = BackupManifest(node.first, replica.transitions, end, head, SystemClock().wall_time(), False)
         with writing_backup(path, manifest) as writer:
             writer.add(stream)
     return SavedBackup.of(path, manifest, str(folder), "application"), node.first
 
 
-def _present_state(executor: Executor, state: StateKeeper) -> tuple[MerkleRoot, Iterable[bytes]]:
+def _current_state(executor: Executor, state: StateKeeper) -> tuple[MerkleRoot, Iterable[bytes]]:
     """Return the Merkle root and the bytes of the executor's current state."""
     if executor.rows is not None:
         return executor.flush().head(CHUNK_BYTES), executor.snapshot()
@@ -215,14 +215,14 @@ def _execute_log(replica: Replica, executor: Executor, log: Log, state: StateKee
 
 def first_genesis_in(folder: Path, group: int | None) -> Genesis:
     """Return the first genesis stored in a node or data directory, or raise ConfigurationError."""
-    return _survivor(folder, _config_in(folder, group), group).first
+    return _node_data(folder, _config_in(folder, group), group).first
 
 
 def _config_in(folder: Path, group: int | None) -> NodeConfig | None:
     return group_config(load_node_config(folder, load_engines()), group) if (folder / NODE_FILE).is_file() else None
 
 
-def _survivor(folder: Path, config: NodeConfig | None, group: int | None) -> _Survivor:
+def _node_data(folder: Path, config: NodeConfig | None, group: int | None) -> _NodeData:
     data = folder if config is None else Path(config.node.data)
     if config is None and group is not None:
         data = group_folders(folder).get(group, folder)
@@ -232,7 +232,7 @@ def _survivor(folder: Path, config: NodeConfig | None, group: int | None) -> _Su
     if config is not None and config.node.chain:
         chain = own_chain(config)
         links = links_until_joined(chain, config)
-        return _Survivor(storage, data, chain.genesis, config.genesis.cluster.application, links)
+        return _NodeData(storage, data, chain.genesis, config.genesis.cluster.application, links)
     # Prefer the copy made at the first start: operators may have edited the genesis file to request a hot swap.
     if (data / FIRST_GENESIS_FILE).is_file():
         genesis = load_genesis(data / FIRST_GENESIS_FILE, load_engines())
@@ -245,7 +245,7 @@ def _survivor(folder: Path, config: NodeConfig | None, group: int | None) -> _Su
         raise ConfigurationError(
             f"{folder} has no {FIRST_GENESIS_FILE}: pass the directory that contains the node's {NODE_FILE}"
         )
-    return _Survivor(
+    return _NodeData(
         storage, data, first_genesis(genesis, load_engine(genesis.cluster.engine)), genesis.cluster.application
     )
 

@@ -52,9 +52,9 @@ AGREEMENT_S = 2.0
 """How long to wait for matching offers after a quorum has responded, before requesting new snapshots."""
 ATTEMPTS = 3
 """Maximum number of snapshot requests. Under load, members may take their snapshots at different checkpoints."""
-CHUNKS_AT_ONCE = 8
+CONCURRENT_CHUNKS = 8
 """Number of chunks that are requested concurrently and held in memory."""
-FIRST_PATIENCE_S = 1.0
+INITIAL_CHUNK_TIMEOUT_S = 1.0
 """Initial timeout for a batch of chunks before the next member is tried. Doubles when every member has timed out."""
 
 OLD_SIGNERS = "the signers of its snapshot may all be hostile by now: save from its data directory if you trust it"
@@ -108,7 +108,7 @@ async def save_backup(where: Path, path: Path, options: BackupOptions | None = N
         NotReady: The cluster is not committing, or no member delivers a certified state.
     """
     async with _connected(where, path, options or BackupOptions()) as members:
-        return await members.save_present_state()
+        return await members.save_current_state()
 
 
 async def save_from_member(where: Path, path: Path, member: str, options: BackupOptions | None = None) -> SavedBackup:
@@ -163,7 +163,7 @@ class _Members:
 
     # -- choosing a snapshot ----------------------------------------------------------------------
 
-    async def save_present_state(self) -> SavedBackup:
+    async def save_current_state(self) -> SavedBackup:
         lists = await self._lists(0)
         for attempt in range(ATTEMPTS):
             if attempt:
@@ -171,7 +171,7 @@ class _Members:
             try:
                 height = await self._admin.barrier(timeout=self._options.timeout_s)
             except NotReady as error:
-                raise NotReady(f"the cluster is not committing ({error}). {_way_on(lists)}") from error
+                raise NotReady(f"the cluster is not committing ({error}). {_advice_without_quorum(lists)}") from error
             if not height:  # a snapshot needs a nonzero height, and barriers do not increase the height
                 await self._open_session()
             saved = await self._save_from_height(max(1, height))
@@ -344,16 +344,16 @@ class _Members:
         """Download all chunks, switching members on failure or timeout. Return the members that supplied chunks."""
         chunks, timeout_s = offer.manifest.head.chunks, self._options.timeout_s
         waiting, slow, delivered = list(offer.members), list[str](), dict[str, None]()
-        number, patience_s = 0, min(FIRST_PATIENCE_S, timeout_s)
+        number, chunk_timeout_s = 0, min(INITIAL_CHUNK_TIMEOUT_S, timeout_s)
         problem = "the snapshot download timed out"
         while number < chunks:
             if not waiting:
-                if not slow or patience_s >= timeout_s:
+                if not slow or chunk_timeout_s >= timeout_s:
                     raise UnusableSnapshot(problem)
-                waiting, slow, patience_s = slow, [], min(2 * patience_s, timeout_s)
-            numbers = range(number, min(number + CHUNKS_AT_ONCE, chunks))
+                waiting, slow, chunk_timeout_s = slow, [], min(2 * chunk_timeout_s, timeout_s)
+            numbers = range(number, min(number + CONCURRENT_CHUNKS, chunks))
             try:
-                data = await self._chunks(waiting[0], offer.manifest, numbers, patience_s)
+                data = await self._chunks(waiting[0], offer.manifest, numbers, chunk_timeout_s)
             except (MalformedMessage, UnusableSnapshot) as error:
                 problem = str(error)
                 waiting.pop(0)
@@ -395,7 +395,7 @@ def _body_of(answer: AdminResponse) -> bytes:
     return answer.body
 
 
-def _way_on(lists: dict[str, SnapshotList]) -> str:
+def _advice_without_quorum(lists: dict[str, SnapshotList]) -> str:
     """Return advice on how to save a backup without a quorum."""
     heights = {name: held.snapshots[0][0].checkpoint.height for name, held in lists.items() if held.snapshots}
     snapshots = ", ".join(f"{name} has height {height}" for name, height in sorted(heights.items()))

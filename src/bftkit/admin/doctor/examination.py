@@ -12,7 +12,7 @@ from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict
 from bftkit.admin.doctor.site import LocalNode, Site
 from bftkit.admin.each_group import by_groups
 
-PATIENCE_S = 30.0
+CHECK_TIMEOUT_S = 30.0
 """Timeout for one check, in addition to the time spent waiting for members."""
 
 PASSED_LINES = 4
@@ -85,19 +85,19 @@ CHECKS = (
 )
 
 
-def examine(site: Site, check: DoctorCheck, patience_s: float = PATIENCE_S) -> CheckOutcome:
+def examine(site: Site, check: DoctorCheck, timeout_s: float = CHECK_TIMEOUT_S) -> CheckOutcome:
     """Run one check without raising. A missing prerequisite yields SKIP, and an unexpected exception yields WARN."""
     findings: list[Observation] = []
     if check.of_site is not None:
         for part in site.groups() if check.per_group else [site]:
-            found = _attempt(partial(check.of_site, part), patience_s, check.if_it_hangs)
+            found = _attempt(partial(check.of_site, part), timeout_s, check.if_it_hangs)
             findings += [finding._replace(group=part.group if check.per_group else None) for finding in found]
     elif check.of_node is not None:
         for node in site.nodes:
             parts: dict[int | None, LocalNode] = node.groups if check.per_group else {None: node}
             chosen = [group for group in parts if group is None or site.group in (None, group)]
             for group in chosen:
-                found = _attempt(partial(check.of_node, parts[group]), patience_s, check.if_it_hangs)
+                found = _attempt(partial(check.of_node, parts[group]), timeout_s, check.if_it_hangs)
                 findings += [finding._replace(subject=node.name, group=group) for finding in found]
     findings = findings or [
         Observation("SKIP", "no node directory found" if check.of_node and not site.nodes else "nothing to examine")
@@ -113,9 +113,7 @@ def examine(site: Site, check: DoctorCheck, patience_s: float = PATIENCE_S) -> C
     return CheckOutcome(check.code, status, "\n".join([*_lines(shown, None), *lines]), way_out)
 
 
-def _attempt(
-    run: Callable[[], Iterable[Observation]], patience_s: float, if_it_hangs: Observation
-) -> list[Observation]:
+def _attempt(run: Callable[[], Iterable[Observation]], timeout_s: float, if_it_hangs: Observation) -> list[Observation]:
     """Run a check in a daemon thread and return its findings. The thread is abandoned if a disk or resolver hangs."""
     findings: list[Observation] = []
 
@@ -131,7 +129,7 @@ def _attempt(
 
     thread = threading.Thread(target=collect, name="bftkit doctor", daemon=True)
     thread.start()
-    thread.join(patience_s)
+    thread.join(timeout_s)
     return [*findings, if_it_hangs] if thread.is_alive() else findings
 
 

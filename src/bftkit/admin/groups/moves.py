@@ -18,7 +18,7 @@ from bftkit.admin.groups.turns import GroupTurns
 from bftkit.admin.member_changes import LEARNING, for_learner, joining, learning, leaving
 from bftkit.admin.node_folder import read_node_file
 from bftkit.admin.operator import ANSWER_S, POLL_S, Operator
-from bftkit.admin.placement import GroupMove, Seats, choose_leaders, moves_to, place_groups
+from bftkit.admin.placement import GroupMove, Placement, choose_leaders, moves_to, place_groups
 from bftkit.admin.request_file import RequestFile
 from bftkit.admin.retirement import retire
 from bftkit.app.execution.requests import Reason
@@ -114,7 +114,7 @@ class Mover:
         """Plan the moves and create a new machine's directory. Raise Rejected if the placement is impossible."""
         if old and not any(old in config.names() for chain in self._chains for config in chain):
             raise Rejected(f"{old} is not a member of any group; the machines are {', '.join(sorted(self._keys))}")
-        is_unwritten = new is not None and await self._meet(new, old, dry_run=dry_run)
+        is_unwritten = new is not None and await self._resolve_machine(new, old, dry_run=dry_run)
         domains = {name: self._domains[name] for name in sorted(self._keys) if name != old}
         if dead := sorted(self._dead - {old}):
             self._turns.progress(f"no answer from {', '.join(dead)}: the plan prefers other machines")
@@ -133,7 +133,7 @@ class Mover:
             report.to_start = str(self._folder.write_machine(new.name, new.failure_domain))
         return report
 
-    async def _meet(self, new: NewMachine, old: str, *, dry_run: bool) -> bool:
+    async def _resolve_machine(self, new: NewMachine, old: str, *, dry_run: bool) -> bool:
         """Determine a machine's key, addresses and failure domain. Return whether its directory must be created."""
         name, folder = new.name, self._folder
         if name == old:
@@ -159,7 +159,7 @@ class Mover:
             raise Rejected(f"{name} is not in {new.failure_domain}: set `failure_domain` in its bftkit.toml")
         return False
 
-    def _members(self, seats: list[Seats], domains: dict[str, str], old: str, new: str) -> list[tuple[str, ...]]:
+    def _members(self, seats: list[Placement], domains: dict[str, str], old: str, new: str) -> list[tuple[str, ...]]:
         only, wished = self._turns.group, list(seats)
         for group in self._turns.groups:
             if (size := seats[group].size) > len(domains):
@@ -192,7 +192,9 @@ class Mover:
                 # A group that has grown to two members must not look like one whose only member is being replaced.
                 if report.request is None and (_is_halfway(operator.configs) or not await _is_led_by(operator, leader)):
                     self._turns.progress(f"group {group}: {leader} takes the lead")
-                    report.request = await self._change(operator, partial(_anew, leader), LEARNING, drafts=drafts)
+                    report.request = await self._change(
+                        operator, partial(_with_leader, leader), LEARNING, drafts=drafts
+                    )
                 if report.request is not None:
                     return
                 await self._inform(operator, old)
@@ -292,9 +294,9 @@ def _newest_keys(chains: Sequence[Sequence[EpochConfig]]) -> dict[str, bytes]:
     return dict(sorted((pair for chain in keys for pair in chain[-1].items()), key=lambda pair: pair[1] not in rotated))
 
 
-def _seats(chain: Sequence[EpochConfig], replication: int) -> Seats:
+def _seats(chain: Sequence[EpochConfig], replication: int) -> Placement:
     members, learners = tuple(sorted(keys_of(chain[-1].members))), tuple(keys_of(chain[-1].learners))
-    return Seats(replication or len(members) - _is_halfway(chain), members, learners)
+    return Placement(replication or len(members) - _is_halfway(chain), members, learners)
 
 
 def _is_halfway(chain: Sequence[EpochConfig]) -> bool:
@@ -307,7 +309,7 @@ def _led(next_config: NextConfig, leader: str, config: EpochConfig) -> EpochConf
     return following.led_by(leader) if leader in keys_of(following.members) else following
 
 
-def _anew(leader: str, config: EpochConfig) -> EpochConfig:
+def _with_leader(leader: str, config: EpochConfig) -> EpochConfig:
     return msgspec.structs.replace(config, epoch=config.epoch + 1, fallback=None).led_by(leader)
 
 

@@ -21,7 +21,7 @@ from bftkit.client.reconfigure import (
     with_limits,
 )
 
-_AT_ONCE = ChangeConditions()
+_IMMEDIATELY = ChangeConditions()
 
 
 class ShardedOperator(GroupTurns):
@@ -85,7 +85,7 @@ class ShardedOperator(GroupTurns):
             Rejected: A group does not make the change.
             NotReady: A group is unreachable.
         """
-        return await self.change(partial(with_application_version, version=version), _AT_ONCE, timeout=timeout)
+        return await self.change(partial(with_application_version, version=version), _IMMEDIATELY, timeout=timeout)
 
     async def raise_limits(self, limits: Mapping[str, int], *, timeout: float = 30.0) -> dict[int, EpochRecord]:
         """Increase limits in each group.
@@ -101,7 +101,7 @@ class ShardedOperator(GroupTurns):
             Rejected: A group does not make the change.
             NotReady: A group is unreachable.
         """
-        return await self.change(partial(with_limits, limits=limits), _AT_ONCE, timeout=timeout)
+        return await self.change(partial(with_limits, limits=limits), _IMMEDIATELY, timeout=timeout)
 
     async def history(self) -> dict[int, list[EpochRecord]]:
         """Fetch and verify the epoch history of each group.
@@ -124,7 +124,7 @@ class ShardedOperator(GroupTurns):
         add: NewMachine | None = None,
         remove: str = "",
         replication: int = 0,
-        conditions: ChangeConditions = _AT_ONCE,
+        conditions: ChangeConditions = _IMMEDIATELY,
         timeout: float = 30.0,
         dry_run: bool = False,
         drafts: bool = False,

@@ -81,7 +81,7 @@ class GroupTurns:
         *,
         member: str = "",
         timeout: float = 0.0,
-        persists: bool = False,
+        keep_going: bool = False,
     ) -> dict[int, T]:
         """Run an operation on each group in sequence.
 
@@ -90,7 +90,7 @@ class GroupTurns:
             next_config: If given, skip groups whose configuration this function would not change.
             member: If given, skip groups that do not include this member.
             timeout: Seconds to wait for a pending change before evaluating `next_config`, or 0 to not wait.
-            persists: Continue after a group fails, and raise Rejected at the end.
+            keep_going: Continue after a group fails, and raise Rejected at the end.
 
         Returns:
             The results of `work` by group.
@@ -114,7 +114,7 @@ class GroupTurns:
                     if any(link.fell_back for link in operator.links[known:]):
                         raise Rejected("the new engine decided nothing, so the group fell back to the previous engine")
             except (NotReady, Rejected) as error:
-                if not persists:
+                if not keep_going:
                     raise
                 failures.append(str(error))
         if failures or not is_known:

@@ -50,15 +50,15 @@ def rule_tests() -> dict[str, Any]:
 
 def _test(signal: Signal, alert: AlertRule, *, is_bad: bool) -> dict[str, Any]:
     minutes, series, own = SETTLING_MINUTES + alert.for_s // 60, [], {"member": "n0"}
-    for selector, courses in alert.example.items():
-        name, further = selector.partition("{")[0], dict(re.findall(r'(\w+)="(.*?)"', selector))
-        labels = _TARGET if name == "up" else _TARGET | _GROUP | {"member": "n0"} | further
+    for selector, samples in alert.example.items():
+        name, extra = selector.partition("{")[0], dict(re.findall(r'(\w+)="(.*?)"', selector))
+        labels = _TARGET if name == "up" else _TARGET | _GROUP | {"member": "n0"} | extra
         pairs = ",".join(f'{label}="{value}"' for label, value in labels.items())
-        series.append({"series": f"{name}{{{pairs}}}", "values": f"{courses[is_bad]}x{minutes}"})
+        series.append({"series": f"{name}{{{pairs}}}", "values": f"{samples[is_bad]}x{minutes}"})
         if "up" not in alert.example:  # a healthy group on the same machine must neither fire, nor hide the alert
             neighbour = pairs.replace('group="0"', 'group="1"')
-            series.append({"series": f"{name}{{{neighbour}}}", "values": f"{courses[0]}x{minutes}"})
-        own |= further
+            series.append({"series": f"{name}{{{neighbour}}}", "values": f"{samples[0]}x{minutes}"})
+        own |= extra
     labels = _GROUP | {label: own[label] for label in signal.by} | (_TARGET if signal.by else {})
     firing = {"exp_labels": labels | {"severity": alert.severity}, "exp_annotations": _annotations(alert, labels)}
     return {

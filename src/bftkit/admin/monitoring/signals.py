@@ -50,8 +50,8 @@ def _p99(histogram: str) -> str:
 
 def _slow(histogram: str, good_s: float, bad_s: float) -> dict[str, tuple[str, str]]:
     """Return histogram test data whose good values are below `good_s`, and whose bad values reach up to `bad_s`."""
-    courses = {good_s: ("0+60", "0+0"), bad_s: ("0+60", "0+60"), "+Inf": ("0+60", "0+60")}
-    return {f'{histogram}_bucket{{le="{bound}"}}': course for bound, course in courses.items()}
+    samples = {good_s: ("0+60", "0+0"), bad_s: ("0+60", "0+60"), "+Inf": ("0+60", "0+60")}
+    return {f'{histogram}_bucket{{le="{bound}"}}': sample for bound, sample in samples.items()}
 
 
 def _of_process(query: str) -> str:

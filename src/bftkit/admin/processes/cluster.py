@@ -90,7 +90,7 @@ def read_record(folder: Path) -> ProcessRecord | None:
     return None
 
 
-def _writable_place(folder: Path) -> Path:
+def _runtime_directory(folder: Path) -> Path:
     """Return the directory for a node's log file and PID file."""
     require_posix("running node processes")
     return folder if os.access(folder, os.W_OK, effective_ids=True) else data_folder(folder)
@@ -110,7 +110,7 @@ class NodeProcess:
         """Prepare to run `program.main(arguments)`. By default, this runs the node in `folder`."""
         self.folder = folder
         self.name: str = folder.name
-        self._place = _writable_place(folder)
+        self._place = _runtime_directory(folder)
         self._detached = detached
         self._program = program
         self._arguments = [str(folder)] if arguments is None else list(arguments)
@@ -132,7 +132,7 @@ class NodeProcess:
         """Return the exit code; None while the process runs."""
         return self._process.poll() if self._process is not None else None
 
-    def how_it_ended(self) -> str:
+    def exit_summary(self) -> str:
         """Return a message with the exit code, the reason from the last log line, and the path of the log."""
         path = self._place / LOG_FILE
         with path.open("rb") as file:
@@ -260,5 +260,5 @@ def stop_recorded(directory: Path, *, kill: bool = False) -> list[str]:
         while record.is_alive and time.monotonic() < deadline:
             time.sleep(0.02)
         record.signal(signal.SIGKILL)
-        (_writable_place(folder) / PID_FILE).unlink(missing_ok=True)
+        (_runtime_directory(folder) / PID_FILE).unlink(missing_ok=True)
     return [folder.name for folder, _ in running]

@@ -101,7 +101,7 @@ async def _wait_in(
             await anyio.sleep(POLL_S)
     for node in nodes:
         if not node.is_running and node.name not in outcome.removed:
-            outcome.not_joined[node.name] = node.how_it_ended().removeprefix(f"{node.name} ").partition("\n")[0]
+            outcome.not_joined[node.name] = node.exit_summary().removeprefix(f"{node.name} ").partition("\n")[0]
     if newest is not None and newest.links:
         folder = ClusterFolder(cluster)
         folder.update_if_possible(newest)

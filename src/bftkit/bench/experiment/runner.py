@@ -106,7 +106,7 @@ class ProcessFaults(FaultInjector):
         self.history.append(FaultRecord(self._now(), FAILED_SWAP, f"{engine}: {error}"))
 
     def _on_crash(self, node: NodeProcess) -> None:
-        raise NotReady(node.how_it_ended())
+        raise NotReady(node.exit_summary())
 
     def _since_swap_s(self) -> float:
         return self._now() - self.swaps[-1].live_at if self.swaps else inf

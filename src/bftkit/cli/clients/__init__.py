@@ -121,7 +121,7 @@ def _line(each: "IssuedCertificate") -> str:
 class _Revoking(EpochChange):
     """The revocation of a client's certificates."""
 
-    persists = True
+    keep_going = True
 
     def __init__(self, name: str, authority: Path | None, files: tuple[Path, ...]) -> None:
         # A member that is down must not keep a stolen certificate valid.

@@ -24,7 +24,7 @@ def show_history(file: Path | None, cluster: ClusterLocation, timeout: float, as
 
     Every signature is verified. Use `bftkit verify` to check an exported chain offline.
     """
-    for_each_group(cluster, partial(_history, cluster, file), as_json=as_json, open_timeout=timeout, persists=True)
+    for_each_group(cluster, partial(_history, cluster, file), as_json=as_json, open_timeout=timeout, keep_going=True)
 
 
 def _line(epoch: dict[str, Any]) -> str:

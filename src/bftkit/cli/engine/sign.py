@@ -51,11 +51,11 @@ def sign_change(*, file: Path, key_files: tuple[Path, ...], yes: bool, cluster: 
 
     This works offline. The summary is decoded from the exact bytes that you sign.
     """
-    from bftkit.admin.request_file import in_words, merged, read_request
+    from bftkit.admin.request_file import describe_request, merged, read_request
 
     request = _request_of_group(file, cluster)
     signed = request.signed(operator_keys(cluster, key_files, request.genesis))
-    print_progress("\n".join(in_words(request)))
+    print_progress("\n".join(describe_request(request)))
     if not yes:
         click.confirm("Sign this?", abort=True, err=True)
     # Read the file again: another operator may have signed it meanwhile.
@@ -164,7 +164,7 @@ def cancel_change(*, requested: Path | None, out: Path | None, cluster: ClusterL
         raise click.UsageError("--of and --out must be used together")
     if requested is None or out is None:
         with explain_interruption(CANCEL_INTERRUPTED):
-            for_each_group(cluster, partial(_cancel_pending, cluster), as_json=as_json, persists=True)
+            for_each_group(cluster, partial(_cancel_pending, cluster), as_json=as_json, keep_going=True)
         return FINE
     request = msgspec.structs.replace(_request_of_group(requested, cluster), cancels=True, signatures={})
     return write_draft(out, request.signed(operator_keys(cluster, (), request.genesis)), as_json=as_json)
@@ -173,7 +173,7 @@ def cancel_change(*, requested: Path | None, out: Path | None, cluster: ClusterL
 async def _cancel(request: "RequestFile", cluster: ClusterLocation) -> Printed:
     command = request.cancellation()
     async with cluster.operator() as operator:
-        await operator.take_back(command)
+        await operator.cancel_change(command)
     return CANCELLED
 
 
@@ -181,5 +181,5 @@ async def _cancel_pending(cluster: ClusterLocation, operator: "Operator") -> Pri
     """Cancel the pending reconfiguration with the keys in the cluster directory."""
     if selects_all_groups(cluster) and not await operator.is_changing(cancellable=True):
         return {"cancelled": False}, "no reconfiguration is pending"
-    await operator.take_back()
+    await operator.cancel_change()
     return CANCELLED
