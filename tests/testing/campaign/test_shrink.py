@@ -157,7 +157,7 @@ def test_a_file_says_what_its_program_must_bring_along(red, tmp_path):
     red.write(path)
     with pytest.raises(
         ConfigurationError,
-        match=r"the engine and the workload.*RecordedCase.read.*engine=\.\.\., workload=",
+        match=r"a custom engine and workload.*RecordedCase.read.*engine=\.\.\., workload=",
     ):
         RecordedCase.read(path)
     with pytest.raises(ConfigurationError, match=r"was recorded with a custom engine"):
