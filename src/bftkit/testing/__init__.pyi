@@ -14,6 +14,7 @@ from .conformance import check_engine as check_engine, conformance_cases as conf
 from .determinism.check import ApplicationVerdict as ApplicationVerdict, check_application as check_application
 from .engines.group import EngineGroup as EngineGroup
 from .engines.twins import run_twins as run_twins
+from .faults.disk_files import CrashMode as CrashMode
 from .faults.plan import Fault as Fault
 from .faults.profile import Profile as Profile
 from .linearizability import (
