@@ -174,7 +174,7 @@ AIMED = TwinsPlan("pbft", losses=("", VOTES), aimed=True, seed=5)
         (empty_new_view, SHUFFLED, "against what view|another instance"),
         (oldest_certificate, AIMED, "against what view|another instance"),
         (second_vote, SHUFFLED, "forbidden signature"),
-        (forgetful_restart, RESTARTS, "forbidden signature|another instance|falls"),
+        (forgetful_restart, RESTARTS, "forbidden signature|another instance|decreased"),
         (no_timers, SHUFFLED, "not everything is ordered"),
         (lonely_suspicion, SHUFFLED, "not everything is ordered"),
     ],
