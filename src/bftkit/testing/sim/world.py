@@ -88,6 +88,26 @@ class World:
 
     Call `start`, run `events`, call `heal`, then inspect the members. `bftkit.testing.finish` performs these steps and
     returns the outcome.
+
+    Args:
+        seed: Seed for all random decisions.
+        profile: A fixed `Profile`, or the name of a profile to draw from the seed.
+        engine: Name of an installed engine, or an engine specification.
+        replicas: Number of members.
+        options: Engine options. The default has timeouts that are short compared with the faults.
+        settings: Overrides for individual engine options. Cannot be combined with `options`.
+        workload: The state machine and its commands. The default adds numbers.
+        journal: Receives a human-readable trace.
+        record: Whether to record every random decision in `choices.recorded`.
+        decisions: Recorded decisions to replay instead of drawing from the seed.
+        byzantine: Maps member indices to a name from `BEHAVIOURS`, a tuple of names from `ATTACKS`, or a function.
+            These members count towards the engine's fault tolerance, so the profile adds fewer Byzantine members
+            and damages fewer disks.
+
+    Raises:
+        EngineError: If the engine is not installed.
+        ConfigurationError: If the engine rejects the options or does not tolerate the faults, or if both `options`
+            and `settings` are given.
     """
 
     replay: str
@@ -122,28 +142,7 @@ class World:
         decisions: Mapping[Name, int] | None = None,
         byzantine: ByzantineMembers | None = None,
     ) -> None:
-        """Build the cluster without running any events.
-
-        Args:
-            seed: Seed for all random decisions.
-            profile: A fixed `Profile`, or the name of a profile to draw from the seed.
-            engine: Name of an installed engine, or an engine specification.
-            replicas: Number of members.
-            options: Engine options. The default has timeouts that are short compared with the faults.
-            settings: Overrides for individual engine options. Cannot be combined with `options`.
-            workload: The state machine and its commands. The default adds numbers.
-            journal: Receives a human-readable trace.
-            record: Whether to record every random decision in `choices.recorded`.
-            decisions: Recorded decisions to replay instead of drawing from the seed.
-            byzantine: Maps member indices to a name from `BEHAVIOURS`, a tuple of names from `ATTACKS`, or a function.
-                These members count towards the engine's fault tolerance, so the profile adds fewer Byzantine members
-                and damages fewer disks.
-
-        Raises:
-            EngineError: If the engine is not installed.
-            ConfigurationError: If the engine rejects the options or does not tolerate the faults, or if both `options`
-                and `settings` are given.
-        """
+        """Build the cluster without running any events."""
         if options is not None and settings:
             raise ConfigurationError(f"pass either `options` or `settings`: move {dict(settings)} into `options`")
         spec = spec_of(engine)
