@@ -292,7 +292,7 @@ async def test_a_certificate_of_the_right_authority_for_another_cluster(tmp_path
     async with _net(tmp_path) as net:
         authority = read_authority(net.folder / "authority")
         certificate = issue(Authority("elsewhere", authority.certificate, authority.key), "node", "n3")
-        words = "the certificate is of cluster 'elsewhere'"
+        words = "the certificate belongs to cluster 'elsewhere'"
         assert words in await _dial_as(net, _identity(net, "n3"), certificate, tmp_path / "n3")
         await net.refused("n0", words)
         await net.still_commits()

@@ -61,7 +61,7 @@ def test_a_seed_leaves_its_file_only_once_the_token_signs_with_it(token, tmp_pat
     write_signing_key(file, key)
     with pytest.raises(ConfigurationError, match="already exists"):
         create_token_key(other.uri)
-    with pytest.raises(KeyUnavailable, match="does not sign as the key"):
+    with pytest.raises(KeyUnavailable, match="does not match public key"):
         move_key_to_token(file, other.uri)
     assert signs(other)
     create_token_key(token.uri("n0"), key.seed())  # as if an earlier attempt had been killed

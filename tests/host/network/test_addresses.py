@@ -160,7 +160,7 @@ async def test_a_search_makes_no_handshake_once_the_member_has_connected_by_itse
     answers = [[cluster.peers["n1"]]]
     with anyio.fail_after(60):
         async with running(cluster.transport("n1")):
-            with pytest.raises(NoHandshake, match="connected already"):
+            with pytest.raises(NoHandshake, match="already connected"):
                 await MemberSearch(endpoint, "n1", lambda: answers.pop() if answers else []).run()
 
 

@@ -152,7 +152,7 @@ async def test_an_expired_certificate(cluster):
         files = read_credentials(cluster.folder / "expired", now=then)
         told = await try_to_connect(cluster, victim, name="n0", files=files)
         assert "this side's certificate has expired" in told
-        assert f"lasts until {files.expires_at:%Y-%m-%d}" in told
+        assert f"expires on {files.expires_at:%Y-%m-%d}" in told
         assert "the other side's certificate has expired" in await refused(victim)
 
 
@@ -163,8 +163,8 @@ async def test_a_certificate_of_another_cluster_of_one_authority(cluster):
         files = cluster.files("node", "n0")
         authority.cluster_id = "demo"
         told = await try_to_connect(cluster, victim, name="n0", files=files, cluster="other")
-        assert "the certificate is of cluster 'demo'" in told
-        assert "the certificate is of cluster 'other'" in await refused(victim)
+        assert "the certificate belongs to cluster 'demo'" in told
+        assert "the certificate belongs to cluster 'other'" in await refused(victim)
 
 
 async def test_a_plain_connection_at_a_tls_port(cluster):

@@ -378,7 +378,7 @@ def test_a_suspension_at_any_moment_neither_counts_as_silence_nor_hides_it(readi
         clock, tuning = SuspendedOnce(readings), NetworkTuning(ping_interval_ms=4_000)
         connection = FramedConnection(DyingPeer(), FrameDecoder(), shake_hands("n0", "n0", "n0"), "n0:1", tuning, clock)
         await connection.run()
-        assert "nothing heard" in str(connection.reason)
+        assert "no data received" in str(connection.reason)
         return anyio.current_time() - 2
 
     for _ in range(8):  # trio runs the connection's tasks in any order
@@ -442,7 +442,7 @@ async def test_a_silent_peer_is_disconnected_and_dialled_again(cluster):
                 proxy.swallows = True
                 for member in members:
                     await member.seen.until(
-                        lambda member=member: any("nothing heard for" in reason for _, reason in member.seen.downs)
+                        lambda member=member: any("no data received for" in reason for _, reason in member.seen.downs)
                     )
                 assert not members[0].say("n1")
                 proxy.swallows = False

@@ -114,13 +114,13 @@ def test_a_client_certificate_cannot_be_used_as_a_peer(files_of):
 def test_a_client_certificate_cannot_be_used_by_a_server(files_of, role):
     with pytest.raises(ssl.SSLError) as caught:
         connect(files_of(role, "someone"), files_of("node", "n1"))
-    assert tls_refusal(caught.value).reason == "the other side's certificate was not made for this end of a connection"
+    assert tls_refusal(caught.value).reason == "the other side's certificate was not issued for this end of a connection"
 
 
 def test_a_client_refuses_a_certificate_of_another_authority(files_of, other_authority):
     with pytest.raises(ssl.SSLError) as caught:
         connect(files_of("node", "n0", other_authority), files_of("node", "n1"))
-    assert tls_refusal(caught.value).reason == "the other side's certificate was made by another authority"
+    assert tls_refusal(caught.value).reason == "the other side's certificate was issued by another authority"
 
 
 def test_a_server_refuses_a_certificate_of_another_authority(files_of, other_authority, tmp_path):
@@ -130,7 +130,7 @@ def test_a_server_refuses_a_certificate_of_another_authority(files_of, other_aut
     client.authority.write_bytes(node.authority.read_bytes())
     with pytest.raises(ssl.SSLError) as caught:
         connect(node, client)
-    assert tls_refusal(caught.value).reason == "the other side's certificate was made by another authority"
+    assert tls_refusal(caught.value).reason == "the other side's certificate was issued by another authority"
 
 
 def test_a_client_without_a_certificate_is_refused(files_of):
@@ -194,7 +194,7 @@ def test_a_missing_certificate_is_refused():
         def getpeercert(self, binary_form=False, /):
             return b"rubbish"
 
-    with pytest.raises(HandshakeRefused, match="showed no certificate"):
+    with pytest.raises(HandshakeRefused, match="presented no certificate"):
         peer_identity(Bare(), "demo")
     with pytest.raises(HandshakeRefused, match="cannot be read"):
         peer_identity(Rubbish(), "demo")
@@ -259,7 +259,7 @@ def test_names_that_do_not_fit_into_a_uri_are_refused(authority, name):
 
 def test_an_unknown_role_is_refused(authority):
     boss: Any = "boss"
-    with pytest.raises(ConfigurationError, match="no certificate role 'boss'"):
+    with pytest.raises(ConfigurationError, match="unknown certificate role 'boss'"):
         issue(authority, boss, "n0")
 
 
@@ -309,7 +309,7 @@ def test_an_authority_with_the_wrong_key_is_refused(authority, other_authority, 
     with pytest.raises(ConfigurationError, match="is not the key of"):
         read_authority(tmp_path / "ca")
     (tmp_path / "ca" / AUTHORITY_KEY_FILE).write_bytes(b"rubbish")
-    with pytest.raises(ConfigurationError, match="does not hold a private key"):
+    with pytest.raises(ConfigurationError, match="does not contain an unencrypted private key"):
         read_authority(tmp_path / "ca")
 
 
@@ -361,7 +361,7 @@ def test_a_damaged_signing_key_is_refused_without_showing_it(tmp_path, content):
     path = tmp_path / "consensus.key"
     path.write_bytes(content)
     path.chmod(0o600)
-    with pytest.raises(ConfigurationError, match="does not hold a signing key") as caught:
+    with pytest.raises(ConfigurationError, match="does not contain a signing key") as caught:
         read_signing_key(path)
     assert "0" * 63 not in str(caught.value)
 

@@ -14,8 +14,8 @@ URI = "pkcs11:object=n0?module-path=/missing.so"
 @pytest.mark.parametrize(
     ("uri", "words"),
     [
-        (f"{URI}&pin-value=hunter2", "must not hold the PIN"),
-        (f"{URI};pin-value=hunter2", "must not hold the PIN"),
+        (f"{URI}&pin-value=hunter2", "must not contain the PIN"),
+        (f"{URI};pin-value=hunter2", "must not contain the PIN"),
         (f"{URI}&pin=hunter2", "module-path, pin-source"),
         (f"{URI}&pin-source=hunter2", "absolute"),
         (f"{URI}%00", "one value"),

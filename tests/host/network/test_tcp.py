@@ -224,9 +224,9 @@ async def test_removed_members_are_disconnected_and_added_ones_are_dialled(clust
             staying.transport.change_members(without_n1)
             assert await leaving.seen.payloads(1) == [("n0", b"last word")]
             await leaving.seen.until(lambda: leaving.seen.downs)
-            assert leaving.seen.downs == [("n0", "the other side refused: no member any more")]
+            assert leaving.seen.downs == [("n0", "the other side refused: no longer a member")]
             await staying.seen.until(lambda: staying.seen.downs)
-            assert staying.seen.downs == [("n1", "no member any more")]
+            assert staying.seen.downs == [("n1", "no longer a member")]
             staying.transport.change_members(cluster.members)
             await leaving.seen.until(lambda: len(leaving.seen.ups) == 2)
             leaving.say("n0", b"again")
@@ -254,7 +254,7 @@ async def test_a_member_with_a_new_key_is_disconnected_at_once(cluster):
             staying.transport.pause_reading("n0")
             changed.say("n1")
             staying.transport.change_members(rekeyed)
-            assert staying.seen.downs == [("n0", "it is known by a new key")]
+            assert staying.seen.downs == [("n0", "the member has a new key")]
             staying.transport.resume_reading("n0")
             await changed.seen.until(lambda: changed.seen.downs)
             await anyio.wait_all_tasks_blocked()
@@ -278,8 +278,8 @@ async def test_a_key_replaced_during_the_handshake_is_refused(tmp_path):
                 member.transport.change_members(rekeyed)
                 await stream.send(b"".join(proof))
                 (refusal,) = decoder.accept({FrameType.REFUSE}) + decoder.feed(await stream.receive())
-                assert b"is known by a new key" in refusal.payload
-            assert member.reasons() == ["'n0' is known by a new key"]
+                assert b"has a new key" in refusal.payload
+            assert member.reasons() == ["'n0' has a new key"]
             assert member.seen.ups == []
 
 

@@ -116,5 +116,5 @@ async def test_a_refused_client_receives_the_reason(cluster):
             tasks.start_soon(shake, server)
     assert sorted(reasons) == [
         "the other side does not know the authority of this side's certificate",
-        "the other side's certificate was made by another authority",
+        "the other side's certificate was issued by another authority",
     ]

@@ -57,9 +57,9 @@ _FRAMES_OF_ROLE: Final[Mapping[str, frozenset[FrameType]]] = {
 """The frames that a replica accepts from each role."""
 _REPLICAS: Final = frozenset({"peer", "observer"})
 ADDRESSES_KEPT: Final = 1_024
-"""Number of addresses that a port knows, and of those whose failed handshakes it counts."""
+"""Maximum number of known addresses per port, and of addresses whose failed handshakes are tracked."""
 HANDSHAKE_BYTES: Final = 64 * 1024
-"""Most bytes that are read before the other side is authenticated."""
+"""Maximum number of bytes to read from an unauthenticated peer."""
 
 
 class NoHandshake(HandshakeRefused):
@@ -67,11 +67,11 @@ class NoHandshake(HandshakeRefused):
 
 
 class NotDialled(NoHandshake):
-    """Not even a TCP connection could be made."""
+    """The TCP connection could not be established."""
 
 
 class Authenticator:
-    """The identity of this side on one port, and the peers that it accepts there."""
+    """Authenticates the connections of one port, given the local identity and the accepted peers."""
 
     def __init__(
         self,
@@ -84,9 +84,9 @@ class Authenticator:
         clock: Clock | None = None,
         checks_members: bool = True,
     ) -> None:
-        """Prepare; `members` maps names to public keys. Without credentials there is no TLS: for tests only.
+        """Create an authenticator; `members` maps names to public keys.
 
-        `checks_members` is that of `Handshake`.
+        TLS is disabled if `credentials` is None. `checks_members` is passed to `Handshake`.
         """
         self.hello = hello
         """Returns the current identity of this side."""
@@ -97,21 +97,21 @@ class Authenticator:
         self.clock: Clock | SystemClock = clock or SystemClock()
         """The clock for the deadlines of connections."""
         self.known_hosts: frozenset[str] = frozenset()
-        """Where each member was dialled and has dialled from last, and the addresses of the latest clients."""
+        """The latest outbound and inbound address of each member, and the addresses of recent clients."""
         self._hosts: dict[tuple[str, str], str] = {}
-        """The same, each under its reason; the latest comes last."""
+        """The entries of `known_hosts`, keyed by how each became known, oldest first."""
         self._accepted_roles = accepted_roles
         self._checks_members = checks_members
         self._newest_runs: dict[bytes, int] = {}
         self._refused_keys: dict[str, bytes] = {}
-        """The own public key that each member has refused last; under "" for members whose name was not known yet."""
+        """The local public key that each member last refused; "" stands for members not yet identified."""
         self._paused_until: dict[str, float] = {}
-        """For each member that has dialled this side, when its next handshakes may continue; in the loop's time."""
+        """Event loop time until which each member's inbound handshakes are delayed."""
         self._server: ssl.SSLContext | None = None
         self._client: ssl.SSLContext | None = None
         self._digest = b""
         self._own_certificate = ""
-        """Added to the reason for a failure of TLS, which does not show the certificate that it has refused."""
+        """Certificate details to append to TLS errors, which do not identify the rejected certificate."""
         if credentials is not None:
             self.use_credentials(credentials)
 
@@ -121,7 +121,7 @@ class Authenticator:
         return self._client is not None
 
     def use_credentials(self, credentials: CredentialFiles) -> None:
-        """Use what these files hold now, from the next connection on; a ConfigurationError changes nothing."""
+        """Reload the credentials for new connections; on ConfigurationError, the old ones stay in use."""
         client = client_context(credentials)
         # TLS accepts only a node's certificate at the listening end (extended key usage).
         server = server_context(credentials) if credentials.role in SERVER_ROLES else None
@@ -130,7 +130,7 @@ class Authenticator:
         self._client, self._server, self._digest = client, server, digest
         trusted = ", ".join(map(fingerprint, self._client.get_ca_certs(binary_form=True)))
         until = f"{credentials.expires_at:%Y-%m-%d %H:%M} UTC"
-        self._own_certificate = f" ({credentials.name} trusts authority {trusted}; its certificate lasts until {until})"
+        self._own_certificate = f" ({credentials.name} trusts authority {trusted}; its certificate expires on {until})"
 
     async def authenticate(
         self,
@@ -185,12 +185,12 @@ class Authenticator:
             case TimeoutError():
                 return NoHandshake(f"no handshake within {self.tuning.handshake_timeout_ms} ms")
             case ssl.SSLError(reason="TLSV1_ALERT_INTERNAL_ERROR"):
-                return NoHandshake("it has no room for another handshake now", NO_ROOM)
+                return NoHandshake("the other side has too many pending handshakes", NO_ROOM)
             case ssl.SSLError():
                 return HandshakeRefused(f"{tls_refusal(error).reason}{self._own_certificate}")
             case WireError():
                 return HandshakeRefused(str(error))
-        hint = "" if self.is_secure else " (does it demand TLS?)"
+        hint = "" if self.is_secure else " (does the other side require TLS?)"
         return NoHandshake(f"{loss_reason(error)} during the handshake{hint}")
 
     async def _establish(
@@ -220,25 +220,26 @@ class Authenticator:
         try:
             await _shake_hands(stream, handshake, decoder)
         finally:
-            # Clients always get the current key: they do without a node that lags.
+            # Clients are always shown the current key, because they can do without a lagging node.
             if handshake.is_key_refused and "peer" in self._accepted_roles and (not peer or peer in self.members):
                 self._refused_keys[peer] = key.public_key
-        # Only after the proof: no other party can start a pause. Clients may share a name, and are not delayed.
+        # Throttle only after the proof, so that an impostor cannot delay a member. Clients may share a name and are not
+        # throttled.
         if not initiator and handshake.result.role == "peer":
             self._pause(handshake.result.name)
         connection = FramedConnection(stream, decoder, handshake, address, self.tuning, self.clock)
         accepted = _FRAMES_OF_ROLE[handshake.result.role] if local.role in _REPLICAS else REPLY_FRAMES
         if local.role == "observer" and initiator:
             accepted = NEIGHBOUR_FRAMES
-        # The other side may send its first messages right behind its proof, so they may be in the decoder already.
+        # The other side may send its first messages right after its proof, so they may be in the decoder already.
         connection.push_back(decoder.accept(accepted))
         return connection
 
     async def _wait_for_turn(self, peer: str) -> None:
-        """Let the handshakes of a member that was accepted lately continue one at a time, each after a pause.
+        """Throttle a recently accepted member: its handshakes proceed one at a time, each after a delay.
 
-        A waiting handshake keeps its place in the listener, which so limits how often a member can reconnect. Only TLS
-        has named the member so far, so a thief of its TLS key can take turns with it.
+        A waiting handshake keeps its listener slot, which limits how often a member can reconnect. At this point only
+        TLS has identified the member, so an attacker with its TLS key competes with it for turns.
         """
         has_waited = False
         while anyio.current_time() < self._paused_until.get(peer, -math.inf):
@@ -251,9 +252,9 @@ class Authenticator:
         self._paused_until[peer] = anyio.current_time() + self.tuning.reconnect_pause_ms / 1_000
 
     def _key_for(self, peer: str, local: LocalIdentity) -> PrivateKey:
-        """Return the current key, or the one that follows the key that a member has refused last.
+        """Return the current key or, if the peer refused a key, the next key to try.
 
-        All newer keys get their turn, as the newest may belong to a reconfiguration that was cancelled.
+        Every newer key is tried, because the newest may belong to a cancelled reconfiguration.
         """
         keys, refused = (local.key, *local.newer_keys), self._refused_keys.get(peer)
         return next((following for key, following in pairwise(keys) if key.public_key == refused), local.key)
@@ -271,7 +272,7 @@ class Authenticator:
         except ssl.SSLError as error:
             # A side without TLS cannot read an alert, and some versions of OpenSSL send none.
             if not initiator and error.reason == "WRONG_VERSION_NUMBER":
-                await _refuse(stream, "it demands TLS: the setting `insecure` differs")
+                await _refuse(stream, "TLS is required: the `insecure` settings differ")
             raise
         try:
             return tls, peer_identity(tls, local.cluster)
@@ -296,14 +297,14 @@ async def _shake_hands(stream: ByteStream, handshake: Handshake, decoder: FrameD
             raise
         answers = [answer for frame in frames for answer in handshake.receive(frame)]
     if handshake.failure is not None:
-        # This side has refused and sent the reason. Closing at once could reset the connection before it is read.
+        # This side sent a refusal. Closing immediately could reset the connection before the peer reads it.
         if answers:
             await linger(stream)
         raise handshake.failure
 
 
 async def _refuse(stream: ByteStream, reason: str) -> None:
-    """Send the reason for closing; ignore that the other side may be gone."""
+    """Send a REFUSE frame with the reason, ignoring connection errors."""
     with suppress(*CONNECTION_ERRORS):
         await stream.send(refuse_frame(reason))
         await linger(stream)

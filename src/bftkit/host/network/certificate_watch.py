@@ -1,4 +1,4 @@
-"""Watch the certificate files of a running node: take renewed ones, and warn before the one in use expires."""
+"""Watch a running node's certificate files: reload them when renewed, and warn before expiry."""
 
 from collections.abc import Callable, Sequence
 from datetime import datetime
@@ -17,19 +17,19 @@ from bftkit.host.embedding.ticks import to_next_tick_s
 from bftkit.host.network.credentials import CredentialFiles, credential_files, server_context
 
 WARNED_DAYS: Final = 30
-"""Number of days before the expiry from which the node warns."""
+"""Number of days before expiry at which the node starts warning."""
 DAY_S: Final = 86_400
 LOOK_S: Final = 1.0
-"""Pause between two looks at the files. Notifications would miss mounts that swap a link to a folder."""
+"""Polling interval in seconds. File notifications would miss mounts that are updated by swapping a symlink."""
 
 
 class CertificateWatch:
-    """The certificate that one node uses, and the files that it came from."""
+    """Tracks a node's current certificate and polls its files for a renewal."""
 
     def __init__(
         self, files: CredentialFiles, users: Sequence[Callable[[CredentialFiles], None]], clock: Clock
     ) -> None:
-        """`files` are in use now; each of `users` is called with renewed ones."""
+        """Watch `files`; after a renewal, each callback in `users` receives the new credentials."""
         self.files: CredentialFiles = files
         """The credentials in use."""
         self._users = users
@@ -41,14 +41,17 @@ class CertificateWatch:
         return (self.files.expires_at - self._clock.wall_time()).days
 
     async def warn(self, report: Callable[[datetime], None]) -> None:
-        """Call `report` with the date of the expiry when it is near, at once and then daily, until cancelled."""
+        """Check the certificate daily until cancelled, and call `report` with the expiry date if it is near."""
         while True:
             if self.days_left() < WARNED_DAYS:
                 report(self.files.expires_at)
             await anyio.sleep(DAY_S)
 
     async def follow(self, renewed: Callable[[datetime], None], refused: Callable[[str], None]) -> None:
-        """Take changed files until cancelled; call `renewed` with their expiry, or `refused` once with their fault."""
+        """Reload changed files until cancelled.
+
+        `renewed` receives the new expiry date. If the files are invalid, `refused` receives the error message once.
+        """
         last = reported = ""
         while True:
             await anyio.sleep(to_next_tick_s(LOOK_S))
@@ -61,7 +64,7 @@ class CertificateWatch:
                     renewed(self.files.expires_at)
             except ConfigurationError as error:
                 problem = str(error)
-            # Key and certificate are replaced one after the other, so only a fault that lasts is reported.
+            # The key and certificate are not replaced atomically, so report an error only if it persists.
             if problem and problem == last and problem != reported:
                 refused(problem)
                 reported = problem
@@ -75,7 +78,7 @@ class CertificateWatch:
         self.files, self._contents = files, contents
 
     def _read_changed(self) -> tuple[CredentialFiles, tuple[bytes, ...]] | None:
-        """Return the files and their contents, or None if they are those in use; ConfigurationError if unusable."""
+        """Return the new credentials and contents, or None if unchanged; raise ConfigurationError if invalid."""
         old, contents = self.files, _contents(self.files)
         if contents == self._contents:
             return None
@@ -89,13 +92,13 @@ class CertificateWatch:
         if not is_issued_by(certificate, authority):
             raise ConfigurationError(f"{new.certificate} was not issued by the authority in {new.authority}")
         if not is_issued_by(certificate, self._contents[-1]):
-            raise ConfigurationError(f"{new.certificate} is of another authority than the one that the node trusts")
-        server_context(new)  # raises if the key is incomplete, or of another certificate
+            raise ConfigurationError(f"{new.certificate} was not issued by the authority that the node trusts")
+        server_context(new)  # raises if the key is incomplete or does not match the certificate
         return new, contents
 
 
 def is_issued_by(certificate_pem: bytes, authorities_pem: bytes) -> bool:
-    """Return whether one of some authorities has signed a certificate; False if either cannot be read."""
+    """Return whether any of the authorities signed the certificate; False if either PEM is malformed."""
     try:
         certificate = x509.load_pem_x509_certificate(certificate_pem)
         authorities = x509.load_pem_x509_certificates(authorities_pem)

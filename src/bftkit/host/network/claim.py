@@ -1,6 +1,6 @@
-"""What a client says about itself in its first bytes, so that a port can sort it before it spends work on TLS.
+"""The role that a client claims in its first bytes, which lets a listener classify it before the TLS handshake.
 
-A claim travels as the server name of TLS (RFC 6066 §3), in the clear. It proves nothing, and grants no right.
+A claim is sent in cleartext as the TLS server name (RFC 6066 §3). It is unauthenticated and grants no permissions.
 """
 
 import re
@@ -10,24 +10,24 @@ from typing import Final, NamedTuple
 from bftkit.protocol.wire.handshake import LocalIdentity
 
 CLAIM_WITHIN_BYTES: Final = 1_024
-"""How many of a connection's first bytes are searched."""
+"""Number of bytes at the start of a connection that are searched for a claim."""
 NO_ROOM_ALERT: Final = bytes([21, 3, 3, 0, 2, 2, 80])
-"""The answer to a claim that gets no place: the fatal alert `internal_error` (RFC 8446 §6.2)."""
+"""The fatal TLS alert `internal_error` (RFC 8446 §6.2), sent to a client when no handshake slot is free."""
 NO_ROOM: Final = "no room"
-"""The `key` of the refusal that this alert causes."""
+"""The refusal code (`HandshakeRefused.key`) for `NO_ROOM_ALERT`."""
 
 _SERVER_NAME: Final = re.compile(rb"([0-9a-f]{16})\.(client|admin|observer)\.bftkit")
 
 
 class Claim(NamedTuple):
-    """The unproved role of a client, and a tag that all clients with the same files have."""
+    """A client's unauthenticated role, and a tag shared by all clients with the same credentials."""
 
     tag: bytes
     is_operator: bool
 
 
 def server_name(local: LocalIdentity, credentials: bytes) -> str | None:
-    """Return the claim of a client or observer, else None; `credentials` stand for its certificate and authority."""
+    """Return the claim of a client or observer, else None; `credentials` identifies its certificate and authority."""
     if local.role == "peer":
         return None
     tag = sha256(credentials + local.genesis + local.cluster.encode()).hexdigest()[:16]

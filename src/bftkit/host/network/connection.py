@@ -23,26 +23,26 @@ from bftkit.protocol.wire.handshake import Handshake, PeerIdentity, refuse_frame
 SILENT_INTERVALS: Final = 3
 """The peer counts as dead after this many ping intervals without a byte from it."""
 DIRECT_WRITE_BYTES: Final = 64 * 1024
-"""Up to this many bytes are written at once by the sender, if the writer task is idle; this saves a task switch."""
+"""Maximum bytes that a sender writes directly while the writer task is idle, which saves a task switch."""
 STALLED_WRITE_MS: Final = 1_000
 """If the send queue has overflowed and a write is blocked for this long, the queued messages are too old to be sent."""
 SIGNAL_PAUSE_S: Final = 0.002
-"""Pause in reading for each PING, PONG or ADDRESSES frame. The owner never sees these, so it cannot limit a flood."""
+"""Read delay per PING, PONG or ADDRESSES frame. The owner never sees these frames, so it cannot rate-limit them."""
 SIGNAL_BYTES: Final = 2 * 1024
-"""Such a frame counts once more for each this many bytes: decoding the longest one takes milliseconds."""
+"""Payload size that incurs one additional `SIGNAL_PAUSE_S`; decoding the largest frame takes milliseconds."""
 LONGEST_PAUSE_S: Final = 1.0
-"""Greatest pause for the frames of one read."""
+"""Maximum delay, in seconds, that the frames of one read can incur."""
 FAREWELL_TIMEOUT_S: Final = 0.5
-"""Time limit for sending the final frames before the connection is closed, seconds."""
+"""Timeout, in seconds, for sending the final frames before closing a connection."""
 _PING: Final = (frame_header(FrameType.PING, 0),)
 _PONG: Final = (frame_header(FrameType.PONG, 0),)
 _FIRST_MESSAGE: Final = FrameType.CONTROL
 """Frames of a lower type belong to the connection itself and are not passed on."""
 
 OnFrames = Callable[[list[Frame]], None]
-"""Takes the frames of one read, at least one, in the order in which the peer sent them."""
+"""Callback that receives the frames of one read (at least one), in the order sent."""
 OnAddresses = Callable[[tuple[AddressRecord, ...]], object]
-"""Takes the address records that a replica has sent."""
+"""Callback that receives the address records sent by a replica."""
 
 
 class NetworkTuning(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,31 +53,31 @@ class NetworkTuning(msgspec.Struct, frozen=True, kw_only=True):
     frame_timeout_ms: int = 10_000
     """How long a frame may take from its first to its last byte."""
     ping_interval_ms: int = 5_000
-    """Time without a write after which a PING is sent; `SILENT_INTERVALS` times that is the limit for a silent peer."""
+    """Idle time before a PING is sent. A peer is dropped after `SILENT_INTERVALS` silent intervals."""
     write_timeout_ms: int = 30_000
     """How long one write may be blocked by a peer that does not read."""
     dial_timeout_ms: int = 3_000
     """How long resolving a name and connecting may take."""
     outbox_bytes: int = OUTBOX_BYTES
-    """Most bytes in the send queue of one connection."""
+    """Maximum number of bytes in the send queue of one connection."""
     outbox_messages: int = OUTBOX_MESSAGES
-    """Most messages in the send queue of one connection."""
+    """Maximum number of messages in the send queue of one connection."""
     write_bytes: int = WRITE_BYTES
-    """Most bytes of one write."""
+    """Maximum size of one write, in bytes."""
     max_unauthenticated: int = 64
-    """Most connections of one port that are not authenticated yet."""
+    """Maximum number of unauthenticated connections per port."""
     max_unauthenticated_per_address: int = 8
-    """The same for one remote address; 127.0.0.1 and ::1 are exempt."""
+    """Maximum number of unauthenticated connections per remote address; 127.0.0.1 and ::1 are exempt."""
     unauthenticated_grace_ms: int = 1_000
-    """Age from which an unauthenticated connection is closed to make room for a new one."""
+    """Minimum age at which an unauthenticated connection may be evicted for a new one."""
     reconnect_pause_ms: int = 500
-    """How long after accepting a member its next handshakes wait; far less than `handshake_timeout_ms`."""
+    """Delay between a member's inbound handshakes; must be well below `handshake_timeout_ms`."""
 
 
 class _Uptime:
-    """The milliseconds for which this process has run since a connection began: the time of the peer's deadlines.
+    """A millisecond clock for a peer's deadlines that excludes time during which this process is suspended.
 
-    It stands still once a tick is overdue. The process is suspended then, and the peer's bytes wait unread.
+    The clock stops when a tick is overdue. The peer's bytes may then be waiting unread, which is not the peer's fault.
     """
 
     def __init__(self, clock: Clock, tick_ms: float) -> None:
@@ -86,14 +86,14 @@ class _Uptime:
         self.offset_ms = clock.now_ms()
         """How far the clock was ahead of the uptime at the last tick."""
         self.limit_ms = self._overdue_ms
-        """The uptime at which it stands still until the next tick."""
+        """The value at which the uptime stops advancing until the next tick."""
 
     def now_ms(self) -> int:
         """Return the uptime."""
         return min(self._clock.now_ms() - self.offset_ms, self.limit_ms)
 
     def tick(self) -> int:
-        """Note that the process runs, and return the uptime; call it every `tick_ms`."""
+        """Record that the process is running and return the uptime; call this every `tick_ms`."""
         by_clock = self._clock.now_ms()
         now = min(by_clock - self.offset_ms, self.limit_ms)
         self.offset_ms, self.limit_ms = by_clock - now, now + self._overdue_ms
@@ -103,10 +103,10 @@ class _Uptime:
 class FramedConnection:
     """Exchanges frames with an authenticated peer.
 
-    The owner starts `run` as a task, and gives it a plain function for the frames. Under asyncio and uvloop the event
-    loop calls that function from its read event; under trio a task does. While the owner pauses the reading, nothing
-    is read from the socket, which slows down the sender (backpressure). Any task or callback of the event loop may call
-    the plain methods.
+    The owner starts `run` as a task and passes it a synchronous callback for frames. Under asyncio and uvloop, the
+    event loop invokes the callback from its read event; under trio, a task does. While reading is paused, nothing is
+    read from the socket, which applies backpressure to the sender. The synchronous methods may be called from any task
+    or event loop callback.
     """
 
     def __init__(
@@ -121,9 +121,9 @@ class FramedConnection:
         self.peer: PeerIdentity = handshake.result
         """The authenticated identity of the other side."""
         self.address = address
-        """Its network address, for messages."""
+        """The peer's network address, for logs and errors."""
         self.reason: str | None = None
-        """Why the connection has ended; None while it is open."""
+        """Why the connection ended; None while it is open."""
         self.outbox: Outbox = Outbox(tuning.outbox_bytes, tuning.outbox_messages, tuning.write_bytes)
         """The send queue; call `flush` after a `push`."""
         self._stream = stream
@@ -136,23 +136,23 @@ class FramedConnection:
         self._arrived: list[Frame] = []
         """Frames that came with the handshake."""
         self._unread = b""
-        """Bytes that the stream has delivered after the reading had stopped."""
+        """Bytes that the stream delivered after reading stopped."""
         self._on_frames: OnFrames = self._keep
         self._on_addresses: OnAddresses | None = None
         self._failure: BaseException | None = None
-        """What one of these two functions has raised, for `run`."""
+        """The exception raised by a callback, which `run` re-raises."""
         self._kept: list[Frame] = []
         self._has_kept: anyio.Event | None = None
         self._written: anyio.Event | None = None
-        """Exists while a task waits for the next write."""
+        """Signals the next completed write; None unless a task is waiting."""
         self._reading: anyio.CancelScope | None = None
-        """The scope of the delivery; None while nothing is read."""
+        """Cancel scope of the running `deliver` call; None while not reading."""
         self._resumed: anyio.Event | None = None
-        """Exists while the owner pauses the reading."""
+        """Signals that reading may resume; None unless reading is paused."""
         self._pause_s = 0.0
         """Pause before the next read."""
         self._sent_at = self._clock.now_ms()
-        """By the clock, since the peer also waits while this process is suspended. The other times are uptimes."""
+        """Clock time of the last write. This is not an uptime: the peer keeps waiting while we are suspended."""
         # With this interval, each deadline is exceeded by a quarter of its length at most.
         tick_ms = min(tuning.ping_interval_ms, tuning.frame_timeout_ms, tuning.write_timeout_ms) / 4
         self._uptime = _Uptime(self._clock, tick_ms)
@@ -162,7 +162,7 @@ class FramedConnection:
 
     @property
     def refusal_key(self) -> str:
-        """Return the `key` with which the peer has ended the connection; empty without one."""
+        """The refusal code with which the peer closed the connection, or an empty string."""
         failure = self._handshake.failure
         return (failure.key or "") if isinstance(failure, HandshakeRefused) else ""
 
@@ -193,7 +193,7 @@ class FramedConnection:
         self._sent_at = self._clock.now_ms()
         try:
             if not self._stream.write(data):
-                # The system has not taken everything. The writer task sends the rest, even if the queue is empty.
+                # The kernel accepted only part of the data. The writer task sends the rest.
                 self._write_began = self._uptime.now_ms()
                 outbox.wake_now()
             elif outbox.waiting_messages:
@@ -202,28 +202,28 @@ class FramedConnection:
             self.close(loss_reason(error))
 
     async def wait_until_below(self, waiting_bytes: int) -> None:
-        """Wait until the send queue holds less than so many bytes, which must be more than `DIRECT_WRITE_BYTES`."""
+        """Wait until the send queue is smaller than `waiting_bytes`, which must exceed `DIRECT_WRITE_BYTES`."""
         while self.outbox.waiting_bytes >= waiting_bytes:
             self._written = self._written or anyio.Event()
             await self._written.wait()
 
     def pause_reading(self) -> None:
-        """Pass on no more frames until `resume_reading`; the peer's deadlines do not run meanwhile."""
+        """Stop delivering frames, and suspend the peer's deadlines, until `resume_reading`."""
         if self._resumed is None:
             self._resumed = anyio.Event()
             self._stop_reading()
 
     def resume_reading(self) -> None:
-        """End the pause, if there is one; frames come in a later pass of the event loop."""
+        """Resume reading if paused; frames are delivered in a later event loop iteration."""
         if self._resumed is not None:
             self._resumed.set()
             self._resumed = None
 
     async def receive(self) -> list[Frame]:
-        """Return the next frames, at least one, if `run` has got no function for them; for one task at a time.
+        """Wait for at least one frame. Requires that `run` has no frame callback; only one task may wait.
 
         Raises:
-            WireError: the connection has ended; `reason` says why.
+            WireError: the connection is closed; see `reason`.
         """
         while not self._kept:
             if self.reason is not None:
@@ -280,7 +280,7 @@ class FramedConnection:
             raise self._failure
 
     async def _read(self) -> None:
-        """Let the stream deliver its bytes between the pauses; under asyncio, this task wakes only around a pause."""
+        """Read from the stream unless paused; under asyncio, this task wakes only when a pause starts or ends."""
         while self.reason is None:
             if self._resumed is not None:
                 await self._resumed.wait()
@@ -291,7 +291,7 @@ class FramedConnection:
                 self._extend_reading(self._uptime.now_ms() - self._stopped_at)
                 with anyio.CancelScope() as self._reading:
                     unread, self._unread = self._unread, b""
-                    # Also without any: the decoder and TLS may hold what came with the handshake.
+                    # Call this even with no bytes: the decoder and TLS may hold data left from the handshake.
                     self._on_bytes(unread)
                     try:
                         if self._reading is not None:
@@ -320,7 +320,7 @@ class FramedConnection:
         try:
             frames = self._decoder.feed(data)
             if data:
-                # `_Uptime.now_ms` without its call, which every read would pay for.
+                # `_Uptime.now_ms`, inlined because this runs on every read.
                 self._received_at = now = min(self._clock.now_ms() - self._uptime.offset_ms, self._uptime.limit_ms)
                 # The peer must complete a frame in time, or it could occupy the buffer for a partial frame forever.
                 if frames or self._frame_began is None:
@@ -350,7 +350,7 @@ class FramedConnection:
             self._has_kept.set()
 
     def _handle_signals(self, frames: list[Frame]) -> list[Frame]:
-        """Handle the frames of the connection itself, and begin the pause for them; return those for the owner."""
+        """Handle and rate-limit connection-level frames; return the remaining frames for the owner."""
         signals = [frame for frame in frames if frame.type < _FIRST_MESSAGE]
         count = sum(1 + len(frame.payload) // SIGNAL_BYTES for frame in signals)
         self._pause_s = min(count * SIGNAL_PAUSE_S, LONGEST_PAUSE_S)
@@ -397,7 +397,7 @@ class FramedConnection:
         tuning = self._tuning
         silence = now - self._received_at
         if self._reading and silence >= SILENT_INTERVALS * tuning.ping_interval_ms:
-            self.close(f"nothing heard for {silence / 1_000:.1f} s")
+            self.close(f"no data received for {silence / 1_000:.1f} s")
         elif self._reading and _passed(self._frame_began, now, tuning.frame_timeout_ms):
             self.close(f"a frame was not complete within {tuning.frame_timeout_ms} ms", tell=True)
         elif _passed(self._write_began, now, tuning.write_timeout_ms):
@@ -413,7 +413,7 @@ class FramedConnection:
             self.send(_PING, CONTROL)
 
     def _extend_reading(self, milliseconds: int) -> None:
-        """Give the peer more time for its next bytes, because this side has not read for so long."""
+        """Extend the peer's deadlines by the time during which reading was paused."""
         self._received_at += milliseconds
         if self._frame_began is not None:
             self._frame_began += milliseconds
@@ -436,7 +436,7 @@ async def close_stream(stream: AsyncResource | ByteStream) -> None:
 
 
 def loss_reason(error: BaseException) -> str:
-    """Describe for an operator how a connection was lost."""
+    """Return a human-readable reason for a lost connection."""
     if isinstance(error, anyio.EndOfStream):
         return "the other side closed the connection"
     if isinstance(error, ssl.SSLError):

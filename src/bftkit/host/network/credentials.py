@@ -34,7 +34,7 @@ AUTHORITY_KEY_FILE: Final = "authority.key"
 CERTIFICATE_FILE: Final = "certificate.pem"
 """The certificate of a node, client or operator."""
 CERTIFICATE_KEY_FILE: Final = "certificate.key"
-"""Its private key."""
+"""The private key for `CERTIFICATE_FILE`."""
 
 ROLES: Final[tuple[str, ...]] = get_args(CertificateRole)
 """The roles that a certificate can give its owner."""
@@ -45,13 +45,13 @@ AUTHORITY_DAYS: Final = 3650
 CERTIFICATE_DAYS: Final = 825
 """Default validity of a certificate."""
 CLOCK_SKEW: Final = timedelta(hours=1)
-"""A certificate is valid from this long before it was issued, as the clocks of machines differ."""
+"""Margin by which certificates are backdated to allow for clock skew."""
 LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 """The addresses in every certificate, for tools that require one."""
 
 _URI_SCHEME: Final = "bftkit://"
 _READER: Final = x509.UniformResourceIdentifier("urn:bftkit:reader")
-"""The further name in the certificate of a client that may read blocks and proofs."""
+"""The additional subject alternative name that allows a client to read blocks and proofs."""
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _TOKEN_LINES: Final = re.compile(r"(pkcs11:.*)(?:\npublic:([0-9a-f]{64}))?\n?")
 _SEED_LINE: Final = re.compile(r"ed25519:([0-9a-f]{64})\n?")
@@ -64,9 +64,9 @@ class Authority:
 
     def __init__(self, cluster_id: str, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
         self.cluster_id: str = cluster_id
-        """The cluster that it issues certificates for."""
+        """The cluster that the authority issues certificates for."""
         self.certificate: x509.Certificate = certificate
-        """Its self-signed certificate."""
+        """The authority's self-signed certificate."""
         self.key: ec.EllipticCurvePrivateKey = key
         """The private key that signs certificates."""
 
@@ -92,12 +92,12 @@ class Credentials:
 
 
 class CredentialFiles(msgspec.Struct, frozen=True):
-    """Paths of credentials that were checked, and the content of the certificate."""
+    """Paths of validated credentials, and the identity in the certificate."""
 
     certificate: Path
     """The certificate."""
     key: Path
-    """Its private key."""
+    """Path of the certificate's private key."""
     authority: Path
     """The certificate of the cluster's authority."""
     cluster_id: str
@@ -132,7 +132,7 @@ def create_authority(cluster_id: str, *, now: datetime | None = None, valid_days
         .subject_name(subject)
         .issuer_name(subject)
         .public_key(key.public_key())
-        # It may issue certificates for nodes and clients, but not for further authorities (RFC 5280 §4.2.1.9).
+        # The authority may issue only leaf certificates, not intermediate CAs (RFC 5280 §4.2.1.9).
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(authority=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
@@ -155,7 +155,7 @@ def issue(
     With `is_reader`, a client may read blocks and proofs.
     """
     if role not in ROLES:
-        raise ConfigurationError(f"no certificate role {role!r}; there are {', '.join(ROLES)}")
+        raise ConfigurationError(f"unknown certificate role {role!r}; choose from {', '.join(ROLES)}")
     _check_name(role, name)
     key = ec.generate_private_key(ec.SECP256R1())
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -194,13 +194,13 @@ def write_authority(authority: Authority, directory: Path) -> None:
 
 
 def read_authority(directory: Path) -> Authority:
-    """Read the files of `write_authority`; raises `ConfigurationError`."""
+    """Read the files written by `write_authority`; raises `ConfigurationError`."""
     certificate = _read_certificate(directory / AUTHORITY_FILE)
     path = directory / AUTHORITY_KEY_FILE
     try:
         key = serialization.load_pem_private_key(read_private_file(path), None)
     except (ValueError, TypeError):
-        raise ConfigurationError(f"{path} does not hold a private key without passphrase") from None
+        raise ConfigurationError(f"{path} does not contain an unencrypted private key") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
         raise ConfigurationError(f"{path} is not the key of {directory / AUTHORITY_FILE}")
     organization = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
@@ -217,7 +217,18 @@ def write_credentials(credentials: Credentials, directory: Path) -> None:
 
 
 def read_credentials(directory: Path, *, now: datetime | None = None) -> CredentialFiles:
-    """Check the files of `write_credentials`: they exist, the key is private, and the certificate is valid now."""
+    """Validate the credentials in a directory: the files exist, the key is private, and the certificate is valid.
+
+    Args:
+        directory: The directory of a node, client or operator.
+        now: The time at which the certificate must be valid; defaults to the current time.
+
+    Returns:
+        The file paths and the identity in the certificate.
+
+    Raises:
+        ConfigurationError: If any check fails.
+    """
     return credential_files(
         directory / CERTIFICATE_FILE, directory / CERTIFICATE_KEY_FILE, directory / AUTHORITY_FILE, now=now
     )
@@ -255,7 +266,7 @@ def credential_files(path: Path, key: Path, authority: Path, *, now: datetime | 
 
 
 def certificate_owner(path: Path) -> tuple[str, str]:
-    """Return the role and the name in a certificate file, also after its expiry; raises `ConfigurationError`."""
+    """Return the role and the name in a certificate file, even if it is expired; raises `ConfigurationError`."""
     try:
         return _identity(_read_certificate(path))[1:]
     except HandshakeRefused as refusal:
@@ -273,12 +284,17 @@ def certificate_expiry(path: Path) -> datetime:
 
 
 def certificate_file_digest(path: Path) -> bytes:
-    """Return SHA-256 of the signed part of the certificate that a file holds now; raises `ConfigurationError`."""
+    """Read a certificate file and return the SHA-256 of its signed part; raises `ConfigurationError`."""
     return _digest(_read_certificate(path))
 
 
 def write_signing_key(path: Path, key: SigningKey | TokenKey) -> None:
-    """Write the key that signs votes or commands, or where it is in a token; an existing file is never replaced."""
+    """Write a signing key, or a reference to a key in a PKCS#11 token; never overwrites a file.
+
+    Args:
+        path: The file to create, readable only by its owner.
+        key: The key to store.
+    """
     write_private_file(path, _key_text(key))
 
 
@@ -289,9 +305,12 @@ def _key_text(key: SigningKey | TokenKey) -> bytes:
 
 
 def read_private_key(path: Path) -> SigningKey | TokenKey:
-    """Read the file of `write_signing_key`; raises `ConfigurationError`, whose text never contains a secret.
+    """Read a file written by `write_signing_key`.
 
-    A token is not used before its key signs, unless the file lacks the line with the public key.
+    A PKCS#11 token is not accessed until the first signature, unless the file omits the public key.
+
+    Raises:
+        ConfigurationError: the file is unreadable or malformed. The message never contains a secret.
     """
     text = read_private_file(path).decode("ascii", "replace")
     if match := _SEED_LINE.fullmatch(text):
@@ -301,11 +320,21 @@ def read_private_key(path: Path) -> SigningKey | TokenKey:
             return TokenKey(match[1], bytes.fromhex(match[2] or ""))
         except ConfigurationError as error:
             raise type(error)(f"{path}: {error}") from error
-    raise ConfigurationError(f"{path} does not hold a signing key (one line, ed25519: and 64 hex digits)")
+    raise ConfigurationError(f"{path} does not contain a signing key (expected ed25519: and 64 hex digits)")
 
 
 def read_signing_key(path: Path) -> SigningKey:
-    """Read a key as `read_private_key` does, for a node or a client: their event loops cannot wait for a token."""
+    """Read a node's or client's key. Keys in a PKCS#11 token are rejected, as they would block the event loop.
+
+    Args:
+        path: A file written by `write_signing_key`.
+
+    Returns:
+        The signing key.
+
+    Raises:
+        ConfigurationError: If the file is unreadable, malformed or not private, or refers to a token.
+    """
     key = read_private_key(path)
     if isinstance(key, TokenKey):
         raise ConfigurationError(f"{path} names a key in a token, which only a signer or an operator's command can use")
@@ -313,7 +342,7 @@ def read_signing_key(path: Path) -> SigningKey:
 
 
 def names_token_key(path: Path) -> bool:
-    """Return whether a file is readable and names a key in a token; the token is not used."""
+    """Return whether a file refers to a key in a PKCS#11 token, without accessing the token."""
     try:
         return path.read_bytes().startswith(b"pkcs11:")
     except OSError:
@@ -321,17 +350,17 @@ def names_token_key(path: Path) -> bool:
 
 
 def move_key_to_token(path: Path, uri: str) -> TokenKey:
-    """Store the key of a file in a token; once that has signed with it, the file only says where it is."""
+    """Import a key into a PKCS#11 token and, after a test signature, replace the key file with a reference."""
     key = read_private_key(path)
     if isinstance(key, TokenKey):
-        raise ConfigurationError(f"the key of {path} is in a token already")
+        raise ConfigurationError(f"the key in {path} is already in a token")
     moved = create_token_key(uri, key.seed())
     replace_file(path, _key_text(moved))
     return moved
 
 
 def write_private_file(path: Path, content: bytes) -> None:
-    """Write a new file that only its owner may read, and make it durable; missing folders are created private."""
+    """Durably create a file, and its directory if missing, that only the owner can access."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     create_file(path, content, 0o600)
 
@@ -355,17 +384,17 @@ def client_context(files: CredentialFiles) -> ssl.SSLContext:
 
 
 def peer_identity(tls: TLSObject, cluster_id: str) -> ChannelIdentity:
-    """Return the owner of the other side's certificate; raises `HandshakeRefused` if it names none of this cluster."""
+    """Return the identity in the peer's certificate; raise `HandshakeRefused` unless it belongs to this cluster."""
     der = tls.getpeercert(True)
     if not isinstance(der, bytes):
-        raise HandshakeRefused("the other side showed no certificate")
+        raise HandshakeRefused("the other side presented no certificate")
     try:
         certificate = x509.load_der_x509_certificate(der)
         cluster, role, name = _identity(certificate)
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
         raise HandshakeRefused("the other side's certificate cannot be read") from None
     if cluster != cluster_id:
-        raise HandshakeRefused(f"the certificate is of cluster {cluster!r}; this is cluster {cluster_id!r}")
+        raise HandshakeRefused(f"the certificate belongs to cluster {cluster!r}; this is cluster {cluster_id!r}")
     return ChannelIdentity(role, name, _digest(certificate), _is_reader(certificate))
 
 
@@ -375,34 +404,34 @@ def certificate_digest(certificate_pem: bytes) -> bytes:
 
 
 def _digest(certificate: x509.Certificate) -> bytes:
-    """Return SHA-256 of what the authority has signed."""
-    # Not of the whole certificate: its holder can turn an ECDSA signature into another valid one, without any key.
+    """Return the SHA-256 of the certificate's signed part (TBSCertificate)."""
+    # Exclude the signature: ECDSA is malleable, so the holder could change the digest without any key.
     return sha256(certificate.tbs_certificate_bytes).digest()
 
 
 def fingerprint(der: bytes) -> str:
-    """Return the first digits of a certificate's SHA-256, by which messages tell authorities apart."""
+    """Return a prefix of a certificate's SHA-256, which identifies an authority in error messages."""
     return sha256(der).hexdigest()[:16]
 
 
 _VERIFY_REASONS: Final = {
     9: "the other side's certificate is not valid yet; are both clocks right?",
     10: "the other side's certificate has expired; renew it (or set the clock)",
-    18: "the other side's certificate is self-signed, not made by this cluster's authority",
-    19: "the other side's certificate was made by another authority",
-    20: "the other side's certificate was made by another authority",
-    21: "the other side's certificate was made by another authority",
-    7: "the other side's certificate was made by another authority",
-    26: "the other side's certificate was not made for this end of a connection",
-    79: "the other side's certificate was made by something that is no authority",
+    18: "the other side's certificate is self-signed, not issued by this cluster's authority",
+    19: "the other side's certificate was issued by another authority",
+    20: "the other side's certificate was issued by another authority",
+    21: "the other side's certificate was issued by another authority",
+    7: "the other side's certificate was issued by another authority",
+    26: "the other side's certificate was not issued for this end of a connection",
+    79: "the other side's certificate was not issued by a certificate authority",
 }
-"""Explanations of the OpenSSL errors that operators meet, by X509_V_ERR_* number (x509_vfy.h)."""
+"""Explanations of common OpenSSL errors, by X509_V_ERR_* number (x509_vfy.h)."""
 _ALERT_REASONS: Final = {
-    "CERTIFICATE_EXPIRED": "the other side says that this side's certificate has expired (or is not valid yet)",
+    "CERTIFICATE_EXPIRED": "the other side reports that this side's certificate has expired (or is not valid yet)",
     "UNKNOWN_CA": "the other side does not know the authority of this side's certificate",
-    "CERTIFICATE_REQUIRED": "the other side demands a certificate",
-    "UNSUPPORTED_CERTIFICATE": "the other side does not take this side's certificate at this end of a connection",
-    "BAD_CERTIFICATE": "the other side finds this side's certificate bad; is its clock right?",
+    "CERTIFICATE_REQUIRED": "the other side requires a certificate",
+    "UNSUPPORTED_CERTIFICATE": "the other side does not accept this side's certificate at this end of a connection",
+    "BAD_CERTIFICATE": "the other side rejected this side's certificate; is its clock right?",
     "PROTOCOL_VERSION": "the other side does not speak TLS 1.3",
     "UNSUPPORTED_PROTOCOL": "the other side does not speak TLS 1.3",
     "WRONG_VERSION_NUMBER": "the other side does not speak TLS: it has `insecure = true`, or is another program",
@@ -410,7 +439,7 @@ _ALERT_REASONS: Final = {
 
 
 def tls_refusal(error: ssl.SSLError) -> HandshakeRefused:
-    """Explain for an operator why a TLS handshake failed."""
+    """Convert a TLS handshake error to a refusal with a human-readable reason."""
     if isinstance(error, ssl.SSLCertVerificationError):
         reason = _VERIFY_REASONS.get(error.verify_code)
         return HandshakeRefused(reason or f"the other side's certificate is not accepted: {error.verify_message}")
@@ -458,7 +487,7 @@ def _identity(certificate: x509.Certificate) -> tuple[str, str, str]:
     # With two such names, the owner would depend on which of them a program reads.
     parts = uris[0].removeprefix(_URI_SCHEME).split("/") if len(uris) == 1 else []
     if len(parts) != 3 or parts[1] not in ROLES or not all(map(_NAME.fullmatch, parts)):
-        raise HandshakeRefused(f"the certificate does not say {_URI_SCHEME}<cluster>/<role>/<name> exactly once")
+        raise HandshakeRefused(f"the certificate does not contain {_URI_SCHEME}<cluster>/<role>/<name> exactly once")
     return parts[0], parts[1], parts[2]
 
 
@@ -470,7 +499,7 @@ def _is_reader(certificate: x509.Certificate) -> bool:
 def _check_name(what: str, name: str) -> None:
     if _NAME.fullmatch(name) is None:
         raise ConfigurationError(
-            f"{what} name {name!r}: 1 to 64 letters, digits, dots, dashes, underscores, a letter or digit first"
+            f"invalid {what} name {name!r}: use 1 to 64 letters, digits or ._-, starting with a letter or digit"
         )
 
 
@@ -520,4 +549,4 @@ def _read_certificate(path: Path) -> x509.Certificate:
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
     except ValueError:
-        raise ConfigurationError(f"{path} does not hold a certificate") from None
+        raise ConfigurationError(f"{path} does not contain a certificate") from None

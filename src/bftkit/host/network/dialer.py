@@ -1,4 +1,4 @@
-"""Open connections: resolve, connect, authenticate, and dial again with growing pauses when a connection is lost."""
+"""Open outbound connections: resolve, connect, authenticate, and reconnect with exponential backoff."""
 
 import random
 from collections.abc import Awaitable, Callable
@@ -19,11 +19,11 @@ class RedialDelays(msgspec.Struct, frozen=True, kw_only=True):
     """How long to wait before a lost or unreachable peer is dialled again."""
 
     first_ms: int = 50
-    """Before the first new attempt; doubled for each further one."""
+    """Delay before the first retry; doubles with each attempt."""
     longest_ms: int = 1_000
     """Upper bound of the delay, and how long a connection must last to reset it."""
     head_start_ms: int = 500
-    """How long of two members the one with the greater name waits for the other to dial, before it dials too."""
+    """How long the member whose name sorts last waits for its peer to dial before dialling itself."""
 
 
 async def keep_connected(
@@ -46,16 +46,16 @@ async def keep_connected(
         else:
             connected_at = clock.now_ms()
             await serve(connection)
-            # A peer that accepts and then closes at once is overloaded or refuses us: keep backing off.
+            # A peer that accepts and then closes immediately is overloaded or refuses us: keep backing off.
             if clock.now_ms() - connected_at >= delays.longest_ms:
                 delay_ms = delays.first_ms
-        # Random, so that the peers of a restarted node do not all dial it at the same moment.
+        # Add jitter so that the peers of a restarted node do not all dial it at the same moment.
         await anyio.sleep(delay_ms * random.uniform(0.5, 1.0) / 1_000)
         delay_ms = min(2 * delay_ms, delays.longest_ms)
 
 
 async def dial(endpoint: Authenticator, address: str, expected_name: str | None) -> FramedConnection:
-    """Return an authenticated connection to "host:port"; the name is resolved anew each time.
+    """Return an authenticated connection to "host:port"; the name is resolved on every call.
 
     Raises:
         NoHandshake: the address is unusable or unreachable, or the other side did not respond in time.
@@ -78,12 +78,12 @@ async def open_stream(address: str, tuning: NetworkTuning) -> SocketStream:
         raise NotDialled(f"cannot connect: {_connect_reason(error)}") from error
     except (ConfigurationError, ValueError, RuntimeError) as error:
         # A malformed address makes one member unreachable, and must not stop others.
-        # asyncio raises `RuntimeError` for host names once the main thread has ended; other threads may go on.
+        # asyncio raises `RuntimeError` for host names once the main thread has ended; other threads may still run.
         raise NotDialled(f"cannot connect: {error}") from error
 
 
 def _connect_reason(error: OSError) -> str:
-    """Return the message of the operating system, for the first of several attempts."""
+    """Return the operating system's error message for the first failed connection attempt."""
     # anyio tries all addresses of a host name. The cause of its error is the only failure, or a group of several.
     cause = error.__cause__
     if isinstance(cause, BaseExceptionGroup):

@@ -11,7 +11,7 @@ from bftkit.protocol.wire.handshake import LocalIdentity
 from bftkit.protocol.wire.shared_settings import PROGRAM_SETTING, shown_settings
 
 _EXCLUDED = frozenset({"cluster", "group", "epoch", "members", "revoked", "governed", "first_turn"})
-"""Fields of an `EpochConfig` that a hello has as fields of its own, or covers by the digest of the whole."""
+"""`EpochConfig` fields that a hello carries separately or covers through the configuration digest."""
 
 
 class HelloFactory:
@@ -21,9 +21,8 @@ class HelloFactory:
     operator wrote it. In later epochs they are those of the signed `EpochConfig`, and the `lasting` settings, which no
     reconfiguration changes.
 
-    After a key rotation the other members may already be in an epoch that knows this node by its new key, and refuse
-    the old one. So the identity also has the keys that are newer than the current one, which `Authenticator` shows to
-    a member that has refused it.
+    After a key rotation, the other members may already be in an epoch that lists this node's new key, and refuse the
+    old key. The identity therefore includes all newer keys, which `Authenticator` tries after a refusal.
     """
 
     def __init__(
@@ -32,12 +31,12 @@ class HelloFactory:
         self._identity = first
         self._lasting = dict(lasting)
         self.rotated_keys = later_keys
-        """Returns the keys that the node has besides its first, the newest last."""
+        """Returns the keys created by key rotation, oldest first."""
         self._application, self._first_schema = "", b""
         self._without_program = first.config
 
     def present(self, application: str, first_schema: bytes) -> None:
-        """Let members compare the name of their application, and in the first epoch the schema that they began with."""
+        """Add the application name and, in the first epoch, the initial schema to the settings that peers compare."""
         self._application, self._first_schema = application, first_schema
         self._publish()
 
@@ -60,7 +59,7 @@ class HelloFactory:
         return later[first:][::-1]
 
     def enter(self, config: EpochConfig, key: PrivateKey) -> None:
-        """Use the settings and the key of this epoch from the next handshake on; open connections stay."""
+        """Use this epoch's settings and key in future handshakes; open connections are unaffected."""
         # This keeps the settings of the genesis file in the first epoch.
         if config.epoch == self._identity.epoch:
             return

@@ -19,7 +19,7 @@ from bftkit.host.storage.plain_file import read_private_file
 from bftkit.protocol.wire.auth import SigningKey, verify
 
 PIN_VARIABLE: Final = "BFTKIT_PKCS11_PIN"
-"""Holds the PIN for a URI without `pin-source`."""
+"""Environment variable that holds the PIN if the URI has no `pin-source`."""
 
 _OF_TOKEN: Final = {"token": "label", "serial": "serial", "model": "model", "manufacturer": "manufacturer_id"}
 """The attributes of a URI that select a token, and their names in the library."""
@@ -35,13 +35,13 @@ _lock: Final = threading.Lock()
 _sessions: Final[dict[str, dict[int, Any]]] = {}
 """For each module, the session of each slot."""
 _handles: Final[dict[str, Any]] = {}
-"""The private key of each URI, in its session."""
+"""Cached private key handles, by URI."""
 _wrong_pins: Final[set[tuple[str, bytes, str]]] = set()
-"""Module, serial number of the token, and PIN."""
+"""Failed logins, which are never retried, as (module, token serial number, PIN)."""
 
 
 class TokenKey:
-    """A `PrivateKey` in a token. Any thread may use it; its calls block for as long as the token takes."""
+    """A `PrivateKey` in a PKCS#11 token. Calls are thread-safe and block until the token responds."""
 
     def __init__(self, uri: str, public_key: bytes = b"") -> None:
         """Raise ConfigurationError for an invalid URI. The token is used now only if `public_key` is not given."""
@@ -54,16 +54,16 @@ class TokenKey:
         self.public_key: bytes = public_key
 
     def sign(self, statement: bytes, /) -> bytes:
-        """Return the 64-byte signature of some bytes; raise KeyUnavailable if the token does not give it now."""
+        """Return the statement's 64-byte signature; raise KeyUnavailable if the token cannot sign."""
         try:
             signature = self._sign(statement)
         except KeyUnavailable:
             signature = self._sign(statement)  # in a new session: tokens end idle ones
-        # A label may name another key by now, and a faulty signature of Ed25519 can reveal the secret.
+        # The label may now refer to a different key, and a faulty Ed25519 signature can leak the private key.
         if not verify(self.public_key, statement, signature):
             _handles.pop(self.uri, None)
             name, key = self._address.name, self.public_key.hex()[:16]
-            raise KeyUnavailable(f"{name} does not sign as the key {key}: another key may have that name")
+            raise KeyUnavailable(f"{name} does not match public key {key}; the key may have been replaced")
         return signature
 
     def _sign(self, statement: bytes) -> bytes:
@@ -77,9 +77,10 @@ class TokenKey:
 
 
 def create_token_key(uri: str, seed: bytes | None = None) -> TokenKey:
-    """Generate a key inside a token, or store this seed there. The token never gives the secret out.
+    """Generate a non-extractable key in a token, or import `seed`, and test the key with a signature.
 
-    The key has signed once when this returns. Raises ConfigurationError if the URI names another key already.
+    Raises:
+        ConfigurationError: the URI already refers to a different key.
     """
     address, public_key = _Address(uri), b"" if seed is None else SigningKey(seed).public_key
     with address.using() as pkcs11:
@@ -106,25 +107,25 @@ def create_token_key(uri: str, seed: bytes | None = None) -> TokenKey:
 
 
 class _Address:
-    """What a URI says, and the way to its token."""
+    """A parsed PKCS#11 URI, which gives access to its token."""
 
     def __init__(self, uri: str) -> None:
         self.name, _, query = uri.partition("?")
         if not uri.startswith("pkcs11:") or not all("!" <= each <= "~" for each in uri):
-            raise ConfigurationError('a PKCS#11 URI begins with "pkcs11:", and writes a space as %20')
+            raise ConfigurationError('a PKCS#11 URI must begin with "pkcs11:" and encode spaces as %20')
         self._path = _attributes(self.name.removeprefix("pkcs11:").split(";"), _IN_PATH, "before")
-        files = _attributes(query.split("&"), _IN_QUERY, "behind")
+        files = _attributes(query.split("&"), _IN_QUERY, "after")
         self._module = os.fsdecode(files.get("module-path", b""))
         self._pin_file = os.fsdecode(files.get("pin-source", b"")).removeprefix("file:")
         if not (self._path.get("object") or self._path.get("id")):
             raise ConfigurationError("a PKCS#11 URI must name its key by object or id")
         if not Path(self._module).is_absolute() or not Path(self._pin_file or "/").is_absolute():
-            raise ConfigurationError("a PKCS#11 URI needs a module-path; it and pin-source are absolute paths")
+            raise ConfigurationError("a PKCS#11 URI needs a module-path; it and pin-source must be absolute paths")
         self._module = os.path.realpath(self._module)  # a module cannot be loaded twice, under two names
 
     @contextmanager
     def using(self) -> Iterator[Any]:
-        """Yield the library to one thread. Its errors become KeyUnavailable, and the next use starts afresh."""
+        """Yield the pkcs11 library under a lock. On an error, reset the module and raise KeyUnavailable."""
         try:
             import pkcs11
         except ImportError as error:
@@ -187,12 +188,12 @@ class _Address:
 
 
 def _attributes(parts: list[str], allowed: tuple[str, ...], side: str) -> dict[str, bytes]:
-    """Return the attributes on one side of a URI's question mark. To ignore an unknown one could select another key."""
+    """Parse a URI's path or query attributes. Unknown ones are errors: ignoring them could select the wrong key."""
     found: dict[str, bytes] = {}
     for name, equals, value in (part.partition("=") for part in parts if part):
         if "pin-value" in name + value:
-            raise ConfigurationError(f"a PKCS#11 URI must not hold the PIN: use pin-source=FILE, or {PIN_VARIABLE}")
-        if not equals or name not in allowed or name in found or (side == "behind" and "%00" in value):
+            raise ConfigurationError(f"a PKCS#11 URI must not contain the PIN: use pin-source=FILE, or {PIN_VARIABLE}")
+        if not equals or name not in allowed or name in found or (side == "after" and "%00" in value):
             raise ConfigurationError(
                 f'{side} its "?", a PKCS#11 URI may have one value for each of {", ".join(allowed)}'
             )

@@ -27,27 +27,27 @@ from bftkit.host.platform import HAS_DEFERRED_ACCEPT
 _LOGGER = logging.getLogger("bftkit.node")
 
 ADDRESS_POLL_S: Final = 0.5
-"""Pause before a port is opened again whose address this machine does not have yet."""
+"""Seconds between attempts to bind an address that is not yet assigned to this machine."""
 REFUSALS_KEPT: Final = 64
-"""Number of different refusals that are kept."""
+"""Maximum number of distinct refusals to keep."""
 FAILURE_PAUSE_MS: Final = 250
-"""Debt of an address for a failed handshake. The eight that may wait must fit into half of their timeout."""
+"""Delay charged to an address per failed handshake. Eight such delays must fit in half the handshake timeout."""
 FREE_FAILURES: Final = 20
-"""Number of handshakes from one address that may fail at once before its connections wait."""
+"""Burst of failed handshakes that an address is allowed before its connections are delayed."""
 SUSPECT_MS: Final = 10_000
-"""How long after its debt is paid an address still counts as one that has failed."""
+"""How long an address stays deprioritized after its accumulated delay has elapsed."""
 ATTEMPT_PAUSE_MS: Final = 50
-"""Debt of a rank for a connection that gets a place; it is cancelled if the connection authenticates."""
+"""Cost charged to a rank's rate limit per admitted connection; refunded if the connection authenticates."""
 FREE_ATTEMPTS: Final = 128
-"""Number of such debts at which the connections of a rank are refused; more than there are places."""
+"""Burst size of a rank's rate limit, in connections; larger than the number of handshake slots."""
 REFUSED_CLAIM_MS: Final = 600_000
 """How long a claim counts as refused, unless a connection with it authenticates."""
 REFUSED_CLAIMS_KEPT: Final = 4_096
 """Number of refused claims that a port keeps."""
 ROUND_CONNECTIONS: Final = 128
-"""Most connections that are accepted in one round, while connections fail."""
+"""Maximum number of connections accepted per round while handshakes are failing."""
 ROUND_PAUSE_S: Final = 0.02
-"""Pause before each round. Linux queues 4,096 connections, and the rounds take these in less than a second."""
+"""Seconds between accept rounds. Linux's backlog of 4,096 connections still drains in under a second."""
 _THIS_MACHINE: Final = frozenset({"127.0.0.1", "::1", "::ffff:127.0.0.1"})
 _ACCEPT_PAUSE_S: Final = 0.1
 _LAST_PORT: Final = 65_535
@@ -67,18 +67,18 @@ class ConnectionRefusal(msgspec.Struct):
     address: str
     """The remote host, or the address that was dialled."""
     reason: str
-    """Why it failed."""
+    """Why the connection failed."""
     count: int = 1
-    """Number of equal failures."""
+    """Number of identical failures."""
 
 
 class Refusals:
-    """The latest failures to connect, for the status and the log; equal ones are counted together."""
+    """Recent connection failures, for the status and the log; identical failures share one entry."""
 
     def __init__(self) -> None:
         self._kept: OrderedDict[tuple[str, str], ConnectionRefusal] = OrderedDict()
         self.total: int = 0
-        """Number of all failures so far."""
+        """Total number of failures."""
 
     def note(self, address: str, reason: str) -> None:
         """Record a failure."""
@@ -93,71 +93,71 @@ class Refusals:
             self._kept.popitem(last=False)
 
     def latest(self) -> list[ConnectionRefusal]:
-        """Return the kept failures, the latest last."""
+        """Return the recorded failures, oldest first."""
         return list(self._kept.values())
 
 
 class Rank(NamedTuple):
-    """What speaks for a connection before it is authenticated; the greater rank has precedence."""
+    """The priority of an unauthenticated connection; a higher rank takes precedence."""
 
     is_known: bool
-    """Its address is that of a member, or has authenticated before."""
+    """Whether the remote address belongs to a member or has authenticated before."""
     is_promising: bool
-    """It had sent something when it was accepted, and its address has not failed lately."""
+    """Whether the connection had sent data when accepted, and its address has no recent failures."""
 
 
 class Place(NamedTuple):
-    """The permission for one handshake."""
+    """A reservation for one pending handshake."""
 
     host: str
     rank: Rank
     turn: int
     """When the handshake may begin."""
     scope: anyio.CancelScope
-    """Cancelled if another connection takes the place."""
+    """Cancelled if the connection is evicted."""
 
 
 class UnauthenticatedConnections:
-    """The connections at one entrance that are not authenticated yet: limited in total, for each rank and each address.
+    """A pool of slots for pending handshakes, limited in total, per rank and per address.
 
-    Each rank has one budget for connections that do not authenticate. That bounds the work for any number of
-    addresses, and a flood uses up only the budget of its own rank.
+    Each rank has a rate limit for connections that fail to authenticate. This bounds the work regardless of the number
+    of addresses, and a flood exhausts only its own rank's limit.
 
-    Failed handshakes put their address in debt, and a new connection waits until the debt before it is paid.
-    To refuse it would lock out correct members and clients at that address, because a flood tries again sooner.
-    A waiting connection keeps its place, so the number of places limits the debt.
+    Each failed handshake adds to a delay that new connections from the same address must wait out. Refusing them
+    instead would lock out correct members and clients at that address, because an attacker retries faster. A waiting
+    connection keeps its slot, so the number of slots bounds the delay.
     """
 
     def __init__(
         self, tuning: NetworkTuning, clock: Clock | None = None, exempt: frozenset[str] = _THIS_MACHINE
     ) -> None:
-        """Prepare; the `exempt` addresses may take all places."""
+        """Create a pool; the per-address limit does not apply to `exempt` addresses."""
         self._tuning = tuning
         self._exempt = exempt
         self._clock = clock or SystemClock()
         self._places: list[Place] = []
         self._paid_at: OrderedDict[str, int] = OrderedDict()
-        """When the failures of each address are paid for; the address that has failed last comes last."""
+        """When each address's accumulated delay elapses, ordered by most recent failure, oldest first."""
         self._rank_paid_at = Counter[Rank]()
-        """When the attempts of each rank are paid for."""
+        """When each rank's rate limit is fully replenished."""
 
     def __len__(self) -> int:
         return len(self._places)
 
     def admit(self, host: str, *, is_known: bool = False, has_sent: bool = False) -> Place:
-        """Return a place for a new connection, which the caller must `release`.
+        """Reserve a slot for a new connection; the caller must `release` it.
 
-        If all places are taken, the oldest connection of the lowest rank is cancelled; one of the same rank only if it
-        had `unauthenticated_grace_ms` to authenticate. So an attacker that holds many connections open cannot lock out
-        the members. A connection that need not wait may also take the place of the last one that waits.
+        If the pool is full, the oldest connection of the lowest rank is evicted. A connection of equal rank is evicted
+        only after `unauthenticated_grace_ms`. An attacker therefore cannot lock out members by holding connections
+        open. A connection that is not delayed may also evict the last delayed connection.
 
         Raises:
-            HandshakeRefused: there is no room, or the budget of its rank is used up.
+            HandshakeRefused: no slot is available, or the rank's rate limit is exceeded.
         """
         now = self._clock.now_ms()
         rank = Rank(is_known, has_sent and not self._has_failed(host))
         if self._rank_paid_at[rank] - now >= FREE_ATTEMPTS * ATTEMPT_PAUSE_MS:
-            raise HandshakeRefused("too many connections have not authenticated lately")
+            raise HandshakeRefused("too many connections recently failed to authenticate")
         hosts = [place.host for place in self._places]
         # All nodes and clients on one machine share a loopback address.
         if host not in self._exempt and hosts.count(host) >= self._tuning.max_unauthenticated_per_address:
@@ -173,13 +173,13 @@ class UnauthenticatedConnections:
         return host in self._paid_at and self._clock.now_ms() < self._paid_at[host] + SUSPECT_MS
 
     def _make_room(self, now: int, rank: Rank, *, must_wait: bool) -> None:
-        # The grace period begins with the turn, or a flood would push out each connection while it waits.
+        # The grace period starts after the delay; otherwise a flood would evict every waiting connection.
         leaving = min(self._places, key=attrgetter("rank", "turn"))
         if (leaving.rank, leaving.turn) > (rank, now - self._tuning.unauthenticated_grace_ms):
             leaving = max(self._places, key=attrgetter("turn"))
             if must_wait or leaving.turn <= now or leaving.rank > rank:
                 raise HandshakeRefused("too many unauthenticated connections")
-        # The cancelled task will call `release` later, but its place is needed now.
+        # The cancelled task will call `release` later, but its slot is needed now.
         leaving.scope.cancel()
         self._places.remove(leaving)
 
@@ -191,49 +191,49 @@ class UnauthenticatedConnections:
         """
         wait_ms, longest_ms = place.turn - self._clock.now_ms(), self._tuning.handshake_timeout_ms // 2
         if wait_ms > 0:
-            # Also before a refusal, or the other side would be back at once.
+            # Wait even before refusing, or the other side would retry immediately.
             await anyio.sleep(min(wait_ms, longest_ms) / 1_000)
         if wait_ms > longest_ms:
             raise HandshakeRefused("too many failed handshakes from this address")
 
     def charge(self, host: str) -> None:
-        """Add a failed handshake to the debt of an address."""
+        """Increase an address's delay after a failed handshake."""
         now = self._clock.now_ms()
         self._paid_at[host] = max(now, self._paid_at.pop(host, now)) + FAILURE_PAUSE_MS
         if len(self._paid_at) > ADDRESSES_KEPT:
             self._paid_at.popitem(last=False)
 
     def release(self, place: Place, *, is_authenticated: bool = False) -> None:
-        """Free the place of a connection that is authenticated or closed."""
+        """Free the slot of a connection that is authenticated or closed."""
         if place in self._places:
             self._places.remove(place)
         if is_authenticated:
             self._rank_paid_at[place.rank] -= ATTEMPT_PAUSE_MS
         elif place.rank.is_promising and not self._has_failed(place.host):
-            # It was reset before its bytes were read. One address could use up the budget of its rank that way.
+            # The connection was reset before it was read. Unless charged, one address could exhaust its rank's limit.
             self.charge(place.host)
 
 
 class Entrances:
-    """Sorts the connections of a port by their claims into three entrances, each with its own places and debts.
+    """Assigns a port's connections, by claim, to three pools with separate slots and rate limits.
 
-    Operators, workers, and workers that fail again and again may all share an address. So the first two have an
-    entrance each. A claim that was refused goes to the common entrance, with the connections that make none. A flood
-    may claim anything, and then has the budgets of three entrances.
+    Operators, workers and repeatedly failing workers may share an address, so operators and workers each have their own
+    pool. Connections with no claim or a previously refused claim use the common pool. An attacker can claim any role,
+    and so can consume at most the limits of all three pools.
     """
 
     def __init__(self, tuning: NetworkTuning, clock: Clock) -> None:
         self.common: UnauthenticatedConnections = UnauthenticatedConnections(tuning, clock)
-        """The only entrance in use at the port for members."""
+        """The pool for connections without a usable claim; the peer port uses no other pool."""
         self._operators = UnauthenticatedConnections(tuning, clock)
-        # A fleet that took all places would cancel its own handshakes, and its address would pay for them.
+        # If a fleet of workers could take every slot, it would evict its own handshakes and be penalized for them.
         self._workers = UnauthenticatedConnections(tuning, clock, exempt=frozenset())
         self._clock = clock
         self._refused_until: OrderedDict[tuple[str, Claim], int] = OrderedDict()
-        """By address, so that a copied claim harms no client elsewhere; the latest comes last."""
+        """Expiry of each refusal, oldest first. Keyed by address too, so a copied claim cannot harm other hosts."""
 
     def choose(self, host: str, claim: Claim | None) -> UnauthenticatedConnections:
-        """Return the entrance for a new connection."""
+        """Return the pool for a new connection."""
         now = self._clock.now_ms()
         if claim is None or now < self._refused_until.get((host, claim), now):
             return self.common
@@ -248,13 +248,13 @@ class Entrances:
                 self._refused_until.popitem(last=False)
 
     def on_authenticated(self, host: str, claim: Claim | None) -> None:
-        """Give a claim its own entrance back."""
+        """Clear a claim's refusal, so that it uses its role's pool again."""
         if claim is not None:
             self._refused_until.pop((host, claim), None)
 
 
 class _Arrival(NamedTuple):
-    """An accepted connection that has got a place."""
+    """An accepted connection that holds a handshake slot."""
 
     accepted: socket.socket
     address: str
@@ -264,14 +264,14 @@ class _Arrival(NamedTuple):
 
 
 class Listener:
-    """Listens on one port, and passes each authenticated connection to a function, in a task of its own."""
+    """Listens on one port and serves each authenticated connection in a separate task."""
 
     def __init__(
         self, listen_address: str, endpoint: Authenticator, refusals: Refusals, *, reads_claims: bool = False
     ) -> None:
         """Prepare to listen at "host:port"; with port 0 the system chooses one, host "*" means all interfaces.
 
-        `reads_claims` is for the port for clients: see `Entrances`.
+        Set `reads_claims` on the client port; see `Entrances`.
         """
         self._reads_claims = reads_claims
         self._listen_address = listen_address
@@ -281,10 +281,10 @@ class Listener:
         self._port = AsyncExitStack()
         self._listeners: Sequence[SocketListener] = ()
         self.address: str = listen_address
-        """The listening address; with the real port once it listens."""
+        """The listening address, which includes the actual port once bound."""
 
     async def open(self) -> None:
-        """Start to listen; if this machine does not have the name or the address yet, `run` waits for it.
+        """Start listening; if the host name or address is not available yet, `run` keeps retrying.
 
         Raises:
             ConfigurationError: the address cannot be used for another reason.
@@ -300,7 +300,7 @@ class Listener:
 
     @property
     def is_open(self) -> bool:
-        """Return whether the port listens."""
+        """Whether the port is bound and listening."""
         return bool(self._listeners)
 
     async def _bind(self) -> None:
@@ -312,14 +312,14 @@ class Listener:
                 listener.extra(SocketAttribute.raw_socket).setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
 
     async def run(self, serve: Callable[[FramedConnection], Awaitable[None]], on_refused: OnRefused) -> None:
-        """Accept until cancelled, then stop to listen; `serve` owns the connection and returns when it has ended."""
+        """Accept connections until cancelled; `serve` owns each connection and returns when it closes."""
         try:
             while not self.is_open:
                 await anyio.sleep(ADDRESS_POLL_S)
                 with suppress(AddressMissing):
                     await self._bind()
                     name = self._endpoint.hello().name
-                    log_event(_LOGGER, logging.INFO, name, "listening", f"listens at {self.address}")
+                    log_event(_LOGGER, logging.INFO, name, "listening", f"listening on {self.address}")
             async with anyio.create_task_group() as tasks:
                 take = partial(self._admit, tasks, partial(self._authenticate, serve, on_refused))
                 for listener in self._listeners:
@@ -328,7 +328,7 @@ class Listener:
             await self._port.aclose()
 
     async def run_on_duplicates(self, serve: Callable[[FramedConnection], Awaitable[None]]) -> None:
-        """Accept on duplicates of the sockets until cancelled: for another thread, while that of `run` is blocked."""
+        """Accept on duplicated sockets until cancelled; used by another thread while `run`'s thread is blocked."""
         twin = Listener(self._listen_address, self._endpoint, Refusals(), reads_claims=self._reads_claims)
         for listener in self._listeners:
             duplicate = await SocketListener.from_socket(listener.extra(SocketAttribute.raw_socket).dup())
@@ -343,7 +343,7 @@ class Listener:
         accepted: socket.socket,
         address: tuple[str, int],
     ) -> None:
-        """Start the handshake of a connection, or close it: that costs a small part of a task and a stream."""
+        """Start a connection's handshake, or reject the connection cheaply, before creating a task or stream."""
         host, sent = address[0], b""
         with suppress(OSError):
             sent = accepted.recv(CLAIM_WITHIN_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
@@ -355,7 +355,7 @@ class Listener:
             self._refusals.note(host, str(refusal))
             if claim is not None:
                 with suppress(OSError):  # the client has left
-                    # To close with unread bytes would reset the connection, and the alert might be lost.
+                    # Closing with unread bytes would reset the connection, and the alert might be lost.
                     accepted.recv(HANDSHAKE_BYTES, socket.MSG_DONTWAIT)
                     accepted.send(NO_ROOM_ALERT, socket.MSG_DONTWAIT)
             accepted.close()
@@ -379,12 +379,12 @@ class Listener:
             # `admit` has cancelled the scope for a newer connection, and the scope does not pass on its own
             # cancellation.
             if connection is None:
-                self._refusals.note(place.host, "closed unauthenticated, to make room for another")
+                self._refusals.note(place.host, "evicted before authenticating, to make room for another")
         except HandshakeRefused as refusal:
             self._refusals.note(place.host, str(refusal))
             if not isinstance(refusal, NoHandshake):
                 on_refused(place.host, str(refusal))
-                # Without a stream, the refusal was for the debt of the address, and says nothing about this claim.
+                # Without a stream, the address was refused for earlier failures, not because of this claim.
                 if stream is not None:
                     self._entrances.on_refused(place.host, claim)
         finally:
@@ -411,13 +411,13 @@ async def listening(address: str) -> AsyncIterator[Sequence[SocketListener]]:
         kind = AddressMissing if is_missing else TemporaryProblem
         raise kind(f"cannot listen at {address}: {error.strerror or error}") from error
     except UnicodeError as error:
-        raise ConfigurationError(f"cannot listen at {address}: this is no host name") from error
+        raise ConfigurationError(f"cannot listen at {address}: invalid host name") from error
     listeners = [listener for listener in multi.listeners if isinstance(listener, SocketListener)]
     files = [close_in_children(listener.extra(SocketAttribute.raw_socket).fileno()) for listener in listeners]
     try:
         yield listeners
     finally:
-        # Where this task is cancelled, the first `await` would raise without the shield, and leave other ports open.
+        # Without the shield, cancellation would interrupt the first `await` and leave the other ports open.
         with anyio.CancelScope(shield=True):
             for listener in listeners:
                 await listener.aclose()
@@ -430,14 +430,14 @@ async def accept_all(
 ) -> None:
     """Accept connections until cancelled, and pass each with its address to `take`, which must close it.
 
-    While `refusals` grows, connections are accepted in rounds. The pause between them bounds the processor time. Their
-    size keeps the system's queue short, in which members wait behind a flood. Otherwise they are accepted one by one,
-    so that handshakes end meanwhile, and many clients that come together find places.
+    While handshakes are failing, connections are accepted in rounds. The delay between rounds bounds CPU time, and the
+    round size keeps the kernel's backlog short so that members are not stuck behind a flood. Otherwise connections are
+    accepted one at a time, so that handshakes finish and free their slots during a burst of clients.
 
     Errors do not end the loop: the client may have closed its connection already, or the process may be out of file
     descriptors. They are added to `refusals`.
     """
-    # Not the listener's own `accept`: it takes several passes of the event loop, and makes a stream of each connection.
+    # Bypass anyio's `accept`, which takes several event loop iterations and wraps every connection in a stream.
     port = socket.socket(fileno=listener.extra(SocketAttribute.raw_socket).fileno())
     try:
         port.setblocking(False)
@@ -453,7 +453,7 @@ async def accept_all(
                 pass  # the queue is empty, or one client has left
             except OSError as error:
                 refusals.note(_address_text(port.getsockname()), f"cannot accept: {error.strerror}")
-                # The connection stays in the system's queue, and without a pause the loop would try again without end.
+                # The connection stays in the backlog, so the loop would spin without a delay.
                 await anyio.sleep(_ACCEPT_PAUSE_S)
     finally:
         port.detach()  # the listener closes the descriptor

@@ -26,7 +26,7 @@ class MemoryNetwork:
         self._cut: set[frozenset[str]] = set()
 
     def transport(self, name: str) -> "MemoryTransport":
-        """Return a transport for the node of this name; it is part of the network while its `run` runs."""
+        """Return a transport for the named node; it stays in the network for the duration of its `run` call."""
         return MemoryTransport(self, name)
 
     def disconnect(self, one: str, other: str) -> None:
@@ -91,7 +91,7 @@ class MemoryTransport:
         self._inward: dict[str, Outbox] = {}
         self._unflushed: dict[Outbox, None] = {}
         self._resumed: dict[str, anyio.Event] = {}
-        """For each peer whose frames are not read now."""
+        """The resume event of each peer whose reading is paused."""
         self._statistics: dict[str, LinkStatistics] = {}
         self._handler: PeerHandler | None = None
         self._tasks: TaskGroup | None = None
@@ -117,19 +117,19 @@ class MemoryTransport:
         self._unflushed.clear()
 
     def pause_reading(self, peer: str) -> None:
-        """Pass on no frames of a peer until `resume_reading`, or until it has a new link."""
+        """Stop delivering a peer's frames until `resume_reading` is called or the peer reconnects."""
         if peer in self._inward and peer not in self._resumed:
             self._resumed[peer] = anyio.Event()
 
     def resume_reading(self, peer: str) -> None:
-        """End the pause of a peer, if there is one."""
+        """Resume delivering a peer's frames, if paused."""
         if peer in self._resumed:
             self._resumed.pop(peer).set()
 
     async def run(self, handler: PeerHandler, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
         """Join the network until cancelled."""
         if self.name in self._network._running:
-            raise ConfigurationError(f"there is a node {self.name!r} already")
+            raise ConfigurationError(f"a node named {self.name!r} is already running")
         self._handler = handler
         try:
             async with anyio.create_task_group() as self._tasks:

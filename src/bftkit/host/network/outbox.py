@@ -12,11 +12,11 @@ from bftkit.errors import ConfigurationError
 from bftkit.host.network.transport import PRIORITIES, LinkStatistics
 
 OUTBOX_BYTES: Final = 32 * 1024 * 1024
-"""Default for the most bytes in the queue."""
+"""Default queue capacity, in bytes."""
 OUTBOX_MESSAGES: Final = 65_536
-"""Default for the most messages in the queue."""
+"""Default queue capacity, in messages."""
 WRITE_BYTES: Final = 1024 * 1024
-"""Default for the most bytes of one write; a longer message is written alone."""
+"""Default maximum size of one write, in bytes; a larger message is written on its own."""
 FAIR_EVERY: Final = 4
 """Every fourth full write includes the least urgent message, so that urgent ones cannot starve it."""
 
@@ -50,7 +50,7 @@ class Outbox:
         statistics: LinkStatistics | None = None,
     ) -> None:
         if min(max_bytes, max_messages, write_bytes) < 1:
-            raise ConfigurationError("an outbox holds at least one byte and one message")
+            raise ConfigurationError("an outbox must hold at least one byte and one message")
         self._max_bytes = max_bytes
         self._max_messages = max_messages
         self._write_bytes = write_bytes
@@ -63,7 +63,7 @@ class Outbox:
         """Number of queued messages."""
         self._full_writes = 0
         self.idle_writer: anyio.Event | None = None
-        """Exists while the writer waits for a first message, so that a sender may `take` and write itself."""
+        """The writer's wake-up event, or None if it is busy. While it is idle, a sender may write directly."""
         self.closed: bool = False
         """Whether the connection has ended; further messages are dropped."""
         self.has_overflowed: bool = False
@@ -93,7 +93,7 @@ class Outbox:
             self.wake_now()
 
     def wake_now(self) -> None:
-        """Wake the writer in any case."""
+        """Wake the writer even if the queue is empty."""
         # Clearing the event here limits the writer to one wake-up per write, however many messages arrive.
         if self.idle_writer is not None:
             self.idle_writer.set()
@@ -136,7 +136,7 @@ class Outbox:
         return first if type(first) is bytes else b"".join(taken)
 
     def drop_backlog(self) -> None:
-        """Drop the queued messages of the protocols, which survive that; clients' messages, addresses and bulk stay."""
+        """Drop queued protocol messages, whose loss is tolerated; keep client, address and bulk messages."""
         for queue in (self._queues[CONTROL], self._queues[PROPOSALS]):
             self.statistics.dropped_full += len(queue)
             self.waiting_messages -= len(queue)
@@ -153,7 +153,7 @@ class Outbox:
         self.wake_now()
 
     def _take_some(self, room: int, taken: list[bytes | memoryview]) -> tuple[int, int]:
-        """Fill one write from a queue that holds more; return the numbers of messages and bytes."""
+        """Fill one write when not all queued messages fit; return the message count and byte count."""
         count = size = 0
         self._full_writes += 1
         if self._full_writes % FAIR_EVERY == 0:
@@ -174,7 +174,7 @@ class Outbox:
         return count, size
 
     def _make_room(self, size: int) -> bool:
-        """Drop bulk messages until one more message fits; if all of them are not enough, drop none, return False."""
+        """Evict bulk messages to fit a new message; if that cannot free enough space, evict none and return False."""
         bulk = self._queues[BULK]
         bulk_bytes = sum(length for length, _ in bulk)
         other_bytes, others = self.waiting_bytes - bulk_bytes, self.waiting_messages - len(bulk)

@@ -1,8 +1,8 @@
 """A socket stream that writes and reads without a task switch.
 
-A short message costs less than a task switch, so it is written through a second descriptor of the same socket. The
-event loop writes only what the system's send buffer did not take at once. Under asyncio and uvloop, received bytes go
-from the loop's read event straight to a function.
+Writing a short message is cheaper than a task switch, so it is written directly through a duplicate descriptor. The
+event loop writes only what does not fit in the kernel's send buffer. Under asyncio and uvloop, the loop's read event
+passes received bytes straight to a callback.
 """
 
 import errno
@@ -21,7 +21,7 @@ from bftkit.host.embedding.forks import close_in_children, forget
 from bftkit.host.network.tls_stream import RECEIVE_BYTES
 
 LEAST_READ_BYTES: Final = 1_024
-"""What a shorter read counts against the allowance: a peer may send its bytes one by one."""
+"""Minimum charge per read against the allowance, because a peer may send one byte at a time."""
 
 
 class DirectStream:
@@ -30,7 +30,7 @@ class DirectStream:
     def __init__(self, stream: SocketStream, allowance: float = math.inf) -> None:
         """Take ownership of an anyio stream; raises `OSError` if it is closed."""
         self._stream = stream
-        # The event loop may close its own descriptor at any time, and the system may reuse the number at once.
+        # The event loop may close its own descriptor at any time, and the system may reuse the number immediately.
         try:
             self._socket = socket.socket(fileno=socket.dup(stream.extra(SocketAttribute.raw_socket).fileno()))
         except (AttributeError, ValueError):  # uvloop drops the socket of a closed connection, or sets it to -1.
@@ -38,7 +38,7 @@ class DirectStream:
         self._socket.setblocking(False)
         self._file = close_in_children(self._socket.fileno())
         self._left: deque[bytes] = deque()
-        # anyio has no public way to asyncio's transport and protocol. Without them, as under trio, a task reads.
+        # anyio does not expose asyncio's transport and protocol. If they are missing, as under trio, a task reads.
         self._transport: Any = getattr(stream, "_transport", None)
         self._protocol: Any = getattr(stream, "_protocol", None)
         self.allowance: float = allowance
@@ -47,7 +47,7 @@ class DirectStream:
         self.stop_delivery()
 
     def write(self, item: bytes) -> bool:
-        """Write what the system accepts at once; return False if `send` must write the rest.
+        """Write as much as possible without blocking; return False if `send` must write the rest.
 
         Raises:
             OSError: the connection is lost.
@@ -82,10 +82,10 @@ class DirectStream:
         return data
 
     decrypt: Callable[[bytes | memoryview], bytes] = staticmethod(bytes)
-    """Returns the bytes as they are."""
+    """Returns the bytes unchanged, since this stream is not encrypted."""
 
     async def deliver(self, on_bytes: Callable[[bytes], None]) -> NoReturn:
-        """Pass all bytes to a function as they arrive, until cancelled; raises as `receive`. It must not raise."""
+        """Pass incoming bytes to `on_bytes`, which must not raise, until cancelled; fails like `receive`."""
         transport, protocol = self._transport, self._protocol
         if transport is None or protocol is None:
             while True:
@@ -108,12 +108,12 @@ class DirectStream:
                 transport.set_protocol(protocol)
 
     def stop_delivery(self) -> None:
-        """Stop the event loop's reading at once: a cancellation reaches `deliver` only some passes later."""
+        """Stop reading immediately; a cancellation takes several event loop iterations to reach `deliver`."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
 
     async def aclose(self) -> None:
-        """Close at once."""
+        """Close the stream immediately."""
         self._socket.close()
         try:
             await self._stream.aclose()

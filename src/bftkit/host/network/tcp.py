@@ -20,9 +20,9 @@ from bftkit.host.network.transport import LinkStatistics, PeerHandler
 
 _REPLACED = "replaced by a newer connection"
 _STOPPED = "this side has stopped"
-_REMOVED = "no member any more"
-_REKEYED = "it is known by a new key"
-_DUPLICATE = "both sides have dialled, and the other connection stays"
+_REMOVED = "no longer a member"
+_REKEYED = "the member has a new key"
+_DUPLICATE = "both sides dialled; keeping the other connection"
 _SAME_MOMENT_MS = 2_000
 """Two connections of a pair that are established within this time count as dialled at the same moment."""
 
@@ -30,9 +30,9 @@ _SAME_MOMENT_MS = 2_000
 class TcpTransport:
     """Keeps one connection to each other member; a `Transport`.
 
-    Both members of a pair dial while they are not connected, since only one may know where the other is, or be able to
-    reach it. The one with the smaller name has a head start, and its connection stays if both arrive together. Any
-    other second connection replaces the first: the peer has restarted before this side noticed the old one's end.
+    Both members of a pair dial while disconnected, because only one of them may be able to reach the other. The member
+    whose name sorts first has a head start, and its connection wins if both dial simultaneously. Otherwise a new
+    connection replaces the old one: the peer restarted before this side noticed the disconnect.
     """
 
     def __init__(
@@ -49,8 +49,8 @@ class TcpTransport:
     ) -> None:
         """Prepare to listen at "host:port".
 
-        `addresses` knows where the others are, and `members` maps all names to public keys. Without
-        `credentials` there is no TLS: for tests, or on an explicit insecure setting.
+        `addresses` provides the peers' addresses, and `members` maps names to public keys. TLS is disabled if
+        `credentials` is None, as in tests or with the `insecure` setting.
         """
         self.name: str = hello().name
         """Name of this member."""
@@ -62,14 +62,14 @@ class TcpTransport:
         self._addresses = addresses
         self._links = {name: _Link(name) for name in sorted(members) if name != self.name}
         self._unflushed: dict[FramedConnection, None] = {}
-        """The connections that have got a message since the last flush."""
+        """Connections with messages queued since the last flush."""
         addresses.change_members(members)
         self._handler: PeerHandler | None = None
         self._tasks: TaskGroup | None = None
 
     @property
     def address(self) -> str:
-        """The listening address, "host:port"; with the real port once `run` has started."""
+        """The listening address, "host:port", which includes the actual port once `run` has started."""
         return self._listener.address
 
     def send(self, peer: str, priority: int, buffers: Sequence[bytes | memoryview]) -> bool:
@@ -90,17 +90,17 @@ class TcpTransport:
         self._unflushed.clear()
 
     def pause_reading(self, peer: str) -> None:
-        """Pass on no frames of a peer until `resume_reading`, or until it has a new connection."""
+        """Stop delivering a peer's frames until `resume_reading` is called or the peer reconnects."""
         if (link := self._links.get(peer)) is not None and link.connection is not None:
             link.connection.pause_reading()
 
     def resume_reading(self, peer: str) -> None:
-        """End the pause of a peer, if there is one."""
+        """Resume delivering a peer's frames, if paused."""
         if (link := self._links.get(peer)) is not None and link.connection is not None:
             link.connection.resume_reading()
 
     async def run(self, handler: PeerHandler, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Listen and dial until cancelled; `task_status.started()` says that peers can connect.
+        """Listen and dial until cancelled; `task_status.started()` signals that peers can connect.
 
         Raises:
             ConfigurationError: the listening address cannot be used.
@@ -128,13 +128,13 @@ class TcpTransport:
         return {name: link.statistics for name, link in self._links.items()}
 
     def change_members(self, members: Mapping[str, bytes]) -> None:
-        """Apply a change of members or keys; removed members and old keys are disconnected at once."""
+        """Apply a change of members or keys; removed members and old keys are disconnected immediately."""
         before, self._endpoint.members = self._endpoint.members, members
         for name, link in list(self._links.items()):
             # With a new key, the old connection no longer proves the identity of the peer.
             if before.get(name) != members.get(name):
                 link.end(reason := _REKEYED if name in members else _REMOVED)
-                # Not when `_serve` ends: the final frames take a while, and the peer may reconnect before that.
+                # Do not wait for `_serve` to end: the peer may reconnect while the final frames are being sent.
                 self._take_down(link, link.connection, reason)
                 del self._links[name]
         self._addresses.change_members(members)
@@ -144,7 +144,7 @@ class TcpTransport:
                 self._start_dialling(link)
 
     def use_credentials(self, credentials: CredentialFiles) -> None:
-        """Use renewed certificates from the next connection on."""
+        """Use renewed certificates for new connections."""
         self._endpoint.use_credentials(credentials)
 
     # -- Parts ----------------------------------------------------------------------------------------------------
@@ -156,7 +156,7 @@ class TcpTransport:
             await self._refuse(connection, f"{name!r} is not a peer of {self.name!r}")
         elif connection.peer.public_key != self._endpoint.members.get(name):
             # The members have changed since the handshake began.
-            await self._refuse(connection, f"{name!r} is known by a new key")
+            await self._refuse(connection, f"{name!r} has a new key")
         else:
             await self._serve(link, connection, is_preferred=name < self.name)
 
@@ -223,7 +223,10 @@ class TcpTransport:
                 self._note_refusal(address, str(error))
 
     async def _serve(self, link: "_Link", connection: FramedConnection, *, is_preferred: bool) -> None:
-        """Pass the peer's frames to the node until the connection ends; `is_preferred` if the smaller name dialled."""
+        """Deliver the peer's frames until the connection closes.
+
+        `is_preferred` is true if the member whose name sorts first dialled the connection.
+        """
         now = self._endpoint.clock.now_ms()
         if link.connection is not None and not is_preferred and now < link.preferred_until_ms:
             # If each side kept the connection that it got last, each might close the one that the other has kept.
@@ -274,7 +277,7 @@ class _Link:
         self.statistics = LinkStatistics()
         self.connection: FramedConnection | None = None
         self.down = anyio.Event()
-        """Set when that connection ends."""
+        """Set when the current connection ends."""
         self.has_waited = False
         """Whether the peer has had its head start since the last connection."""
         self.preferred_until_ms = 0

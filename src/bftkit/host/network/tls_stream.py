@@ -15,7 +15,7 @@ import anyio
 RECEIVE_BYTES: Final = 256 * 1024
 """How many bytes one `receive` asks for."""
 _RECORD_BYTES: Final = 16 * 1024
-"""The most plaintext in one record (RFC 8446 §5.1), and so the most that one read can return."""
+"""Maximum plaintext size of a TLS record (RFC 8446 §5.1), and therefore of one read."""
 _ALERT_TIMEOUT_S: Final = 0.5
 LINGER_S: Final = 0.2
 """How long the other side has to read the final bytes before the connection is closed."""
@@ -26,7 +26,7 @@ CONNECTION_ERRORS: Final = (
     anyio.ClosedResourceError,
     anyio.BusyResourceError,
 )
-"""What a stream raises when the connection is lost; `ssl.SSLError` and `TimeoutError` are `OSError`s."""
+"""Exceptions that a stream raises when the connection is lost; `ssl.SSLError` and `TimeoutError` are `OSError`s."""
 
 
 class ByteStream(Protocol):
@@ -37,22 +37,22 @@ class ByteStream(Protocol):
         ...
 
     async def deliver(self, on_bytes: Callable[[bytes], None]) -> NoReturn:
-        """Pass the socket's bytes to a function as they arrive, until cancelled; raises as `receive`.
+        """Pass raw socket bytes to `on_bytes` until cancelled; raises the same errors as `receive`.
 
-        The function passes them to `decrypt`, and must not raise.
+        The callback must pass the bytes to `decrypt`, and must not raise.
         """
         ...
 
     def stop_delivery(self) -> None:
-        """Read no more for the running `deliver`, which the caller cancels; one last call of its function may come."""
+        """Stop reading before cancelling `deliver`; its callback may still be invoked once more."""
         ...
 
     def decrypt(self, data: bytes, /) -> bytes:
-        """Return the data in delivered bytes, after any that `receive` has left; it may be empty."""
+        """Return the plaintext of delivered bytes, preceded by any left over from `receive`; may be empty."""
         ...
 
     def write(self, item: bytes) -> bool:
-        """Write what can be written at once; return False if `send` must write the rest."""
+        """Write as much as possible without blocking; return False if `send` must write the rest."""
         ...
 
     async def send(self, item: bytes) -> None:
@@ -60,14 +60,14 @@ class ByteStream(Protocol):
         ...
 
     async def aclose(self) -> None:
-        """Close the stream at once."""
+        """Close the stream immediately."""
         ...
 
 
 async def linger(stream: ByteStream) -> None:
     """Wait briefly for the other side to close, after the final bytes to it.
 
-    To close a socket with unread data resets the connection, and the reset may discard bytes that the other side has
+    Closing a socket with unread data resets the connection, and the reset may discard bytes that the other side has
     not read yet.
     """
     with anyio.move_on_after(LINGER_S), suppress(*CONNECTION_ERRORS):
@@ -118,7 +118,7 @@ class TlsStream:
             return
 
     async def receive(self, max_bytes: int = RECEIVE_BYTES) -> bytes:
-        """Return the decrypted data that has arrived, at most `max_bytes` and one record more.
+        """Return the decrypted data that has arrived, at most `max_bytes` plus one record.
 
         Raises:
             anyio.EndOfStream: the other side has closed the connection.
@@ -136,11 +136,11 @@ class TlsStream:
         await self._stream.deliver(on_bytes)
 
     def stop_delivery(self) -> None:
-        """Read no more for the running `deliver`."""
+        """Stop reading before cancelling `deliver`."""
         self._stream.stop_delivery()
 
     def decrypt(self, data: bytes, max_bytes: int = sys.maxsize, /) -> bytes:
-        """Return the data of all records that are complete with these bytes, at most `max_bytes` and one record more.
+        """Feed in encrypted bytes and return the available plaintext, at most `max_bytes` plus one record.
 
         Raises:
             anyio.EndOfStream: the other side has ended TLS.
@@ -168,7 +168,7 @@ class TlsStream:
         return b"".join(records)
 
     def write(self, item: bytes) -> bool:
-        """Encrypt the whole item and write what can be written at once; return False if `send` must write the rest."""
+        """Encrypt the item and write without blocking; return False if `send` must write the rest."""
         self._object.write(item)
         return self._stream.write(self._outgoing.read())
 

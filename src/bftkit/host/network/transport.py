@@ -11,7 +11,7 @@ from bftkit.core.channel import BULK
 from bftkit.protocol.wire.framing import Frame
 
 PRIORITIES: Final = BULK + 1
-"""Number of priorities, from `priority_channel.CONTROL` to `BULK`."""
+"""Number of priorities, from `channel.CONTROL` to `BULK`."""
 
 
 class LinkStatistics(msgspec.Struct, kw_only=True):
@@ -37,7 +37,7 @@ class LinkStatistics(msgspec.Struct, kw_only=True):
     dropped_unconnected: int = 0
     """Messages dropped because the peer was not connected."""
     dropped_full: int = 0
-    """Messages dropped because the outbox was full, or with its backlog after that."""
+    """Messages rejected by a full outbox, or discarded as stale after an overflow."""
     dropped_bulk: int = 0
     """Bulk messages removed from the outbox to make room for others."""
     dropped_unsent: int = 0
@@ -53,39 +53,65 @@ class LinkStatistics(msgspec.Struct, kw_only=True):
 
 
 class PeerHandler(Protocol):
-    """The node, as a transport sees it."""
+    """The callbacks through which a transport notifies its node."""
 
     def on_frames(self, peer: str, frames: list[Frame]) -> None:
         """Handle frames, in the order in which the peer sent them; the event loop may call this outside any task.
 
         Call `Transport.pause_reading` to slow down this peer and no other. Raise `WireError` to end the connection to
         the peer; `Transport.run` raises any other error.
+
+        Args:
+            peer: The peer's name.
+            frames: The complete frames from one read.
         """
         ...
 
     def on_peer_up(self, peer: str) -> None:
-        """Handle that a peer is connected; earlier messages to it are lost."""
+        """Handle a new connection to a peer; messages sent to the peer earlier may be lost.
+
+        Args:
+            peer: The peer's name.
+        """
         ...
 
     def on_peer_down(self, peer: str, reason: str) -> None:
-        """Handle that a peer is disconnected; this follows every `on_peer_up`."""
+        """Handle a peer's disconnection; called once for every `on_peer_up`.
+
+        Args:
+            peer: The peer's name.
+            reason: Why the connection ended.
+        """
         ...
 
     def on_refused(self, address: str, reason: str) -> None:
-        """Handle that either side has refused a connection with a remote address."""
+        """Handle a connection that either side refused.
+
+        Args:
+            address: The remote address.
+            reason: Why the connection was refused.
+        """
         ...
 
 
 class Transport(Protocol):
-    """Sends messages to the other members without confirmation.
+    """Sends messages to the other members without acknowledgements.
 
     A message arrives completely or not at all. Messages of one priority to one peer arrive in order.
     """
 
     def send(self, peer: str, priority: int, buffers: Sequence[bytes | memoryview]) -> bool:
-        """Append whole frames to the peer's outbox without waiting; return False if they were dropped.
+        """Append whole frames to the peer's outbox without waiting.
 
         The buffers must not change later. The frames are written by the next `flush`.
+
+        Args:
+            peer: The peer's name.
+            priority: From `CONTROL` (most urgent) to `BULK`.
+            buffers: The encoded frames.
+
+        Returns:
+            True if the frames were queued, False if they were dropped.
         """
         ...
 
@@ -97,27 +123,46 @@ class Transport(Protocol):
         ...
 
     def pause_reading(self, peer: str) -> None:
-        """Pass on no frames of a peer until `resume_reading`, or until it has a new connection.
+        """Stop delivering a peer's frames until `resume_reading` is called or the peer reconnects.
 
-        This may be repeated, and called from `on_frames`. It does nothing for a peer that is not connected.
+        This method is idempotent and may be called from `on_frames`. It does nothing if the peer is not connected.
+
+        Args:
+            peer: The peer's name.
         """
         ...
 
     def resume_reading(self, peer: str) -> None:
-        """End the pause of a peer, if there is one; its frames come later, never within this call."""
+        """Resume delivering a peer's frames, if paused; frames are never delivered during this call.
+
+        Args:
+            peer: The peer's name.
+        """
         ...
 
     async def run(self, handler: PeerHandler, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled; calls `task_status.started()` once peers can connect."""
+        """Serve until cancelled; calls `task_status.started()` once peers can connect.
+
+        Args:
+            handler: Receives frames and connection events.
+            task_status: Supplied by `TaskGroup.start`.
+        """
         ...
 
     def change_members(self, members: Mapping[str, bytes]) -> None:
-        """Apply a change of the group: `members` maps the names of all members and learners to their public keys.
+        """Apply a reconfiguration.
 
-        Peers that are removed, or have a new key, are disconnected at once.
+        Peers that are removed, or have a new key, are disconnected immediately.
+
+        Args:
+            members: The public keys of all members and learners, by name.
         """
         ...
 
     def statistics(self) -> dict[str, LinkStatistics]:
-        """Return the counters of each link, by peer."""
+        """Report traffic and connection state.
+
+        Returns:
+            Each link's counters, by peer name.
+        """
         ...

@@ -1,1 +1,1 @@
-"""Where the members are: their signed address records, what one process knows of them, and how they spread."""
+"""Member discovery: signed address records, the address book, and address gossip. Read `record.py` first."""

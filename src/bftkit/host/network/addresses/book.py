@@ -1,4 +1,4 @@
-"""What a node or a client knows about the addresses of members, and the order in which it tries them.
+"""The address book of a node or client, and the order in which a member's addresses are tried.
 
 A wrong address can only delay a connection, because the handshake proves which member answers.
 """
@@ -8,14 +8,14 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from bftkit.host.network.addresses.record import AddressRecord
 
 Hints = Mapping[str, tuple[str, str]]
-"""Addresses from a file: for each name the one for members and the one for clients, either of which may be empty."""
+"""Addresses from a file: maps each name to its peer address and client address, either of which may be empty."""
 
 
 class AddressBook:
     """The addresses of members. Records are stored as they arrive, and verified when they are needed.
 
-    So a record that arrives before the epoch with its member is not lost, and a client that reaches all members at once
-    verifies none.
+    With lazy verification, a record that arrives before its member's epoch is not lost, and a client that reaches every
+    member on the first attempt verifies nothing.
     """
 
     def __init__(
@@ -26,7 +26,7 @@ class AddressBook:
         hints: Sequence[Hints] = (),
         for_clients: bool = False,
     ) -> None:
-        """Start from the table `[peers]` and from hints, the better ones first; `cluster` is the genesis digest.
+        """Initialize from the `[peers]` table and `hints` (best first); `cluster` is the genesis digest.
 
         With `for_clients`, `candidates` returns the addresses of client ports.
         """
@@ -48,7 +48,7 @@ class AddressBook:
         self._offers[source] = {record.name: record for record in records}
 
     def keep_only(self, names: Collection[str]) -> None:
-        """Drop what is known about other members than these, and what they have sent."""
+        """Forget the addresses of, and the records sent by, all members not in `names`."""
         for table in (self.worked, self._records, self._offers):
             for name in [name for name in table if name and name not in names]:
                 del table[name]
@@ -56,7 +56,7 @@ class AddressBook:
     def record(self, name: str, public_key: bytes) -> AddressRecord | None:
         """Return the newest valid record that a member has signed with this key, or None."""
         held = self._records.get(name)
-        # A new key starts anew, so a stolen one cannot have used up the counter.
+        # The counter restarts with each key, so a stolen key cannot exhaust it permanently.
         newest = held if held is not None and held.public_key == public_key else None
         for source, offer in list(self._offers.items()):
             record = offer.get(name)
@@ -65,7 +65,7 @@ class AddressBook:
             if record.is_valid(self.cluster):
                 self._records[name] = newest = record
             else:
-                # A correct member sends only valid records. So a faulty one causes one vain verification per frame.
+                # Correct members send only valid records. This limits a faulty one to one wasted check per frame.
                 del self._offers[source]
         return newest
 
@@ -75,7 +75,7 @@ class AddressBook:
 
     def candidates(self, name: str, public_key: bytes) -> list[str]:
         """Return where to dial a member, in this order: `[peers]`, its newest record, the last that worked, hints."""
-        # After a key rotation, the record under the old key is the best that there is until the new one arrives.
+        # After a key rotation, fall back to the record signed with the old key until a new record arrives.
         record = self.record(name, public_key) or self._records.get(name)
         announced = (record.address, record.client_address)[self._port] if record else ""
         hinted = [hints[name][self._port] for hints in self._hints if name in hints]
@@ -83,7 +83,7 @@ class AddressBook:
         return [address for address in dict.fromkeys(found) if address]
 
     def newest(self, members: Mapping[str, bytes]) -> dict[str, tuple[str, str]]:
-        """Return the address for members and that for clients, from records or else hints; unknown ones are left out.
+        """Return each member's peer and client address from its record, or else from hints, if known.
 
         `members` maps names to public keys.
         """

@@ -1,6 +1,6 @@
-"""A node's part in spreading addresses: it signs its own record, passes all records on, and keeps them on its disk.
+"""Address gossip: a node signs its own address record, and forwards and persists all members' records.
 
-A node sends all records that it has to each member and client that connects, and again to all when one has changed.
+A node sends all its records to each member or client that connects, and broadcasts them whenever a record changes.
 """
 
 import logging
@@ -25,17 +25,17 @@ from bftkit.host.storage.interface import Storage
 _LOGGER = logging.getLogger("bftkit.node")
 
 ADDRESSES_FILE: Final = "addresses.json"
-"""Name of the file with the records, in the node's data folder."""
+"""Name of the file in the data directory that stores the address records."""
 ROUND_S: Final = 0.25
-"""Least time between two rounds of verifying and sending: a member that keeps moving costs the others little."""
+"""Minimum seconds between gossip rounds, which bounds the cost of a member that keeps changing its address."""
 SAVE_S: Final = 1.0
-"""Least time between two writes of the file."""
+"""Minimum seconds between writes of `ADDRESSES_FILE`."""
 _DISK: Final = ""
-"""The source of the records in the file; no member has this name."""
+"""Source name for records loaded from disk; never a valid member name."""
 
 
 class _Saved(msgspec.Struct, frozen=True):
-    """The content of the file."""
+    """The content of `ADDRESSES_FILE`."""
 
     records: tuple[AddressRecord, ...] = ()
     worked: dict[str, str] = {}
@@ -47,7 +47,7 @@ class AddressExchange:
     def __init__(
         self, book: AddressBook, name: str, key: PrivateKey, addresses: tuple[str, str], storage: Storage
     ) -> None:
-        """Prepare; `addresses` are where members and clients reach this node, and `storage` is its data folder."""
+        """Create the exchange from this node's peer and client `addresses` and its data directory, `storage`."""
         self.book = book
         self.name = name
         # With port 0 the system chooses one: there is nothing to announce.
@@ -87,7 +87,7 @@ class AddressExchange:
         return self._records
 
     def greet(self, connection: FramedConnection) -> None:
-        """Send the records to a member or client that has just connected, and later changes while it stays."""
+        """Send the records to a newly connected member or client, and subscribe it to updates."""
         # Not as control messages: `Outbox.drop_backlog` would drop them, and they are not repeated.
         self._connections.add(connection)
         connection.send((self._frame,))
@@ -109,7 +109,7 @@ class AddressExchange:
                 content = self._storage.read(ADDRESSES_FILE, 0, self._storage.size(ADDRESSES_FILE))
                 self._saved = msgspec.json.decode(content, type=_Saved)
         except (StorageError, ValueError, RecursionError) as error:
-            self._log(logging.WARNING, "addresses_lost", f"{ADDRESSES_FILE} cannot be read, and is replaced: {error}")
+            self._log(logging.WARNING, "addresses_lost", f"{ADDRESSES_FILE} cannot be read and will be reset: {error}")
         self.book.offer(_DISK, self._saved.records)
         self.book.worked.update(self._saved.worked)
         self._publish()
@@ -117,7 +117,7 @@ class AddressExchange:
     async def run(self) -> None:
         """Verify, send and save new records until cancelled."""
         async with anyio.create_task_group() as tasks:
-            # In a task of its own: a disk that hangs must not keep the members from finding each other.
+            # Save in a separate task, so that a hung disk cannot block member discovery.
             tasks.start_soon(self._keep_saved)
             while True:
                 self._has_news = anyio.Event()
@@ -147,10 +147,10 @@ class AddressExchange:
                 connection.send((self._frame,))
 
     def _own_record(self) -> AddressRecord:
-        """Return the record of this node; sign a new one if the newest has other addresses.
+        """Return this node's record, signing a new one if its addresses changed.
 
-        The newest may come from a member, if this node's disk was restored or lost. So the counter need not be durable
-        before the record is sent.
+        If the disk was restored or lost, the node relearns its latest record from a peer. The counter therefore need
+        not be durable before the record is sent.
         """
         newest = self.book.record(self.name, self._key.public_key)
         if newest is not None and (newest.address, newest.client_address) == (self.address, self.client_address):
@@ -174,7 +174,7 @@ class AddressExchange:
                 await anyio.to_thread.run_sync(replace_file, self._storage, ADDRESSES_FILE, [content])
                 self._saved, has_failed = current, False
             except StorageError as error:
-                # The node works without the file; only after a restart it would know less.
+                # The file is only a cache: without it, the node knows fewer addresses after a restart.
                 if not has_failed:
                     self._log(logging.WARNING, "addresses_unsaved", f"{ADDRESSES_FILE} cannot be written: {error}")
                 has_failed = True

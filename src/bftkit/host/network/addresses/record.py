@@ -15,24 +15,24 @@ from bftkit.protocol.wire.codec import Codec
 from bftkit.protocol.wire.framing import CAPS, FrameType, frame_header
 
 LAST_COUNTER: Final = LARGEST_NUMBER - 1
-"""The greatest counter of a record."""
-# Members sign votes and handshakes with the same key.
+"""Maximum value of a record's counter."""
+# Domain separation: members sign votes and handshakes with the same key.
 _PREFIX: Final = b"bftkit/address\x00"
 _ARRAY_HEADER_BYTES: Final = 5
 
 
 class AddressRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A member's statement of where it is. Only that member can sign one, and any member may pass it on."""
+    """A member's signed announcement of its addresses, which any member may forward."""
 
     name: Name
     public_key: PublicKey
-    """The key that has signed; a record counts only while this is the member's key."""
+    """The signer's key; the record is valid only while this is the member's current key."""
     counter: Number
-    """Greater than in the member's earlier records."""
+    """Sequence number, which increases with each of the member's records."""
     address: Text
-    """Where members reach it, "host:port"; empty if they cannot, and it dials them."""
+    """The member's peer address, "host:port"; empty if it only makes outbound connections."""
     client_address: Text
-    """The same for clients."""
+    """The member's client address, "host:port"; empty if it announces none."""
     signature: RunSignature = b""
 
     def signed(self, cluster: bytes, key: PrivateKey) -> Self:
@@ -47,10 +47,10 @@ class AddressRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
     @property
     def rank(self) -> tuple[int, str, str]:
-        """Return what orders the records of one key, the newest last.
+        """The sort key for records signed with the same key; the newest record sorts last.
 
-        A member with a restored disk may use a counter twice. All members then prefer the same record, so the member
-        receives the old one if that is preferred, and replaces it.
+        A member whose disk was restored may reuse a counter. All members break the tie the same way. If the stale
+        record wins, the member receives it from a peer and supersedes it.
         """
         return self.counter, self.address, self.client_address
 

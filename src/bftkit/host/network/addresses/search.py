@@ -12,21 +12,22 @@ from bftkit.host.network.connection import FramedConnection, close_stream
 from bftkit.host.network.dialer import open_stream
 
 NEXT_ADDRESS_S: Final = 0.1
-"""How long an address may be silent before the next is tried beside it. An old address often never answers."""
+"""Seconds to wait for an address before trying the next in parallel. Stale addresses often never respond."""
 MOST_ADDRESSES: Final = 8
-"""Addresses that one search tries; a faulty member could announce new ones without end."""
+"""Maximum number of addresses per search; a faulty member could announce new ones indefinitely."""
 
 
 class MemberSearch:
     """One attempt to connect to a member: its addresses are tried in their order, and the first that answers wins."""
 
     def __init__(self, endpoint: Authenticator, name: str, candidates: Callable[[], Sequence[str]]) -> None:
-        """Prepare; `candidates` is called again during the search, so that a new address is tried at once.
+        """Create a search for the member `name`.
 
-        It returns no address once the member has connected by itself.
+        `candidates` is polled during the search, so new addresses are tried promptly. It must return no addresses once
+        the member has connected inbound.
         """
         self.failures: dict[str, BftkitError] = {}
-        """Why each address has failed."""
+        """The error for each failed address."""
         self._endpoint = endpoint
         self._name = name
         self._candidates = candidates
@@ -37,7 +38,7 @@ class MemberSearch:
         self._handshake = anyio.Lock()
 
     async def run(self) -> FramedConnection:
-        """Return an authenticated connection; raises as `dial` does, a refusal rather than a failure to connect."""
+        """Return an authenticated connection, or raise like `dial`, preferring a refusal to a connect error."""
         try:
             async with anyio.create_task_group() as tasks:
                 while self._found is None:
@@ -64,7 +65,7 @@ class MemberSearch:
         try:
             stream = await open_stream(address, self._endpoint.tuning)
             if self._handshake.locked():
-                # The member would give this stream up while it waits behind an address that accepts and stays silent.
+                # The member would time out this stream while an unresponsive address holds the lock.
                 await close_stream(stream)
                 async with self._handshake:
                     if self._found is None:
@@ -83,12 +84,12 @@ class MemberSearch:
         # A second connection would end the one that works.
         if self._found is not None or not self._candidates():
             await close_stream(stream)
-            raise NoHandshake(f"{self._name} is connected already")
+            raise NoHandshake(f"{self._name} is already connected")
         self._found = await self._endpoint.authenticate(stream, address, initiator=True, expected_name=self._name)
 
     def _failure(self) -> BftkitError:
         if not self._tried:
-            return NotDialled(f"cannot connect: no address of {self._name} is known; name one in [peers]")
+            return NotDialled(f"cannot connect: no address is known for {self._name}; add one to [peers]")
         errors = [self.failures[address] for address in self._tried]
         refusal = next((error for error in errors if not isinstance(error, NoHandshake)), None)
         if refusal is not None or len(errors) == 1:
