@@ -127,7 +127,7 @@ class HandshakeRefused(WireError):
         self.reason = reason
         """Human-readable reason for the refusal."""
         self.key = key
-        """The setting that differs, if that is the reason."""
+        """A machine-readable refusal code, or the settings that differ; may be empty."""
 
 
 class ApplicationError(BftkitError):

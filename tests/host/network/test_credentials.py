@@ -114,7 +114,9 @@ def test_a_client_certificate_cannot_be_used_as_a_peer(files_of):
 def test_a_client_certificate_cannot_be_used_by_a_server(files_of, role):
     with pytest.raises(ssl.SSLError) as caught:
         connect(files_of(role, "someone"), files_of("node", "n1"))
-    assert tls_refusal(caught.value).reason == "the other side's certificate was not issued for this end of a connection"
+    assert (
+        tls_refusal(caught.value).reason == "the other side's certificate was not issued for this end of a connection"
+    )
 
 
 def test_a_client_refuses_a_certificate_of_another_authority(files_of, other_authority):

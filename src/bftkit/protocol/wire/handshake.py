@@ -144,7 +144,7 @@ class RefuseMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forb
     reason: Annotated[str, msgspec.Meta(max_length=REASON_CHARACTERS)]
     """A human-readable explanation."""
     key: Annotated[str, msgspec.Meta(max_length=REASON_CHARACTERS)] = ""
-    """The settings that differ, with the values of both sides, if that is the reason."""
+    """A refusal code, or the settings that differ with both sides' values; may be empty."""
 
 
 class LocalIdentity(msgspec.Struct, frozen=True):
@@ -192,7 +192,8 @@ OTHER_ROLE: Final = "role"
 """Refusal `key` used when a client connects to the member port, or vice versa."""
 REVOKED: Final = "revoked"
 """Refusal `key` used for a revoked certificate."""
-_OTHER_KEY: Final = "the key of {!r} is not the registered one"
+WRONG_KEY: Final = "public_key"
+"""Refusal `key` used when a member presents a public key other than its registered one."""
 
 
 def revocation_problem(local: LocalIdentity, name: str, certificate_digest: bytes) -> str | None:
@@ -260,6 +261,8 @@ class Handshake:
         self._result: PeerIdentity | None = None
         self.failure: WireError | None = None
         """The error that ended the handshake, or None if it has not failed."""
+        self.is_key_refused: bool = False
+        """Whether the other side refused the connection because it expects a different key."""
 
     @property
     def finished(self) -> bool:
@@ -275,11 +278,6 @@ class Handshake:
             raise WireError("the handshake has not finished")
         return self._result
 
-    @property
-    def is_key_refused(self) -> bool:
-        """Return whether the other side refused the connection because it expects a different key."""
-        return _OTHER_KEY.format(self._local.name) in str(self.failure or "")
-
     def start(self) -> list[bytes]:
         """Return the frames to send first; only the initiator has one."""
         return [_frame(FrameType.HELLO, self._own_hello)] if self._initiator else []
@@ -291,7 +289,9 @@ class Handshake:
         if frame.type is FrameType.REFUSE:
             self._result = None
             # If this side has refused before, its own reason is the cause and stays.
-            self.failure = self.failure or _remote_refusal(frame)
+            if self.failure is None:
+                self.failure = received = _remote_refusal(frame)
+                self.is_key_refused = received.key == WRONG_KEY
             return []
         # Ignore frames that were already in flight when this side refused.
         if self.finished:
@@ -430,7 +430,7 @@ class Handshake:
             raise HandshakeRefused(f"{remote.name!r} is not a member of epoch {self._local.epoch}")
         if registered != remote.public_key:
             shown = f"it has {remote.public_key.hex()[:16]}, {self._local.name} expects {registered.hex()[:16]}"
-            raise HandshakeRefused(f"{_OTHER_KEY.format(remote.name)}: {shown}")
+            raise HandshakeRefused(f"the key of {remote.name!r} is not the registered one: {shown}", WRONG_KEY)
 
     def _check_config(self, remote: HelloMessage) -> None:
         """Compare the settings if both sides are in the same epoch; a side that is behind gets them from the log."""
@@ -507,7 +507,7 @@ def _span(oldest: int, newest: int) -> str:
     return str(oldest) if oldest == newest else f"{oldest} to {newest}"
 
 
-def _remote_refusal(frame: Frame) -> WireError:
+def _remote_refusal(frame: Frame) -> HandshakeRefused:
     try:
         message = _REFUSE.decode(frame.payload)
     except MalformedMessage:
