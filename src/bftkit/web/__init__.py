@@ -1,11 +1,12 @@
-"""The HTTP gateway: a client of the group that programs in any language can call. It needs the extra `web`.
+"""The HTTP gateway, which lets programs in any language call a cluster. Requires the `web` extra.
 
 ::
 
     async with Client.open("net") as client, serving(app(client), "127.0.0.1:8080") as url:
         ...
 
-`app` returns an ASGI application, which any server can run, and any ASGI program can mount.
+`app` returns an ASGI application that any ASGI server can run and any ASGI framework can mount. Read `gateway.py`
+first.
 """
 
 from bftkit.errors import ConfigurationError

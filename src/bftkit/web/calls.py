@@ -1,4 +1,4 @@
-"""The routes that answer once: commands, queries, one block, and the proof of a row."""
+"""Request/response routes: commands, queries, single blocks and row proofs."""
 
 import re
 from collections.abc import Mapping
@@ -31,34 +31,34 @@ from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right
 
 KEY_PATTERN = "^[!-~]{1,255}$"
-"""Of an `Idempotency-Key`."""
+"""Pattern that an `Idempotency-Key` header must match."""
 NO_ROOM_S = 60
-"""`Retry-After` while the state has no room for another key."""
+"""`Retry-After` value, in seconds, when the replicated table of idempotency keys is full."""
 
 
 def json_response(document: Any) -> Response:
-    """Return a response that no cache keeps."""
+    """Return an uncacheable JSON response."""
     return Response(msgspec.json.encode(document), headers={"Cache-Control": "no-store"}, media_type="application/json")
 
 
 def named_call(calls: Mapping[str, JsonCalls], request: HTTPConnection, *, is_query: bool) -> JsonCalls:
-    """Return the command or query in the path of a request, or raise the problem."""
+    """Return the command or query named in the request path; raise HttpProblem if it does not exist."""
     name = request.path_params["name"]
     if name not in calls or calls[name].procedure.is_query != is_query:
         known = ", ".join(other for other, each in calls.items() if each.procedure.is_query == is_query)
         kind = "query" if is_query else "command"
-        raise HttpProblem(ProblemCode.NOT_FOUND, f"there is no {kind} {name!r}; there are: {known or 'none'}")
+        raise HttpProblem(ProblemCode.NOT_FOUND, f"unknown {kind} {name!r}; available: {known or 'none'}")
     return calls[name]
 
 
 def require_fitting(call: bytes, client: Client) -> None:
-    """Raise the problem if the members would refuse an encoded call as too long."""
+    """Raise HttpProblem if an encoded call exceeds the cluster's command size limit."""
     if len(call) > (most := client.limits.max_command_bytes):
-        raise HttpProblem(ProblemCode.TOO_LARGE, f"the call has {len(call):,} bytes, and max_command_bytes is {most:,}")
+        raise HttpProblem(ProblemCode.TOO_LARGE, f"the call is {len(call):,} bytes, but max_command_bytes is {most:,}")
 
 
 class CallRoutes:
-    """The handlers."""
+    """Handlers for commands, queries, single blocks and row proofs."""
 
     def __init__(
         self,
@@ -69,24 +69,24 @@ class CallRoutes:
         settings: GatewaySettings,
     ) -> None:
         self.clients: dict[Client, TokenClients] = {each: TokenClients(each, settings) for each in client.groups}
-        """For each group, so that one which is down cannot take the places of the others."""
+        """One client pool per group, so that an unavailable group cannot starve the others."""
         self._client = client
         self._tables = {name: each for name, each in (interface.fields if interface else {}).items() if each.keys}
         self._calls = calls
         self._documents = documents
         self._settings = settings
         self._newest = dict.fromkeys(client.groups, 0)
-        """A height that each group has reached."""
+        """The highest known block height of each group."""
 
     async def command(self, request: Request) -> Response:
-        """Execute a command with the key of the request's token."""
+        """Execute a command signed with the key of the request's token."""
         token = require(request, Right.WRITE).token
         if token is None:
             raise HttpProblem(ProblemCode.UNAUTHORIZED, "a command needs a token")
         calls, keys = named_call(self._calls, request, is_query=False), request.headers.getlist("idempotency-key")
         if len(keys) > 1 or not all(re.fullmatch(KEY_PATTERN, key) for key in keys):
             raise HttpProblem(
-                ProblemCode.MALFORMED, "an Idempotency-Key is one text of 1 to 255 visible ASCII characters"
+                ProblemCode.MALFORMED, "Idempotency-Key must be a single value of 1 to 255 visible ASCII characters"
             )
         call = calls.from_body(await self._body(request))
         group = group_for_call(self._client, request, calls.procedure, call)
@@ -103,17 +103,17 @@ class CallRoutes:
         )
 
     async def query(self, request: Request) -> Response:
-        """Answer a query, linearizably."""
+        """Run a linearizable query."""
         calls, call = await self._query_in(request)
         group = group_for_call(self._client, request, calls.procedure, call)
         with self._traced(request):
             return json_response(await self._answer(group, calls, call))
 
     async def query_all(self, request: Request) -> Response:
-        """Return the answers of all groups to a query, or none."""
+        """Run a query on every group; the request fails if any group fails."""
         calls, call = await self._query_in(request)
         if calls.procedure.shard_by:
-            raise HttpProblem(ProblemCode.NOT_FOUND, "only the group of its key answers this query")
+            raise HttpProblem(ProblemCode.NOT_FOUND, "this query is sharded by key and cannot run on all groups")
         with self._traced(request):
             answers = await in_all(self._client.groups, lambda group: self._answer(group, calls, call))
         return json_response({"groups": answers})
@@ -136,14 +136,14 @@ class CallRoutes:
         require(request, Right.BLOCKS)
         text, timeout = request.path_params["height"], self._settings.timeout_s
         if not re.fullmatch("[1-9][0-9]{0,18}", text):
-            raise HttpProblem(ProblemCode.MALFORMED, f"a block has a height from 1, not {text!r}")
+            raise HttpProblem(ProblemCode.MALFORMED, f"the height must be a positive integer, not {text!r}")
         group = group_for(self._client, request)
         height = int(text)
         ClientInternals(group).feed().refuse_later_generation(height - 1)
         if height > self._newest[group]:
             self._newest[group] = max(await group.newest_height(timeout=timeout), self._newest[group])
         if height > self._newest[group]:
-            raise HttpProblem(ProblemCode.NOT_FOUND, f"the newest block has the height {self._newest[group]}")
+            raise HttpProblem(ProblemCode.NOT_FOUND, f"the newest block is at height {self._newest[group]}")
         try:
             block = await group.block_at(height, timeout=timeout)
             schema = await ClientInternals(group).schema_check.schema(timeout)
@@ -152,12 +152,12 @@ class CallRoutes:
             raise block_problem(error) from None
 
     async def proof(self, request: Request) -> Response:
-        """Return a row, or its absence, with what `bftkit verify` takes."""
+        """Return a row with a proof of its inclusion or absence, for `bftkit verify`."""
         require(request, Right.BLOCKS)
         name, text = request.path_params["table"], request.path_params["key"]
         if (field := self._tables.get(name)) is None:
             known = ", ".join(self._tables) or "none"
-            raise HttpProblem(ProblemCode.NOT_FOUND, f"there is no table {name!r}; there are: {known}")
+            raise HttpProblem(ProblemCode.NOT_FOUND, f"unknown table {name!r}; available: {known}")
         kind = get_args(field.annotation)[0]
         try:
             key = key_from_words(kind, _segments(request, text) if get_origin(kind) is tuple else [text])
@@ -176,31 +176,31 @@ class CallRoutes:
         return json_response({"exists": data is not None, "row": value, **at_height(group, height), "proof": evidence})
 
     async def close(self) -> None:
-        """Close the clients of the tokens."""
+        """Close all per-token clients."""
         await in_all(list(self.clients.values()), TokenClients.close)
 
     def _traced(self, request: Request) -> AbstractContextManager[None]:
-        """Return the scope in which a call continues the trace of its request, if the program records traces."""
+        """Return a context manager that propagates the request's trace context, if tracing is enabled."""
         return ClientInternals(self._client).continue_trace(request.headers)
 
     async def _body(self, request: Request) -> bytes:
-        """Read a JSON body, within the limits of its length and its time."""
+        """Read a JSON request body, enforcing the size limit and the timeout."""
         body, most, timeout_s = bytearray(), self._settings.max_body_bytes, self._settings.timeout_s
         try:
             with anyio.fail_after(timeout_s):
                 async for chunk in request.stream():
                     body += chunk
                     if len(body) > most:
-                        raise HttpProblem(ProblemCode.TOO_LARGE, f"a body has at most {most:,} bytes")
+                        raise HttpProblem(ProblemCode.TOO_LARGE, f"the request body exceeds {most:,} bytes")
         except (TimeoutError, ClientDisconnect):
-            raise HttpProblem(ProblemCode.TOO_SLOW, f"the body has not arrived within {timeout_s:g} s") from None
+            raise HttpProblem(ProblemCode.TOO_SLOW, f"the request body did not arrive within {timeout_s:g} s") from None
         if body and request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
             raise HttpProblem(ProblemCode.NOT_JSON, "send the arguments with `Content-Type: application/json`")
         return bytes(body)
 
 
 def _segments(request: Request, tail: str) -> list[str]:
-    """Return the segments of the end of a path; one may hold a slash as %2F, which `tail` no longer shows."""
+    """Split the decoded path suffix `tail` into segments, using the raw path to preserve slashes sent as %2F."""
     segments = [unquote(each) for each in (request.scope.get("raw_path") or b"").decode("latin-1").split("/")]
     endings = (segments[-count:] for count in range(1, len(segments)))
     return next((each for each in endings if sum(map(len, each)) + len(each) > len(tail)), tail.split("/"))
@@ -210,10 +210,10 @@ def _keyed_response(calls: JsonCalls, outcome: KeyedOutcome, group: Client) -> R
     match outcome.state:
         case KeyState.REUSED:
             raise HttpProblem(
-                ProblemCode.KEY_REUSED, "this token has used the key for another command or other arguments"
+                ProblemCode.KEY_REUSED, "this token already used this Idempotency-Key for a different call"
             )
         case KeyState.NO_ROOM:
-            raise HttpProblem(ProblemCode.TOO_MANY, "the group keeps no further keys for now", retry_after=NO_ROOM_S)
+            raise HttpProblem(ProblemCode.TOO_MANY, "too many idempotency keys are in use", retry_after=NO_ROOM_S)
         case KeyState.LATE:
             detail = (
                 f"the call was ordered over {DELAY_MS // 1000} s after it was sent: is the gateway's clock right, "
@@ -221,7 +221,11 @@ def _keyed_response(calls: JsonCalls, outcome: KeyedOutcome, group: Client) -> R
             )
             raise HttpProblem(ProblemCode.UNAVAILABLE, detail, retry_after=1)
     if outcome.result is None:
-        raise HttpProblem(ProblemCode.RESULT_NOT_KEPT, "the command was executed before", height=outcome.height)
+        raise HttpProblem(
+            ProblemCode.RESULT_NOT_KEPT,
+            "the command was already executed, but its result was too large to keep",
+            height=outcome.height,
+        )
     try:
         result = result_json(calls.procedure, value_of(outcome.result))
         response = json_response({"result": result} | at_height(group, outcome.height))

@@ -1,4 +1,4 @@
-"""The clients that sign the commands of tokens: one for each token that has lately sent a command."""
+"""A pool of clients that sign commands on behalf of tokens, one client per recently active token."""
 
 from collections import OrderedDict
 
@@ -12,7 +12,7 @@ from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Token
 
 PENDING_BYTES = 8 << 20
-"""Most bytes of commands of one token without an outcome, those that have timed out included."""
+"""Maximum total size of one token's pending commands, including commands that timed out."""
 
 
 class _Slot:
@@ -30,9 +30,9 @@ class _Slot:
 
 
 class TokenClients:
-    """Opens clients on demand, and closes the least recently used one for a new one.
+    """An LRU pool of per-token clients, opened on demand.
 
-    All show the gateway's certificate, so their sessions and their load count in its share.
+    All clients present the gateway's certificate, so their sessions and load count against its quota.
     """
 
     def __init__(self, client: Client, settings: GatewaySettings) -> None:
@@ -42,7 +42,7 @@ class TokenClients:
         self._is_closed = False
 
     async def submit(self, token: Token, command: bytes) -> Receipt:
-        """Submit a command with the key of a token; raises as `Client.submit`."""
+        """Submit a command signed with the token's key; raises the same errors as `Client.submit`."""
         evicted = None if token.seed in self._slots else self._make_room()
         slot = self._slots.setdefault(token.seed, _Slot())
         self._slots.move_to_end(token.seed)
@@ -54,7 +54,7 @@ class TokenClients:
             try:
                 return await client.submit(command, timeout=self._settings.timeout_s)
             except NotReady:
-                # It has ended, and the next call gets a new one. Or the group refuses it for now.
+                # The client is closed or temporarily refused. Discard it so that the next call opens a new one.
                 if slot.calls == 1:
                     await slot.close()
                 raise
@@ -62,17 +62,17 @@ class TokenClients:
             slot.calls -= 1
 
     def _make_room(self) -> _Slot | None:
-        """Remove a slot if all are taken, and return it; raise Overloaded if all are in use."""
+        """If the pool is full, evict and return an idle slot; raise Overloaded if no slot is idle."""
         if len(self._slots) < self._settings.clients:
             return None
         idle = next((seed for seed, slot in self._slots.items() if not slot.calls), None)
         if idle is None:
-            raise Overloaded(f"the gateway has commands of {len(self._slots)} tokens under way")
+            raise Overloaded(f"the gateway already has commands in flight for {len(self._slots)} tokens")
         return self._slots.pop(idle)
 
     async def _opened(self, slot: _Slot, token: Token) -> Client:
         timeout_s = self._settings.timeout_s
-        # The first caller learns the members' reasons from its client; the callers behind it wait no longer.
+        # The extra second lets the first caller get the client's more specific error. Queued callers time out here.
         with anyio.move_on_after(timeout_s + 1):
             async with slot.opening:
                 if slot.client is None and not self._is_closed:
@@ -85,7 +85,7 @@ class TokenClients:
         raise NotReady(f"the cluster was not reached within {timeout_s:g} s")
 
     async def close(self) -> None:
-        """Close all clients, and refuse further commands."""
+        """Close all clients, and refuse new commands."""
         self._is_closed = True
         async with anyio.create_task_group() as tasks:
             for slot in self._slots.values():

@@ -1,6 +1,6 @@
-"""Uvicorn's protocols, with bounds on what a peer can make them hold, and without its log of requests.
+"""Uvicorn protocol subclasses that bound per-connection memory and disable the access log.
 
-That log would show the tokens in the URLs of streams, and any peer could fill it with warnings.
+The access log would expose the tokens in stream URLs, and any peer could flood the log with warnings.
 """
 
 import logging
@@ -16,21 +16,21 @@ from bftkit.web.upstream import WRITE_FRAMES
 
 MAX_HEAD_BYTES = 16_384
 READER_RATE, READER_BURST_S = 1_024, 16
-"""Bytes a second that a WebSocket may send, and for how many seconds at once. It needs them only for pings."""
+"""Inbound WebSocket rate limit in bytes per second, and its burst in seconds. Readers only need to send pings."""
 
 _errors = logging.getLogger("bftkit.web.server")
 _errors.setLevel(logging.ERROR)
 
 
 class _Flow(FlowControl):
-    """Reads no further while later requests wait. Uvicorn would, once for each body, however short that is."""
+    """Keeps reading paused while pipelined requests are queued; uvicorn would resume for every request body."""
 
     def __init__(self, transport: Any, parser: h11.Connection) -> None:
         super().__init__(transport)
         self._parser = parser
 
     def resume_reading(self) -> None:
-        # The parser refuses a longer head, so more than this begins with a request that needs no further byte to start.
+        # The parser rejects longer headers, so a larger buffer already holds a request that can start.
         if self.read_paused and len(self._parser.trailing_data[0]) <= MAX_HEAD_BYTES:
             super().resume_reading()
 
@@ -43,21 +43,24 @@ class HttpConnection(H11Protocol):
     flow: FlowControl
 
     def connection_made(self, transport: Any) -> None:
-        """Begin."""
+        """Set up logging and flow control for a new connection."""
         self.logger, self.access_log = _errors, False
         super().connection_made(transport)
         self.flow = _Flow(transport, self.conn)
 
 
 class ReaderConnection(WebSocketsSansIOProtocol):
-    """A WebSocket. Uvicorn answers pings that are never read, and keeps any number of empty parts of a message."""
+    """A rate-limited WebSocket connection.
+
+    Uvicorn alone would buffer unlimited unread pongs and empty message fragments.
+    """
 
     logger: logging.Logger
     _paid_until = 0.0
-    """When the rate will have covered all that it has sent."""
+    """Monotonic time at which the peer's rate limit is fully replenished."""
 
     def connection_made(self, transport: Any) -> None:
-        """Begin."""
+        """Set up logging for a new connection."""
         self.logger = self.conn.logger = _errors
         self.conn.debug = False
         super().connection_made(transport)
@@ -76,7 +79,7 @@ class ReaderConnection(WebSocketsSansIOProtocol):
         return True
 
     def data_received(self, data: bytes) -> None:
-        """Handle frames; cut off a peer that sends too much, or a message in parts."""
+        """Process incoming bytes; disconnect a peer that exceeds the rate limit or fragments a message."""
         now = time.monotonic()
         if self.handshake_initiated:
             self._paid_until = max(self._paid_until, now) + len(data) / READER_RATE

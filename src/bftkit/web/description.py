@@ -1,4 +1,4 @@
-"""The OpenAPI description of a gateway, from the annotations of its application."""
+"""Generate a gateway's OpenAPI description from the application's annotations and docstrings."""
 
 import inspect
 from collections.abc import Iterator, Mapping, Sequence
@@ -33,7 +33,7 @@ _KEY_PARTS: dict[Any, Schema] = {
 }
 _PROBLEM = {
     "type": "object",
-    "description": "A problem of RFC 9457.",
+    "description": "Problem details, as defined by RFC 9457.",
     "required": ["status", "title", "code", "detail"],
     "properties": {
         "status": _INTEGER,
@@ -46,20 +46,25 @@ _PROBLEM = {
 _IDEMPOTENCY_KEY = {
     "name": "Idempotency-Key",
     "in": "header",
-    "description": f"For {REPEAT_MS // 60_000} minutes, a repeat with this key and token gets the first outcome.",
+    "description": f"For {REPEAT_MS // 60_000} minutes, retries with the same key and token get the first result.",
     "schema": _TEXT | {"pattern": KEY_PATTERN},
 }
-_RESUME = {"description": "A height, or the id of a message.", "schema": _TEXT | {"pattern": PLACE_PATTERN}}
+_RESUME = {"description": "The height or message id to resume after.", "schema": _TEXT | {"pattern": PLACE_PATTERN}}
 _SHOWN = {"name": "group", "in": "query", "schema": _INTEGER | {"minimum": 0}}
 _AFTER, _LAST_ID = _RESUME | {"name": "after", "in": "query"}, _RESUME | {"name": "Last-Event-ID", "in": "header"}
-_KIND = {"name": "kind", "in": "query", "description": "Only these.", "schema": {"type": "array", "items": _TEXT}}
-_STREAM = "text/event-stream", _TEXT | {"description": "JSON objects, which a WebSocket at this address gets too."}
+_KIND = {
+    "name": "kind",
+    "in": "query",
+    "description": "The event kinds to include.",
+    "schema": {"type": "array", "items": _TEXT},
+}
+_STREAM = "text/event-stream", _TEXT | {"description": "A stream of JSON objects, also available over WebSocket."}
 
 
 def describe(
     interface: Interface | None, calls: Mapping[str, JsonCalls], *, is_open: bool, groups: int = 1
 ) -> dict[str, Any]:
-    """Return the description; `is_open` says that its reader needs no token for reading."""
+    """Return the OpenAPI document; `is_open` means that reading requires no token."""
     tables = {
         name: get_args(each.annotation) for name, each in (interface.fields if interface else {}).items() if each.keys
     }
@@ -76,12 +81,12 @@ def describe(
         "schema": _INTEGER | {"minimum": 1, "maximum": LARGEST_NUMBER - 1},
     }
     paths = {
-        f"{API}/blocks/{{height}}": {"get": _operation("block", "One block.", _json(next(schemas)), [height])},
+        f"{API}/blocks/{{height}}": {"get": _operation("block", "Get a block.", _json(next(schemas)), [height])},
         f"{API}/cluster": {
-            "get": _operation("cluster", "All members, and the recent past.", _json(next(schemas)), [_SHOWN])
+            "get": _operation("cluster", "Get the cluster's status and history.", _json(next(schemas)), [_SHOWN])
         },
-        f"{API}/blocks": {"get": _operation("blocks", "Each further block.", _STREAM, [_AFTER, _LAST_ID])},
-        f"{API}/events": {"get": _operation("events", "Each further event.", _STREAM, [_AFTER, _LAST_ID, _KIND])},
+        f"{API}/blocks": {"get": _operation("blocks", "Stream new blocks.", _STREAM, [_AFTER, _LAST_ID])},
+        f"{API}/events": {"get": _operation("events", "Stream new events.", _STREAM, [_AFTER, _LAST_ID, _KIND])},
     }
     for each in calls.values():
         body, result = next(schemas), next(schemas)
@@ -170,9 +175,9 @@ def _proof_path(table: str, key: Any, row: Schema) -> dict[str, Any]:
         {"name": name, "in": "path", "required": True, "schema": _KEY_PARTS.get(kind, _TEXT)}
         for name, kind in kinds.items()
     ]
-    proof = {"type": "object", "description": "As a file, `bftkit verify` verifies it without the cluster."}
+    proof = {"type": "object", "description": "Save this to a file to check it offline with `bftkit verify`."}
     answer = _object(exists={"type": "boolean"}, row={"anyOf": [row, {"type": "null"}]}, height=_INTEGER, proof=proof)
-    operation = _operation(f"prove_{table}", "A row, or its absence, with the proof.", _json(answer), parameters)
+    operation = _operation(f"prove_{table}", "Prove a row's value or absence.", _json(answer), parameters)
     return {f"{API}/proofs/{table}" + "".join(f"/{{{name}}}" for name in kinds): {"get": operation}}
 
 
@@ -203,7 +208,7 @@ def _object(**properties: Schema) -> Schema:
 
 
 def _walk(schema: Any, components: Mapping[str, Schema]) -> Iterator[Schema]:
-    """Yield the schemas in a schema or a list of them, through references."""
+    """Recursively yield every schema in a schema or list of schemas, following references."""
     if isinstance(schema, list):
         for each in schema:
             yield from _walk(each, components)
@@ -215,7 +220,7 @@ def _walk(schema: Any, components: Mapping[str, Schema]) -> Iterator[Schema]:
 
 
 def _complete(schemas: Sequence[Schema], components: Mapping[str, Schema]) -> None:
-    """Add what the annotations of an application leave unsaid: numbers as strings, base64, and first names."""
+    """Add encoding details that annotations omit: numbers as strings, base64, and renamed fields' original names."""
     for schema in _walk(list(schemas), components):
         if schema.get("type") == "integer":
             schema |= {"type": ["integer", "string"], "pattern": INTEGER_PATTERN}
@@ -230,7 +235,7 @@ def _complete(schemas: Sequence[Schema], components: Mapping[str, Schema]) -> No
 
 
 def _close(arguments: Schema, components: Mapping[str, Schema]) -> None:
-    """Say that the objects in arguments have no further attributes."""
+    """Forbid additional properties on every object in an argument schema."""
     for schema in _walk(arguments, components):
         if "properties" in schema:
             schema["additionalProperties"] = False

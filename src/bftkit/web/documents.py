@@ -1,4 +1,4 @@
-"""JSON for an application's calls, results, events and blocks. Its bytes are in base64; hashes and keys in hex."""
+"""JSON encoding of calls, results, events and blocks. Application bytes use base64; hashes and keys use hex."""
 
 import logging
 from collections.abc import Callable, Iterable
@@ -41,7 +41,7 @@ _log = logging.getLogger("bftkit")
 
 
 def result_json(procedure: Procedure, result: bytes) -> msgspec.Raw:
-    """Return an encoded result as JSON; raises as `value_in`."""
+    """Return an encoded result as JSON; raises the same errors as `value_in`."""
     return value_as_json(value_in(procedure, result), procedure.results.layout)
 
 
@@ -53,10 +53,10 @@ def is_composite(annotation: Any) -> bool:
 
 
 class JsonCalls:
-    """Encodes calls of one procedure from arguments by name."""
+    """Converts named JSON or URL arguments into encoded calls of one procedure."""
 
     def __init__(self, procedure: Procedure, interface: Interface) -> None:
-        """Raise TypeError if JSON cannot tell the types of its arguments apart."""
+        """Create the converter; raise TypeError if the argument types are ambiguous in JSON."""
         self.procedure: Procedure = procedure
         attributes = procedure.schema.arguments.attributes
         self.fields: dict[str, msgspec.structs.FieldInfo] = {
@@ -66,11 +66,11 @@ class JsonCalls:
         self.arguments: type[msgspec.Struct] = procedure.by_name.annotation
         """The type of a request's body."""
         self._interface = interface
-        msgspec.json.Decoder(self.arguments)  # only for its exception
+        msgspec.json.Decoder(self.arguments)  # raises TypeError for unsupported types
         self._plain = {each.name: each.shape for each in attributes if not is_composite(self.fields[each.name].type)}
 
     def from_body(self, body: bytes) -> bytes:
-        """Return the encoded call for a JSON object, or raise the problem."""
+        """Encode a call from a JSON request body; raise HttpProblem if the arguments are invalid."""
         return self._encode(lambda: parse_json(body or b"{}"))
 
     def _encode(self, arguments: Callable[[], Any]) -> bytes:
@@ -78,7 +78,7 @@ class JsonCalls:
             call = call_from_json(self.procedure, arguments())
         except ValueError as error:
             raise HttpProblem(ProblemCode.MALFORMED, f"{self.procedure.name}: {printable(str(error))}") from None
-        except Exception as error:  # of a `__post_init__` of the application
+        except Exception as error:  # raised by the application's `__post_init__`
             failure = failure_of(error)
             raise HttpProblem(
                 ProblemCode.MALFORMED, f"{self.procedure.name}: {failure.reason or failure.kind}"
@@ -90,13 +90,14 @@ class JsonCalls:
         return call
 
     def from_parameters(self, parameters: Iterable[tuple[str, str]]) -> bytes:
-        """Return the encoded call for the parameters of a URL, or raise the problem."""
+        """Encode a call from URL query parameters; raise HttpProblem if the arguments are invalid."""
         arguments: dict[str, Any] = {}
         for name, text in parameters:
             if name in arguments or name not in self.fields:
-                known = ", ".join(self.fields) or "no argument"
+                known = ", ".join(self.fields) or "no arguments"
                 raise HttpProblem(
-                    ProblemCode.MALFORMED, f"{self.procedure.name} takes {known}, each once, not {name!r}"
+                    ProblemCode.MALFORMED,
+                    f"unknown or repeated parameter {name!r}; {self.procedure.name} takes {known}",
                 )
             arguments[name] = text
         return self._encode(lambda: {name: self._value(name, text) for name, text in arguments.items()})
@@ -105,11 +106,11 @@ class JsonCalls:
         try:
             return parse_word(text, self._plain[name]) if name in self._plain else parse_json(text)
         except ValueError as error:
-            raise ValueError(f"{name} is written as JSON: {error}") from None
+            raise ValueError(f"{name} must be valid JSON: {error}") from None
 
 
 def json_calls_of(interface: Interface | None) -> dict[str, JsonCalls]:
-    """Return what clients can call, by name; log what JSON cannot call."""
+    """Return a converter for each procedure, by name; log and skip procedures that JSON cannot represent."""
     if interface is None:
         return {}
     found = {}
@@ -122,7 +123,7 @@ def json_calls_of(interface: Interface | None) -> dict[str, JsonCalls]:
 
 
 class CommandDocument(msgspec.Struct, omit_defaults=True):
-    """A command of a block: its name and arguments, or else its bytes; and its result or what it has raised."""
+    """A command in a block, with its result or exception. If it cannot be decoded, `data` holds its raw bytes."""
 
     caller: str
     name: str | None = None
@@ -132,13 +133,13 @@ class CommandDocument(msgspec.Struct, omit_defaults=True):
     raised: str | None = None
     reason: str | None = None
     skipped: str | None = None
-    """Why its idempotency key has kept it from being executed."""
+    """Why the idempotency check skipped the command."""
     mismatch: str | None = None
-    """How the gateway's program differs from the schema of the cluster. The command and its result are then bytes."""
+    """How the gateway's schema differs from the cluster's. If set, the command and its result are raw bytes."""
 
 
 class EventDocument(msgspec.Struct):
-    """An event, with the name of its class; that is empty for bytes."""
+    """An event emitted by a command. `kind` is the event's class name, or empty for raw bytes."""
 
     command: int
     kind: str
@@ -158,7 +159,7 @@ class BlockDocument(msgspec.Struct):
 
 
 class BlockDocuments:
-    """Decodes the contents of blocks, as far as it knows their types."""
+    """Converts blocks to JSON documents, decoding the contents whose types are known."""
 
     def __init__(self, interface: Interface | None) -> None:
         self._interface = interface
@@ -196,7 +197,8 @@ class BlockDocuments:
             if found := method_conflicts(procedure.name, theirs, procedure.schema):
                 document.mismatch = "; ".join(found)
                 return document
-        # Any client chooses these bytes. What JSON cannot hold stays in base64, and must not end the stream of others.
+        # These bytes are untrusted. Values that JSON cannot represent stay in base64, so that one client cannot break
+        # other clients' streams.
         with suppress(ValueError, TypeError, RecursionError):
             if procedure is not None:
                 document.arguments = msgspec.json.decode(

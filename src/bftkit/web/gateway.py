@@ -1,4 +1,4 @@
-"""The ASGI application: it admits a request, finds its route, and turns errors into problems."""
+"""The gateway's ASGI application: admission, routing, and conversion of errors to problem responses."""
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -49,6 +49,16 @@ class Gateway:
         routes: Sequence[BaseRoute],
         owner: ClusterOwner | None = None,
     ) -> None:
+        """Assemble a gateway; most programs should call `app` instead.
+
+        Args:
+            client: The open client used for reads.
+            interface: The application's interface, or None if it is untyped.
+            tokens: The accepted tokens.
+            settings: Access rules and limits.
+            routes: Additional routes.
+            owner: Enables the live page's controls.
+        """
         self.settings: GatewaySettings = settings
         self._client = client
         self._guard = Guard(tokens, settings)
@@ -100,11 +110,11 @@ class Gateway:
         await (self._routes if scope["type"] == "lifespan" else self._entrance)(scope, receive, send)
 
     async def start(self) -> None:
-        """Begin the timeline of the live page. Without this call, it begins with the first viewer."""
+        """Start recording the live page's timeline, which otherwise starts with the first viewer."""
         await self._page.start()
 
     async def close(self) -> None:
-        """End the streams, and close the clients of the tokens. A program that mounts the gateway calls this."""
+        """Close all streams and per-token clients. An application that mounts the gateway must call this."""
         await self._page.close()
         await self._streams.close()
         await self._calls.close()
@@ -114,13 +124,15 @@ class Gateway:
         return json_response(self._description | {"servers": [{"url": request.scope.get("root_path") or "/"}]})
 
     async def _readiness(self, _: Request) -> Response:
-        """It needs no token, so it names no member, and causes no request to one."""
+        """Report readiness. This route is unauthenticated, so it uses cached status and reveals no member names."""
         if ClientInternals(self._client.groups[0]).has_ready_observer:
             return PlainTextResponse("ok\n")
         with suppress(NotReady):
             if any(each.can_decide for each in (await self._page.newest()).values()):
                 return PlainTextResponse("ok\n")
-        raise HttpProblem(ProblemCode.UNAVAILABLE, "the gateway reaches no group that can decide", retry_after=1)
+        raise HttpProblem(
+            ProblemCode.UNAVAILABLE, "the gateway cannot reach any group that has a quorum", retry_after=1
+        )
 
     @asynccontextmanager
     async def _lifespan(self, _: Starlette) -> AsyncIterator[None]:
@@ -146,7 +158,7 @@ async def _refuse(request: HTTPConnection, error: Exception) -> Response:
     if isinstance(error, HttpProblem | BftkitError):
         return problem_of(error).response_to(request)
     if not isinstance(error, HTTPException):  # Starlette raises it again, and the server logs it
-        return HttpProblem(ProblemCode.DEFECT, "the gateway has failed; its log has the cause").response()
+        return HttpProblem(ProblemCode.DEFECT, "internal error; see the gateway's log").response()
     code = next((code for code in ProblemCode if code.status == error.status_code), ProblemCode.DEFECT)
     root = request.scope.get("root_path", "")
     response = HttpProblem(code, f"{error.detail}: {root}/openapi.json describes the routes").response()
@@ -163,17 +175,26 @@ def app(
     routes: Sequence[BaseRoute] = (),
     owner: ClusterOwner | None = None,
 ) -> Gateway:
-    """Return the gateway to a client's cluster, as an ASGI application.
+    """Create an HTTP gateway to a client's cluster.
 
-    The client comes from `Client.open`, and must be open while requests arrive, in their event loop. It does all
-    reading, and needs no session. By default `application` is the class in the cluster's genesis file, and `tokens` are
-    those in the client's folder. An application that is not typed has only blocks and events here. Further `routes`
-    stand behind the same checks of `Host`, `Origin` and rates. With an `owner`, the live page has controls.
+    Args:
+        client: A client from `Client.open`, used for all reads; it needs no session. It must stay open, on the event
+            loop that handles requests.
+        application: The application class; defaults to the class in the genesis file. For an untyped application, only
+            blocks and events are served.
+        tokens: The accepted tokens; defaults to those in the client's directory.
+        settings: Access rules and limits.
+        routes: Additional routes, subject to the same `Host`, `Origin` and rate limit checks.
+        owner: Enables the live page's controls.
 
-    Raises ConfigurationError if the application or the tokens cannot be loaded, or if the client is an operator's.
+    Returns:
+        The ASGI application.
+
+    Raises:
+        ConfigurationError: If the application or the tokens cannot be loaded, or the client is an operator's.
     """
     if client.folder is None or client.is_operator:
-        raise ConfigurationError("a gateway needs a client from `Client.open`, and not one with `as_operator`")
+        raise ConfigurationError("a gateway needs a client from `Client.open`, opened without `as_operator`")
     kind = application or import_application(cluster_of(client.folder).cluster.application or DEFAULT_APPLICATION)
     interface = interface_of(cast("type", kind)) if isinstance(kind, type) and issubclass(kind, Replicated) else None
     tokens = Tokens.of_client(client.folder) if tokens is None else tokens

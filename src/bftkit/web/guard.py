@@ -1,4 +1,4 @@
-"""What every request passes first: `Host`, `Origin`, the token, the rate, and a place among those that are handled."""
+"""Admission control for every request: `Host`, `Origin`, token, rate limit and concurrency limit."""
 
 import time
 from collections import Counter, OrderedDict
@@ -16,17 +16,17 @@ VISIT = "bftkit.visit"
 """Key of a request's `Visit` in its ASGI scope."""
 
 TOKEN_PARAMETER = "access_token"
-"""RFC 6750 §2.3, for streams only: a browser cannot add a header to an EventSource or a WebSocket."""
+"""Query parameter for a stream's token (RFC 6750 §2.3); browsers cannot set headers on EventSource or WebSocket."""
 
 LOCAL_RIGHTS = frozenset({Right.READ, Right.EVENTS, Right.BLOCKS})
-"""What a program on this machine may do without a token."""
+"""Rights granted to loopback clients without a token."""
 
 RATES_KEPT = 10_000
-"""Most tokens and addresses whose recent requests are counted."""
+"""Maximum number of tokens and addresses that the rate limiter tracks."""
 
 
 class Places:
-    """A bounded number of places, of which one user gets at most half."""
+    """A concurrency limit under which no user may hold more than half of the slots."""
 
     def __init__(self, most: int, what: str) -> None:
         self.taken: int = 0
@@ -35,16 +35,18 @@ class Places:
         self._by_user: Counter[str] = Counter()
 
     def take(self, user: str) -> None:
-        """Take a place, or raise the problem."""
+        """Acquire a slot for a user; raise HttpProblem if a limit is reached."""
         if 2 * self._by_user[user] >= self._most:
-            raise HttpProblem(ProblemCode.TOO_MANY, f"{user} has its share of the {self._what}", retry_after=1)
+            raise HttpProblem(ProblemCode.TOO_MANY, f"{user} has too many {self._what}", retry_after=1)
         if self.taken >= self._most:
-            raise HttpProblem(ProblemCode.UNAVAILABLE, f"the gateway has {self._most} {self._what}", retry_after=1)
+            raise HttpProblem(
+                ProblemCode.UNAVAILABLE, f"the gateway is at its limit of {self._most} {self._what}", retry_after=1
+            )
         self.taken += 1
         self._by_user[user] += 1
 
     def release(self, user: str) -> None:
-        """Give a place back."""
+        """Release one of a user's slots."""
         self.taken -= 1
         self._by_user[user] -= 1
         if not self._by_user[user]:
@@ -57,63 +59,61 @@ class Visit:
     def __init__(self, user: str, token: Token | None, rights: frozenset[Right], places: Places) -> None:
         places.take(user)
         self.user: str = user
-        """The token or the address, in words."""
+        """A human-readable label for the request's token or address."""
         self.token: Token | None = token
         self.rights: frozenset[Right] = rights
         self._places = places
 
     def move_to(self, places: Places) -> None:
-        """Exchange its place for another kind, or raise the problem."""
+        """Move the request to another concurrency limit; raise HttpProblem if that limit is reached."""
         places.take(self.user)
         self.end()
         self._places = places
 
     def end(self) -> None:
-        """Give its place back."""
+        """Release the request's slot."""
         self._places.release(self.user)
 
 
 def require(request: HTTPConnection, right: Right) -> Visit:
-    """Return the visit of a request that has a right; otherwise raise the problem. Every route with data calls it."""
+    """Return the admitted request, or raise HttpProblem if it lacks `right`. Every data route must call this."""
     visit: Visit = request.scope[VISIT]
     if right in visit.rights:
         return visit
     if visit.token is None:
         raise HttpProblem(
             ProblemCode.UNAUTHORIZED,
-            f"this needs a token with the right '{right}', as `Authorization: Bearer TOKEN`: "
-            "`bftkit gateway token add` makes one",
+            f"send a token with the right '{right}' as `Authorization: Bearer TOKEN`; "
+            "create one with `bftkit gateway token add`",
         )
     raise HttpProblem(ProblemCode.FORBIDDEN, f"{visit.user} lacks the right '{right}'")
 
 
 class Guard:
-    """Admits requests."""
+    """Authenticates requests and enforces the gateway's rate and concurrency limits."""
 
     def __init__(self, tokens: Tokens, settings: GatewaySettings) -> None:
-        self.calls: Places = Places(settings.calls, "requests under way")
-        self._without_rights = Places(settings.calls, "requests without a token under way")
-        """A peer that reads no response holds its place until it is cut off."""
+        self.calls: Places = Places(settings.calls, "requests in flight")
+        self._without_rights = Places(settings.calls, "unauthenticated requests in flight")
+        """A separate limit, because a peer that never reads its response holds a slot until disconnected."""
         self._tokens = tokens
         self._settings = settings
         self._hosts = {"localhost", *map(host_key, settings.hosts)}
         self._paid_until: OrderedDict[str, float] = OrderedDict()
-        """For each user, when its rate will have covered all its requests; the least recent user first."""
+        """When each user's rate limit is fully replenished, least recently active user first."""
 
     def admit(self, request: HTTPConnection) -> Visit:
-        """Return the visit of a request, which the caller must end; or raise the problem."""
+        """Admit a request or raise HttpProblem. The caller must call `end` on the result."""
         headers = request.headers
         authority, origin = headers.get("host", ""), headers.get("origin")
         host = _host_in(authority)
-        # A page of any site reaches this machine once its name resolves to it. An address cannot be rebound.
+        # Prevent DNS rebinding: any site can point its name at this machine. IP addresses cannot be rebound.
         if host_key(host) not in self._hosts and ip_of(host) is None:
-            raise HttpProblem(
-                ProblemCode.UNKNOWN_HOST, f"this gateway is not {host!r}: its operator names it with --host"
-            )
+            raise HttpProblem(ProblemCode.UNKNOWN_HOST, f"unknown host {host!r}; the operator can allow it with --host")
         origins = f"http://{authority}", f"https://{authority}", *self._settings.origins
         if origin is not None and not is_among_origins(origin, origins):
             raise HttpProblem(
-                ProblemCode.FORBIDDEN, f"pages of {origin} may not call: the operator allows it with --origin"
+                ProblemCode.FORBIDDEN, f"origin {origin} is not allowed; the operator can allow it with --origin"
             )
         text = _token_in(request)
         token = None if text is None else self._tokens.find(text)
@@ -121,7 +121,7 @@ class Guard:
         user = f"the address {peer}" if token is None else f"the token {token.name}"
         self._count(user)
         if text is not None and token is None:
-            raise HttpProblem(ProblemCode.UNAUTHORIZED, "the token is unknown, or was withdrawn")
+            raise HttpProblem(ProblemCode.UNAUTHORIZED, "the token is unknown or was withdrawn")
         rights = frozenset(token.rights if token else ())
         is_forwarded = "forwarded" in headers or "x-forwarded-for" in headers
         # For an image or a script, a browser sends no `Origin`; the page would still learn whether a query succeeds.
@@ -135,11 +135,11 @@ class Guard:
         return Visit(user, token, rights, self.calls if rights else self._without_rights)
 
     def _count(self, user: str) -> None:
-        """Count a request against the rate of its user, or raise the problem."""
+        """Charge a request to the user's rate limit; raise HttpProblem if the limit is exceeded."""
         now, rate = time.monotonic(), self._settings.rate
         paid_until = max(self._paid_until.get(user, now), now)
         if (early := paid_until - now - 2) >= 0:
-            raise HttpProblem(ProblemCode.TOO_MANY, f"{user} may send {rate:g} requests a second", retry_after=early)
+            raise HttpProblem(ProblemCode.TOO_MANY, f"{user} exceeded {rate:g} requests per second", retry_after=early)
         self._paid_until[user] = paid_until + 1 / rate
         self._paid_until.move_to_end(user)
         if len(self._paid_until) > RATES_KEPT:

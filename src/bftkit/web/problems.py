@@ -1,4 +1,4 @@
-"""Errors as the problems of RFC 9457. Programs decide by `code`, people read `detail`."""
+"""Error responses as RFC 9457 problem details. `code` is machine-readable; `detail` is human-readable."""
 
 import math
 from enum import Enum
@@ -25,27 +25,27 @@ EVENT_STREAM = "text/event-stream"
 
 
 class ProblemCode(Enum):
-    """The kinds of problems, each with its status and its meaning."""
+    """The gateway's error codes, each with an HTTP status and a description."""
 
-    MALFORMED = 400, "The arguments, or a header, do not have the described form."
+    MALFORMED = 400, "An argument or header is malformed."
     UNAUTHORIZED = 401, "The token is missing, unknown or withdrawn."
-    FORBIDDEN = 403, "The token lacks the right, or the page of another site has sent the request."
+    FORBIDDEN = 403, "The token lacks the required right, or the request's origin is not allowed."
     NOT_FOUND = 404, "There is no such route, method, group, table or block."
-    METHOD_NOT_ALLOWED = 405, "The route takes the methods in `Allow`."
-    TOO_SLOW = 408, "The body has not arrived in time, or the reader of a stream does not keep up."
-    REJECTED = 409, "The application has refused the call, which has changed nothing."
-    TRIMMED = 410, "The members no longer keep this block; `oldest` is the next one that they have."
-    HISTORY_LOST = 410, "The block is of another generation; `backup_blocks` survived, and `oldest` is the next one."
-    RESULT_NOT_KEPT = 410, "The command with this key was executed, but its result was too long to keep."
-    TOO_LARGE = 413, "The body, or the encoded call, is too long."
+    METHOD_NOT_ALLOWED = 405, "The route supports only the methods in `Allow`."
+    TOO_SLOW = 408, "The request body did not arrive in time, or a stream reader fell behind."
+    REJECTED = 409, "The application rejected the call. The state is unchanged."
+    TRIMMED = 410, "The members no longer keep this block; `oldest` is the first available height."
+    HISTORY_LOST = 410, "The block is from another generation; `backup_blocks` survived, and `oldest` comes next."
+    RESULT_NOT_KEPT = 410, "The command with this key was executed, but its result was too large to keep."
+    TOO_LARGE = 413, "The request body or the encoded call is too large."
     NOT_JSON = 415, "The body is not declared as `application/json`."
-    UNKNOWN_HOST = 421, "The gateway does not have the name in `Host`."
+    UNKNOWN_HOST = 421, "The name in the `Host` header is not allowed."
     KEY_REUSED = 422, "The `Idempotency-Key` was used for another call."
-    TOO_MANY = 429, "This token, or this address, has exceeded its rate or its share."
-    FAILED = 500, "The application has raised an exception, and has changed nothing."
-    DEFECT = 500, "The gateway has failed; its log has the cause."
-    UNAVAILABLE = 503, "The gateway or the group cannot take the call now. No command was executed."
-    OUTCOME_UNKNOWN = 504, "The command may have been executed. Repeat it only with its `Idempotency-Key`."
+    TOO_MANY = 429, "The token or address exceeded its rate limit or quota."
+    FAILED = 500, "The application raised an exception. The state is unchanged."
+    DEFECT = 500, "An internal error occurred; see the gateway's log."
+    UNAVAILABLE = 503, "The gateway or the group is temporarily unavailable. No command was executed."
+    OUTCOME_UNKNOWN = 504, "The command may have been executed. Retry only with the same `Idempotency-Key`."
 
     def __init__(self, status: int, meaning: str) -> None:
         self.status: int = status
@@ -53,10 +53,10 @@ class ProblemCode(Enum):
 
 
 class HttpProblem(Exception):
-    """Raise it in a route to refuse the request."""
+    """Raised by a route to fail the request with a problem response."""
 
     def __init__(self, code: ProblemCode, detail: str, *, retry_after: float | None = None, **members: Any) -> None:
-        """`retry_after` is in seconds; `members` are added to the document."""
+        """Create a problem; `retry_after` is in seconds, and `members` are additional JSON fields."""
         super().__init__(detail)
         self.code: ProblemCode = code
         self._retry_after = None if retry_after is None else max(1, math.ceil(retry_after))
@@ -67,11 +67,11 @@ class HttpProblem(Exception):
         status = self.code.status
         known = {"status": status, "title": HTTPStatus(status).phrase, "code": self.code.name.lower()}
         wait = {} if self._retry_after is None else {"retry_after": self._retry_after}
-        # A detail may quote the request, in which JSON allows halves of characters.
+        # The detail may quote the request, and JSON strings can contain lone surrogates.
         return known | {"detail": str(self).encode(errors="replace").decode()} | wait | self._members
 
     def response(self) -> Response:
-        """Return the response."""
+        """Return the problem as an HTTP response."""
         headers = {} if self._retry_after is None else {"Retry-After": str(self._retry_after)}
         if self.code is ProblemCode.UNAUTHORIZED:
             headers["WWW-Authenticate"] = "Bearer"
@@ -80,7 +80,7 @@ class HttpProblem(Exception):
     def response_to(self, request: HTTPConnection) -> Response:
         """Return the response; for an EventSource, a temporary problem is a stream with this one message.
 
-        An EventSource connects again when its stream ends, but never after another status than 200.
+        An EventSource reconnects when its stream ends, but gives up after any status other than 200.
         """
         is_event_source = request.scope["type"] == "http" and request.headers.get("accept") == EVENT_STREAM
         if self._retry_after is None or not is_event_source:
@@ -91,7 +91,7 @@ class HttpProblem(Exception):
 
 
 def problem_of(error: HttpProblem | BftkitError) -> HttpProblem:
-    """Return the problem that reports an error of a client."""
+    """Convert an error raised by a client to an HTTP problem."""
     match error:
         case HttpProblem():
             return error
@@ -110,11 +110,11 @@ def problem_of(error: HttpProblem | BftkitError) -> HttpProblem:
         case NotReady():
             return HttpProblem(ProblemCode.UNAVAILABLE, str(error), retry_after=1)
         case OutcomeUnknown():
-            advice = "it may have been executed, so repeat it only with its Idempotency-Key"
+            advice = "it may have been executed, so retry only with the same Idempotency-Key"
             return HttpProblem(ProblemCode.OUTCOME_UNKNOWN, f"the command has no result: {error.reason}; {advice}")
     return HttpProblem(ProblemCode.DEFECT, str(error))
 
 
 def block_problem(error: BftkitError) -> HttpProblem:
-    """Return the problem for an error with blocks or proofs, where a refusal is about the gateway's certificate."""
+    """Convert an error from fetching a block or proof; `Rejected` means that the gateway's certificate lacks access."""
     return HttpProblem(ProblemCode.FORBIDDEN, error.reason) if isinstance(error, Rejected) else problem_of(error)

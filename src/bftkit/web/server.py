@@ -1,7 +1,7 @@
 """Serve a gateway with uvicorn, inside a running program.
 
-Uvicorn speaks HTTP and WebSocket. It bounds neither the connections that have yet to send a request, nor the time for
-a request's head or for a peer that does not read. So this module accepts the connections, and watches them.
+Uvicorn implements HTTP and WebSocket, but does not limit connections that have not sent a request, and has no timeout
+for request headers or for peers that stop reading. This module therefore accepts and monitors connections itself.
 """
 
 import logging
@@ -28,13 +28,13 @@ from bftkit.web.gateway import Gateway
 
 MAX_CONNECTIONS = 16_384
 HANDSHAKES_AT_ONCE = 256
-"""Each TLS handshake has a buffer of 256 KiB."""
+"""Maximum number of concurrent TLS handshakes; each needs a 256 KiB buffer."""
 RECEIVE_BYTES = 32_768
-"""The buffer of each socket, which also bounds one read from it. Linux doubles it."""
+"""Socket receive buffer size, which also bounds each read. Linux doubles this value."""
 STALL_TIMEOUTS = 3
-"""A peer that reads nothing is cut off after so many timeouts. Until then it can still get the reason."""
+"""Timeout periods after which a peer that stops reading is disconnected. Until then it can still read the error."""
 CLOSE_S = 2.0
-"""How long the requests under way may take when the server stops."""
+"""Grace period, in seconds, for in-flight requests at shutdown."""
 
 _log = logging.getLogger("bftkit")
 
@@ -47,13 +47,22 @@ async def serving(
     tls: tuple[Path, Path] | None = None,
     max_connections: int = MAX_CONNECTIONS,
 ) -> AsyncIterator[str]:
-    """Serve a gateway while the block runs, and close it afterwards; yield its address, such as http://127.0.0.1:8080.
+    """Serve a gateway for the duration of an `async with` block, then close it.
 
-    `listen` is "host:port"; port 0 is any free one. `tls` are the files of a certificate chain and of its key. Further
-    connections are closed at once beyond `max_connections`, or beyond three quarters of the process's open files.
+    Args:
+        gateway: The application returned by `app`.
+        listen: The address to listen on, as "host:port". Port 0 selects a free port.
+        tls: Paths of the certificate chain and its private key, to serve HTTPS.
+        max_connections: Maximum number of connections, capped at three quarters of the open file limit. Excess
+            connections are closed immediately.
 
-    Raises ConfigurationError if the address or the files cannot be used, if the address is not loopback and the gateway
-    does not `require_token`, or if the event loop is not asyncio's or uvloop's.
+    Yields:
+        The gateway's URL, such as `http://127.0.0.1:8080`.
+
+    Raises:
+        ConfigurationError: If the address or the TLS files are invalid, the address is not loopback and `require_token`
+            is off, or the event loop is neither asyncio nor uvloop.
+        TemporaryProblem: If the address cannot be bound.
     """
     if asyncio_loop() is None:
         raise ConfigurationError("uvicorn needs asyncio: on trio, serve `app(client)` with another ASGI server")
@@ -92,7 +101,7 @@ def split_address(listen: str) -> tuple[str, int]:
         parts = urlsplit(f"//{listen}")
         if parts.hostname and parts.port is not None and parts.netloc == listen:
             return for_resolver(parts.hostname), parts.port
-    raise ConfigurationError(f"{listen!r} is no address to listen on: write HOST:PORT, such as 127.0.0.1:8080")
+    raise ConfigurationError(f"invalid listen address {listen!r}: expected HOST:PORT, such as 127.0.0.1:8080")
 
 
 def _tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
@@ -100,12 +109,12 @@ def _tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
     try:
         context.load_cert_chain(certificate, key, password="")
     except OSError as error:
-        raise ConfigurationError(f"{certificate} and {key} are no certificate with its key: {error}") from error
+        raise ConfigurationError(f"cannot load certificate {certificate} with key {key}: {error}") from error
     return context
 
 
 class _Server:
-    """The connections of one listening socket."""
+    """Accepts and monitors the connections of one listening socket."""
 
     def __init__(self, gateway: Gateway, listener: socket.socket, tls: ssl.SSLContext | None, most: int) -> None:
         self._gateway = gateway
@@ -119,7 +128,7 @@ class _Server:
             gateway,
             http="h11",
             ws=ReaderConnection,
-            ws_max_size=1024,  # readers have nothing to say
+            ws_max_size=1024,  # readers send no messages
             ws_per_message_deflate=False,  # it would compress each message for each reader
             h11_max_incomplete_event_size=MAX_HEAD_BYTES,
             proxy_headers=False,
@@ -156,13 +165,13 @@ class _Server:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await loop.connect_accepted_socket(self._protocol, connection, **self._tls)
         except OSError as error:
-            _log.debug("a connection to the gateway has failed: %s", error)
+            _log.debug("a connection to the gateway failed: %s", error)
             connection.close()
         finally:
             self._handshakes.release()
 
     async def _cut_off_stalled(self) -> None:
-        """Close connections that have had no whole request for one timeout, or have read nothing for several."""
+        """Close connections that send no complete request for one timeout period, or read nothing for several."""
         before: dict[Any, tuple[object, int, int]] = {}
         while True:
             await anyio.sleep(self._timeout_s)
@@ -179,7 +188,7 @@ class _Server:
             before = seen
 
     async def stop(self) -> None:
-        """End the streams, give other requests a moment, and close all connections."""
+        """End the streams, wait briefly for in-flight requests, and close all connections."""
         await self._gateway.close()
         with anyio.move_on_after(CLOSE_S):
             while self._state.tasks:

@@ -1,4 +1,4 @@
-"""What the operator of a gateway chooses."""
+"""Gateway settings."""
 
 import msgspec
 
@@ -6,28 +6,28 @@ from bftkit.errors import ConfigurationError
 
 
 class GatewaySettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Who may reach a gateway, and its limits. One token gets at most half of `calls`, `streams` and `watches`."""
+    """A gateway's access rules and limits. One token may use at most half of `calls`, `streams` and `watches`."""
 
     require_token: bool = False
-    """Whether a program on this machine needs a token for reading too. Set it behind a proxy."""
+    """Whether loopback clients also need a token to read. Enable this behind a proxy."""
     hosts: tuple[str, ...] = ()
-    """Names under which the gateway is reached, besides localhost and IP addresses."""
+    """Allowed `Host` names, in addition to localhost and IP addresses."""
     origins: tuple[str, ...] = ()
-    """Other sites whose pages may call it, such as "https://shop.example"."""
+    """Origins allowed to make cross-origin requests, such as "https://shop.example"."""
     max_body_bytes: int = 131_072
-    """Longest body of a request."""
+    """Maximum size of a request body, in bytes."""
     rate: float = 1_000.0
-    """Requests per second of one token, or of one address without a token; twice as many may come at once."""
+    """Requests per second per token, or per address without a token. Bursts may be twice as large."""
     calls: int = 512
-    """Requests that are handled at a time, apart from streams."""
+    """Maximum number of concurrent requests, excluding streams."""
     streams: int = 12_000
-    """Readers of watches, events and blocks at a time."""
+    """Maximum number of open watch, event and block streams."""
     watches: int = 1_024
-    """Different queries that are watched at a time."""
+    """Maximum number of distinct queries being watched."""
     clients: int = 32
-    """Tokens that have a client at a time. Each client has a session, and a connection to every member."""
+    """Maximum number of per-token clients. Each client has a session and a connection to every member."""
     timeout_s: float = 10.0
-    """Seconds for the body of a request, for the answer of the group, and for a reader to take a message."""
+    """Timeout, in seconds, for receiving a request body, for the group's reply, and for sending a stream message."""
 
     def __post_init__(self) -> None:
         """Raise ConfigurationError for a limit that is not positive, or an origin without a scheme."""
@@ -36,4 +36,4 @@ class GatewaySettings(msgspec.Struct, frozen=True, kw_only=True):
                 raise ConfigurationError(f"{name} must be greater than 0, not {getattr(self, name)}")
         for origin in self.origins:
             if not origin.startswith(("http://", "https://")) or origin.count("/") != 2:
-                raise ConfigurationError(f"{origin!r} is no origin: write it like https://shop.example")
+                raise ConfigurationError(f"invalid origin {origin!r}: expected a value such as https://shop.example")

@@ -1,4 +1,4 @@
-"""The routes that push: watches, events and blocks, as Server-Sent Events and over WebSocket."""
+"""Streaming routes for watches, events and blocks, over Server-Sent Events and WebSocket."""
 
 import re
 from collections import Counter
@@ -35,16 +35,16 @@ from bftkit.web.upstream import (
 )
 
 TICK_S = 0.5
-"""How often the readers are checked. A timer for each message would cost as much as sending it."""
+"""Seconds between checks for stalled readers. A per-message timer would cost as much as sending the message."""
 QUIET_TICKS = 30
-"""After so many ticks without a message a reader gets its position, which also keeps proxies from closing."""
+"""Idle ticks after which a reader is sent its position, which also serves as a keepalive for proxies."""
 LINGER_TICKS = 20
-"""How long a subscription outlasts its readers. The members cannot be told that it has ended, so few may end."""
+"""Ticks for which an unused subscription stays open. Members cannot be told to unsubscribe, so churn must be low."""
 MESSAGES_AT_ONCE = 64
 CATCHING_UP = 32
-"""Readers that get a page of old blocks at a time, at most half of them of one user; the others wait."""
+"""Maximum number of readers fetching old blocks concurrently; one user may hold at most half of these slots."""
 FAREWELL_TIMEOUTS = 3
-"""How long the reason waits for a dropped reader."""
+"""Number of timeout periods allowed for sending the final error to a dropped reader."""
 
 PLACE_PATTERN = r"^([0-9]{1,18})(?:\.([0-9]{1,18}))?$"
 _SSE_HEADERS = [
@@ -60,19 +60,22 @@ def _position(place: Place) -> PushMessage:
 
 
 class _Reader:
-    """One stream. Its response begins with its first message, so that an earlier problem has a status."""
+    """One client's stream.
+
+    The response is deferred until the first message, so that an earlier error can set the HTTP status.
+    """
 
     def __init__(self, request: HTTPConnection, visit: Visit, send: Send, place: Place) -> None:
         self.visit = visit
         self.place = place
-        """It has been sent all messages up to here."""
+        """The position up to which all messages have been sent."""
         self.kinds: frozenset[str] = frozenset()
         self.scope = anyio.CancelScope()
         self.problem: HttpProblem | None = None
         self.has_begun = False
         self.is_sending = False
         self.tick = 0
-        """When it has last begun to send."""
+        """The tick at which the latest send started."""
         self._is_websocket = request.scope["type"] == "websocket"
         self._send = send
         self._write_frames: Callable[[bytes], bool] | None = (request.scope.get("extensions") or {}).get(WRITE_FRAMES)
@@ -87,7 +90,7 @@ class _Reader:
         self.has_begun = True
 
     async def push(self, messages: list[PushMessage], end: Place, tick: int) -> None:
-        """Send the wanted ones of the messages that reach up to `end`; without any, now and then the position."""
+        """Send the messages that match the filter and advance to `end`; when idle, periodically send the position."""
         self.is_sending, is_quiet, last_tick, self.tick = True, True, self.tick, tick
         if not self.has_begun:
             await self.begin()
@@ -105,7 +108,10 @@ class _Reader:
         self.is_sending = False
 
     async def await_news(self, backlog: Backlog, news: anyio.Event) -> None:
-        """Return when there is work. Waking a task costs more than a write, so the backlog may write until then."""
+        """Wait until this task has work.
+
+        Meanwhile the backlog may write directly, which is cheaper than waking the task.
+        """
         if self._write_frames is None or self.kinds or news.is_set() or self.place != backlog.top:
             await news.wait()
             return
@@ -122,7 +128,7 @@ class _Reader:
         return True
 
     async def end(self, problem: HttpProblem) -> None:
-        """Send the reason, with the place to resume from, and close."""
+        """Send the error and the position to resume from, then close the stream."""
         message = PushMessage(None, "problem", problem.document() | {"after": id_of(max(self.place, (0, WHOLE)))})
         if self._is_websocket:
             await self._send(message.websocket)
@@ -134,13 +140,13 @@ class _Reader:
     async def await_disconnect(self, receive: Receive) -> None:
         while not (kind := (await receive())["type"]).endswith(".disconnect"):
             if kind == "websocket.receive":
-                self.drop(HttpProblem(ProblemCode.MALFORMED, "a reader sends no messages"))
+                self.drop(HttpProblem(ProblemCode.MALFORMED, "this stream does not accept messages"))
                 return
         self.scope.cancel()
 
 
 class StreamEndpoint:
-    """A handler as an ASGI application, for a route of either kind."""
+    """Adapts a stream handler to ASGI, for both HTTP and WebSocket routes."""
 
     def __init__(self, handle: Callable[[HTTPConnection, Receive, Send], Awaitable[None]]) -> None:
         self._handle = handle
@@ -153,18 +159,18 @@ class StreamEndpoint:
 
 
 class _Shared:
-    """A subscription, and who uses it."""
+    """A reference-counted subscription."""
 
     def __init__(self, upstream: Upstream, payer: str | None) -> None:
         self.upstream = upstream
         self.payer = payer
-        """The user in whose share a watch counts."""
+        """The user whose quota the watch counts against; None for blocks."""
         self.readers = 0
         self.idle_ticks = 0
 
 
 class _Turns:
-    """Lets a bounded number of readers in at a time. A stalled one keeps its turn, so one user gets half at most."""
+    """Limits concurrent readers. A stalled reader keeps its slot, so one user may hold at most half."""
 
     def __init__(self, most: int) -> None:
         self._all = anyio.Semaphore(most)
@@ -186,11 +192,11 @@ class _Turns:
 
 
 _Subject = tuple[Client, bytes]
-"""A group and a query; the blocks have an empty one."""
+"""A subscription's key: a group and an encoded query, which is empty for blocks."""
 
 
 class StreamRoutes:
-    """The handlers, and the subscriptions that they share."""
+    """Stream handlers and their shared subscriptions."""
 
     def __init__(
         self,
@@ -205,8 +211,8 @@ class StreamRoutes:
         self._documents = documents
         self._tokens = tokens
         self._timeout_s = settings.timeout_s
-        self._places = Places(settings.streams, "readers of streams")
-        self._watches = Places(settings.watches, "different watches")
+        self._places = Places(settings.streams, "open streams")
+        self._watches = Places(settings.watches, "distinct watches")
         self._catching_up = _Turns(CATCHING_UP)
         self._shared: dict[_Subject, _Shared] = {}
         self._readers: set[_Reader] = set()
@@ -215,17 +221,17 @@ class StreamRoutes:
         self._is_closed = False
 
     async def blocks(self, request: HTTPConnection, receive: Receive, send: Send) -> None:
-        """Push the blocks behind a height."""
+        """Stream the blocks after a given height."""
         await self._follow("block", require(request, Right.BLOCKS), request, receive, send)
 
     async def events(self, request: HTTPConnection, receive: Receive, send: Send) -> None:
-        """Push the events behind a place."""
+        """Stream the events after a given position."""
         await self._follow("event", require(request, Right.EVENTS), request, receive, send)
 
     async def _follow(self, name: str, visit: Visit, request: HTTPConnection, receive: Receive, send: Send) -> None:
         known = ["after", "kind"] if name == "event" else ["after"]
         if unknown := sorted(request.query_params.keys() - {*known, TOKEN_PARAMETER}):
-            raise HttpProblem(ProblemCode.MALFORMED, f"this stream takes {' and '.join(known)}, not {unknown[0]!r}")
+            raise HttpProblem(ProblemCode.MALFORMED, f"unknown parameter {unknown[0]!r}; allowed: {', '.join(known)}")
         place = _place_in(request, request.query_params.get("after"))
         reader = _Reader(request, visit, send, place or (0, WHOLE))
         reader.kinds = frozenset(request.query_params.getlist("kind"))
@@ -244,7 +250,7 @@ class StreamRoutes:
             await self._push(reader, upstream, backlog)
 
     async def watch(self, request: HTTPConnection, receive: Receive, send: Send) -> None:
-        """Push the answer to a query, now and whenever it has changed."""
+        """Stream a query's current answer and its later changes."""
         visit, calls = require(request, Right.READ), named_call(self._calls, request, is_query=True)
         own = {"after", TOKEN_PARAMETER} - calls.fields.keys()
         query = calls.from_parameters(each for each in request.query_params.multi_items() if each[0] not in own)
@@ -257,16 +263,16 @@ class StreamRoutes:
             self._reading(reader, request, receive),
             self._joined((group, query), make, "answer", visit.user) as joined,
         ):
-            if known == joined[1].top:  # of any other height, the answer may have been another one
+            if known == joined[1].top:  # at any other height, the answer may have differed
                 reader.place = joined[1].top
             await self._push(reader, *joined)
 
     async def _push(self, reader: _Reader, upstream: Upstream, backlog: Backlog) -> None:
-        """Send the messages of a backlog as they come, until cancelled; or raise the problem."""
+        """Send a backlog's messages as they arrive, until cancelled; raise HttpProblem if the stream fails."""
         while True:
             news = backlog.news
             if reader.place < backlog.floor:
-                raise HttpProblem(ProblemCode.TOO_SLOW, "the reader lags by more than the gateway keeps")
+                raise HttpProblem(ProblemCode.TOO_SLOW, "the reader fell behind the gateway's backlog")
             messages = backlog.after(reader.place, MESSAGES_AT_ONCE)
             has_more = len(messages) == MESSAGES_AT_ONCE
             problem = upstream.problem
@@ -280,15 +286,15 @@ class StreamRoutes:
 
     @asynccontextmanager
     async def _reading(self, reader: _Reader, request: HTTPConnection, receive: Receive) -> AsyncIterator[None]:
-        """Run the block until the reader leaves, is dropped or has a problem; then tell it the reason."""
+        """Run the `with` body until the reader disconnects, is dropped or fails; then send it the reason."""
         if request.scope.get("method") == "HEAD":
-            raise HttpProblem(ProblemCode.MALFORMED, "a stream is read with GET")
+            raise HttpProblem(ProblemCode.MALFORMED, "streams do not support HEAD; use GET")
         reader.visit.move_to(self._places)
         self._readers.add(reader)
         try:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(reader.await_disconnect, receive)
-                # A server raises OSError at a message for a reader that has left.
+                # ASGI servers raise OSError when sending to a disconnected client.
                 with reader.scope, suppress(OSError):
                     try:
                         yield
@@ -298,7 +304,7 @@ class StreamRoutes:
         finally:
             self._readers.discard(reader)
         if not reader.has_begun:
-            raise (reader.problem or HttpProblem(ProblemCode.TOO_SLOW, "the reader has left")).with_traceback(None)
+            raise (reader.problem or HttpProblem(ProblemCode.TOO_SLOW, "the reader disconnected")).with_traceback(None)
         if reader.problem is not None:
             with anyio.move_on_after(FAREWELL_TIMEOUTS * self._timeout_s), suppress(OSError):
                 await reader.end(reader.problem)
@@ -307,7 +313,7 @@ class StreamRoutes:
     async def _joined(
         self, query: _Subject, make: Callable[[], Upstream], name: str, payer: str | None
     ) -> AsyncIterator[tuple[Upstream, Backlog]]:
-        """Yield the subscription for a query and one of its backlogs; begin it if there is none."""
+        """Yield a query's subscription and the named backlog, subscribing first if necessary."""
         if self._is_closed:
             raise HttpProblem(ProblemCode.UNAVAILABLE, "the gateway is closed", retry_after=1)
         shared = self._shared.get(query)
@@ -331,7 +337,7 @@ class StreamRoutes:
             if upstream.problem is not None:
                 raise upstream.problem.with_traceback(None)
             if backlog is None:
-                raise HttpProblem(ProblemCode.UNAVAILABLE, "the cluster has not answered in time", retry_after=1)
+                raise HttpProblem(ProblemCode.UNAVAILABLE, "the cluster did not respond in time", retry_after=1)
             backlog.readers += 1
             try:
                 yield upstream, backlog
@@ -371,7 +377,7 @@ class StreamRoutes:
         self._ticker = None
 
     async def close(self) -> None:
-        """End all streams and subscriptions, and refuse further ones."""
+        """End all streams and subscriptions, and refuse new ones."""
         self._is_closed = True
         for reader in self._readers:
             reader.drop(HttpProblem(ProblemCode.UNAVAILABLE, "the gateway is closed", retry_after=1))
@@ -382,13 +388,11 @@ class StreamRoutes:
 
 
 def _place_in(request: HTTPConnection, after: str | None) -> Place | None:
-    """Return where a reader resumes. An EventSource repeats its first URL, so its header counts more."""
+    """Return the resume position. `Last-Event-ID` overrides `after`, because an EventSource reuses its first URL."""
     text = request.headers.get("last-event-id", after)
     if text is None:
         return None
     if (found := re.fullmatch(PLACE_PATTERN, text)) is None:
-        raise HttpProblem(
-            ProblemCode.MALFORMED, f"a stream resumes after a height, or the id of a message, not {text!r}"
-        )
+        raise HttpProblem(ProblemCode.MALFORMED, f"the resume position must be a height or a message id, not {text!r}")
     height = int(found[1])
     return height, WHOLE if found[2] is None or not height else int(found[2])

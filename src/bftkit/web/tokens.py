@@ -1,4 +1,4 @@
-"""The tokens of a gateway's users. Each has rights, and a key of its own that signs its commands."""
+"""Gateway access tokens. Each token has a set of rights and its own key for signing commands."""
 
 import logging
 import re
@@ -20,45 +20,45 @@ from bftkit.host.storage.plain_file import locked_directory, reading_files, writ
 from bftkit.protocol.wire.auth import SEED_BYTES, SigningKey
 
 TOKENS_FILE = "tokens.json"
-"""Name of the file in the folder of a client."""
+"""Name of the token file in a client's directory."""
 
 _log = logging.getLogger("bftkit")
 
 
 class Right(StrEnum):
-    """What a token allows."""
+    """A permission that a token can grant."""
 
     READ = "read"
-    """Queries, watches, the members' status and the description."""
+    """Run queries and watches, and read the cluster status and the OpenAPI description."""
     WRITE = "write"
-    """Commands."""
+    """Submit commands."""
     EVENTS = "events"
-    """All events that the application emits."""
+    """Read all events that the application emits."""
     BLOCKS = "blocks"
-    """Blocks and proofs, which show the commands, results, events and rows of all clients."""
+    """Read blocks and proofs, which expose the commands, results, events and rows of all clients."""
     CONTROL = "control"
-    """The buttons of the live page, where its program owns the cluster."""
+    """Use the live page's controls, if the gateway has a `ClusterOwner`."""
 
 
 USUAL_RIGHTS = (Right.READ, Right.WRITE, Right.EVENTS)
 
 
 class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What a gateway knows of a token. That does not include its text."""
+    """The stored record of a token, which excludes the bearer secret."""
 
     name: str
     digest: bytes
-    """SHA-256 of the text, which is random: a slow hash would add nothing."""
+    """SHA-256 of the bearer secret. The secret is random, so a slow hash is unnecessary."""
     rights: tuple[Right, ...]
     seed: Annotated[bytes, msgspec.Meta(min_length=SEED_BYTES, max_length=SEED_BYTES)]
-    """Of its key. The token's user does not know it, and so cannot sign after the token is withdrawn."""
+    """Seed of the token's signing key. The holder never sees it, and so cannot sign after the token is withdrawn."""
 
     def __repr__(self) -> str:
         return f"<Token {self.name}>"
 
     @property
     def public_key(self) -> bytes:
-        """The key that `caller()` returns in its commands."""
+        """The public key that `caller()` returns in this token's commands."""
         return SigningKey(self.seed).public_key
 
 
@@ -74,10 +74,17 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Tokens:
-    """The tokens in a private file, which is read again when it changes; or in memory only."""
+    """A token store, either in memory or backed by a private file that is reloaded when it changes."""
 
     def __init__(self, path: str | Path | None = None) -> None:
-        """A file that does not exist has no tokens. Raises ConfigurationError if it is malformed, or not private."""
+        """Open a token store.
+
+        Args:
+            path: The token file, which need not exist yet; None keeps the tokens in memory.
+
+        Raises:
+            ConfigurationError: If the file is malformed or accessible to other users.
+        """
         self.path: Path | None = None if path is None else Path(path)
         self._by_digest: dict[bytes, Token] = {}
         self._lent: dict[bytes, Token] = {}
@@ -86,7 +93,17 @@ class Tokens:
 
     @classmethod
     def of_client(cls, folder: str | Path) -> Self:
-        """Return those in the folder of a client, or of a testnet, where `bftkit gateway token add` puts them."""
+        """Open the token store that `bftkit gateway token add` writes to.
+
+        Args:
+            folder: The directory of a client or testnet.
+
+        Returns:
+            The client's token store.
+
+        Raises:
+            ConfigurationError: If no client is found, or its token file is invalid.
+        """
         return cls(find_client_file(Path(folder)).parent / TOKENS_FILE)
 
     def __iter__(self) -> Iterator[Token]:
@@ -96,44 +113,77 @@ class Tokens:
         return token in (self._by_digest.get(token.digest), self._lent.get(token.digest))
 
     def find(self, text: str) -> Token | None:
-        """Return the token that a user has shown, or None."""
+        """Look up a token.
+
+        Args:
+            text: The bearer secret that a user presented.
+
+        Returns:
+            The token, or None if it is unknown or withdrawn.
+        """
         self.refresh()
         digest = sha256(text.encode(errors="replace")).digest()
         return self._by_digest.get(digest) or self._lent.get(digest)
 
     def refresh(self) -> None:
-        """Read the file if it has changed. If it cannot be used, log that, and accept no token until it can."""
+        """Reload the file if it changed. If it is invalid, log an error and reject its tokens until it is fixed."""
         stamp = self._stamp
         try:
             self._load()
         except ConfigurationError as error:
             if self._by_digest or stamp != self._stamp:
-                _log.error("the gateway accepts no token: %s", error)
+                _log.error("the gateway rejects all stored tokens: %s", error)
             self._by_digest = {}
 
     def add(self, name: str, rights: Iterable[Right] = USUAL_RIGHTS) -> str:
-        """Make a token and return its text, which is stored nowhere; ConfigurationError for a bad or used name."""
+        """Create and store a token.
+
+        Args:
+            name: A unique name of up to 64 letters, digits and `._-@`.
+            rights: The rights to grant.
+
+        Returns:
+            The bearer secret, which is not stored and cannot be retrieved later.
+
+        Raises:
+            ConfigurationError: If the name is invalid or already in use.
+        """
         if not re.fullmatch(r"[\w.@-]{1,64}", name):
-            raise ConfigurationError(f"{name!r} is no name for a token: use up to 64 letters, digits and . _ - @")
+            raise ConfigurationError(f"invalid token name {name!r}: use up to 64 letters, digits and . _ - @")
         text, new = _new_token(name, rights)
         with self._changing() as tokens:
             if any(token.name == name for token in self):
-                raise ConfigurationError(f"there is a token named {name}: withdraw it first, or choose another name")
+                raise ConfigurationError(f"token {name} already exists: withdraw it first, or choose another name")
             tokens[new.digest] = new
         return text
 
     def lend(self, name: str, rights: Iterable[Right]) -> str:
-        """Make a token that only this object knows, and return its text; it is neither listed nor written."""
+        """Create a temporary token that is neither listed nor written to the file.
+
+        Args:
+            name: The name used for rate limits and in error messages.
+            rights: The rights to grant.
+
+        Returns:
+            The bearer secret, which only this store accepts.
+        """
         text, new = _new_token(name, rights)
         self._lent[new.digest] = new
         return text
 
     def withdraw(self, name: str) -> None:
-        """Remove a token with its key; ConfigurationError if there is none of this name."""
+        """Delete a token and its signing key.
+
+        Args:
+            name: The token's name.
+
+        Raises:
+            ConfigurationError: If no token has this name.
+        """
         with self._changing() as tokens:
             names = {token.name: token.digest for token in self}
             if name not in names:
-                raise ConfigurationError(f"there is no token named {name}; there are: {', '.join(names) or 'none'}")
+                raise ConfigurationError(f"there is no token named {name}; available: {', '.join(names) or 'none'}")
             del tokens[names[name]]
 
     @contextmanager
@@ -168,5 +218,5 @@ class Tokens:
         try:
             file = msgspec.json.decode(read_json_file(self.path, "bftkit tokens 1"), type=_File)
         except (ValueError, RecursionError) as error:
-            raise ConfigurationError(f"{self.path} holds no tokens: {error}") from error
+            raise ConfigurationError(f"{self.path} is not a valid token file: {error}") from error
         self._by_digest = {token.digest: token for token in file.tokens}

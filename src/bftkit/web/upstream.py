@@ -1,4 +1,4 @@
-"""The gateway's own subscriptions. All readers share one, and each message is encoded once."""
+"""The gateway's subscriptions to the cluster. Readers share them, so each message is encoded only once."""
 
 import logging
 from abc import ABC, abstractmethod
@@ -25,35 +25,35 @@ from bftkit.web.documents import BlockDocuments, result_json
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 
 BACKLOG_BYTES = 4 << 20
-"""A backlog keeps between once and twice as many bytes of messages. A reader that lags by more is dropped."""
+"""Size to which a backlog is trimmed once it grows twice as large. A reader that falls behind it is dropped."""
 MESSAGE_BYTES = 512
-"""What a message counts beside its text."""
+"""Estimated memory overhead per message, in addition to its payload."""
 PAGE_BLOCKS, PAGE_BYTES = 256, 512 << 10
-"""Where a page for a reader that catches up ends."""
+"""Maximum number of blocks, and target size, of one catch-up page."""
 WATCH_BYTES = 1 << 20
-"""Longest answer of a watched query."""
+"""Maximum size of a watched query's answer."""
 
 AT_ONCE_BYTES = 16 << 10
-"""So much of one height is written to idle readers directly. More goes through their tasks, which can wait."""
+"""Maximum bytes per height written directly to idle readers. Larger updates go through the readers' tasks."""
 WRITE_FRAMES = "bftkit.write_frames"
 """The ASGI extension by which our own server lets one task write to many WebSockets."""
 
 WHOLE = 1 << 62
-"""The index of a place that lies behind all events of its block."""
+"""Sentinel event index for the position after all events in a block."""
 
 Place = tuple[int, int]
-"""A height, and the index of an event in that block."""
+"""A stream position: a block height and an event index in that block."""
 
 _log = logging.getLogger("bftkit")
 
 
 def id_of(place: Place) -> str:
-    """Return a place as readers see it: "12" behind all of block 12, "12.0" behind its first event."""
+    """Format a position as a message id: "12" is after all of block 12, and "12.0" is after its first event."""
     return str(place[0]) if place[1] == WHOLE else f"{place[0]}.{place[1]}"
 
 
 class PushMessage:
-    """One message, as the ASGI events that send it."""
+    """A stream message, pre-encoded as ASGI events for SSE and WebSocket."""
 
     __slots__ = ("kind", "place", "size", "sse", "websocket")
 
@@ -62,9 +62,9 @@ class PushMessage:
         data = msgspec.json.encode(head | members)
         self.place: Place = place or (0, 0)
         self.kind: str | None = members.get("kind")
-        """Of an event."""
+        """The event's kind; None for other messages."""
         self.size: int = len(data) + MESSAGE_BYTES
-        # What a reader has asked for has no name of its own in SSE, so that `onmessage` gets it.
+        # Data messages have no SSE event name, so that `onmessage` receives them.
         lines = "" if place is None else f"id: {head['id']}\n"
         lines += f"event: {name}\n" if name in ("position", "problem") else ""
         body = b"%sdata: %s\n\n" % (lines.encode(), data)
@@ -72,7 +72,7 @@ class PushMessage:
         self.websocket: dict[str, Any] = {"type": "websocket.send", "text": data.decode()}
 
     def frame(self) -> bytes:
-        """Return it as a server's WebSocket frame."""
+        """Return the message as an unmasked WebSocket frame."""
         return Frame(Opcode.TEXT, self.websocket["text"].encode()).serialize(mask=False)
 
 
@@ -81,21 +81,21 @@ class Backlog:
 
     def __init__(self, height: int) -> None:
         self.floor: Place = (height, WHOLE)
-        """It has all messages behind this place."""
+        """The backlog holds every message after this position."""
         self.top: Place = self.floor
-        """It has all messages up to this place."""
+        """The position up to which the backlog is complete."""
         self.news: anyio.Event = anyio.Event()
-        """Is set, and replaced, when readers should look again."""
+        """Set and then replaced to wake the readers."""
         self.idle: dict[Callable[[bytes, Place], bool], anyio.Event] = {}
-        """Readers that have had all messages, and can take frames up to a place; each with what wakes it otherwise."""
+        """Maps each caught-up reader's direct write callback to the event that wakes its task."""
         self.readers: int = 0
         self.quiet_ticks: int = 0
-        """Counted up by the owner, since the readers were last woken."""
+        """Ticks since the readers were last woken; incremented by `StreamRoutes`."""
         self._messages: list[PushMessage] = []
         self._bytes = 0
 
     def after(self, place: Place, most: int) -> list[PushMessage]:
-        """Return the first messages behind a place."""
+        """Return up to `most` messages after a position."""
         start = bisect_right(self._messages, place, key=lambda message: message.place)
         return self._messages[start : start + most]
 
@@ -116,13 +116,13 @@ class Backlog:
         self.wake(b"".join(message.frame() for message in messages) if is_short else b"")
 
     def prepend(self, floor: Place, messages: list[PushMessage], end: Place) -> None:
-        """Add the messages between two places, if they join it and fit: after a restart all readers want the same."""
+        """Cache older messages if they are contiguous and fit; after a restart, all readers need the same ones."""
         if floor < self.floor <= end and self._bytes < BACKLOG_BYTES:
             self._insert(0, [message for message in messages if floor < message.place <= self.floor])
             self.floor = floor
 
     def replace(self, height: int, message: PushMessage) -> None:
-        """Keep one message only."""
+        """Replace the backlog's contents with a single message."""
         self._messages, self._bytes = [], 0
         self.append(height, [message])
 
@@ -131,7 +131,7 @@ class Backlog:
         self._bytes += sum(message.size for message in messages)
 
     def wake(self, frames: bytes = b"") -> None:
-        """Let the readers look again, except the idle ones that take these frames of the newest messages."""
+        """Write `frames` directly to the idle readers that accept them, and wake all other readers."""
         for take, event in self.idle.items():
             if not (frames and not event.is_set() and take(frames, self.top)):
                 event.set()
@@ -140,13 +140,13 @@ class Backlog:
 
 
 class Upstream(ABC):
-    """One subscription, with its task."""
+    """A subscription to the cluster, run by a background task."""
 
     def __init__(self, client: Client) -> None:
         self.backlogs: dict[str, Backlog] = {}
-        """By the type of their messages."""
+        """The backlog for each message type."""
         self.problem: HttpProblem | None = None
-        """Why it has ended."""
+        """Why the subscription ended; None while it is running."""
         self.task: BackgroundTask = BackgroundTask(self._run)
         self._client = client
         self._current = anyio.Event()
@@ -159,10 +159,8 @@ class Upstream(ABC):
         except (HttpProblem, BftkitError) as error:
             self.problem = problem_of(error)
         except Exception:
-            _log.exception("a subscription of the gateway has failed")
-            self.problem = HttpProblem(
-                ProblemCode.DEFECT, "the subscription has failed; the gateway's log has the cause"
-            )
+            _log.exception("a gateway subscription failed")
+            self.problem = HttpProblem(ProblemCode.DEFECT, "the subscription failed; see the gateway's log")
         finally:
             self.problem = self.problem or HttpProblem(ProblemCode.UNAVAILABLE, "the gateway is closed", retry_after=1)
             self._current.set()
@@ -175,11 +173,11 @@ class Upstream(ABC):
 
     @abstractmethod
     async def join(self, name: str) -> Backlog:
-        """Return the backlog for a new reader, who then looks at `problem`."""
+        """Return the backlog for a new reader; the caller must then check `problem`."""
 
 
 class BlockUpstream(Upstream):
-    """Follows the blocks, for the readers of blocks and of events."""
+    """A block subscription that feeds both block streams and event streams."""
 
     def __init__(self, client: Client, documents: BlockDocuments, timeout_s: float) -> None:
         super().__init__(client)
@@ -197,7 +195,7 @@ class BlockUpstream(Upstream):
         try:
             self._height = await self._client.newest_height(timeout=self._timeout_s)
             if self._height:
-                # The members may deny this gateway their blocks: the first reader gets that as its status.
+                # Check access now, so that a denial reaches the first reader as an HTTP status.
                 await self._probe()
             internals = ClientInternals(self._client)
             self._schema = await internals.schema_check.schema(self._timeout_s)
@@ -211,7 +209,7 @@ class BlockUpstream(Upstream):
                     backlog.append(block.height, self._messages(name, block))
                 await anyio.lowlevel.checkpoint()
         except HistoryTrimmed as error:
-            raise HttpProblem(ProblemCode.UNAVAILABLE, f"the gateway has lagged: {error}", retry_after=1) from None
+            raise HttpProblem(ProblemCode.UNAVAILABLE, f"the gateway fell behind: {error}", retry_after=1) from None
         except ClientError as error:
             raise block_problem(error) from None
 
@@ -219,10 +217,10 @@ class BlockUpstream(Upstream):
         try:
             await self._client.block_at(self._height, timeout=self._timeout_s)
         except HistoryTrimmed:
-            _log.debug("the members keep no block from before their start")
+            _log.debug("cannot check block access: the members do not have the newest block")
 
     async def page(self, name: str, place: Place) -> tuple[list[PushMessage], Place]:
-        """Fetch messages behind a place that the backlog lacks; return them, and the place that they reach."""
+        """Fetch a page of messages that are older than the backlog; return them and their end position."""
         backlog, messages, size = self.backlogs[name], list[PushMessage](), 0
         after = height = place[0] - (place[1] != WHOLE)
         try:
@@ -237,7 +235,7 @@ class BlockUpstream(Upstream):
         except ClientError as error:
             raise block_problem(error) from None
         if height == after:
-            raise NotReady(f"too few members have sent the block at height {after + 1} in time")
+            raise NotReady(f"too few members sent the block at height {after + 1} in time")
         backlog.prepend((after, WHOLE), messages, (height, WHOLE))
         return [message for message in messages if message.place > place], (height, WHOLE)
 
@@ -252,7 +250,7 @@ class BlockUpstream(Upstream):
 
 
 class WatchUpstream(Upstream):
-    """Follows the answer to one query. It reads when a member reports a change, and when readers join."""
+    """A subscription to a query, which is rerun when a member reports a change or a reader joins."""
 
     problem: HttpProblem | None
 
@@ -266,7 +264,7 @@ class WatchUpstream(Upstream):
         self._has_changed = True
 
     async def join(self, name: str) -> Backlog:
-        """Return the backlog after a read that has begun after this call, so the first answer is linearizable."""
+        """Wait for a read that starts after this call, so the first answer is linearizable; return the backlog."""
         self._wanted.set()
         if self.problem is None:
             await self._current.wait()
@@ -288,7 +286,7 @@ class WatchUpstream(Upstream):
                 finally:
                     joined.set()
                 if answer != last or has_changed:
-                    # A member that lags reports a change at once.
+                    # Back off if nothing changed, because a lagging member keeps reporting a change immediately.
                     pause = FIRST_PAUSE_S if answer != last else min(2 * pause, LONGEST_PAUSE_S)
                     waiting.cancel()
                     waiting = anyio.CancelScope()
@@ -297,14 +295,14 @@ class WatchUpstream(Upstream):
                 await self._wanted.wait()
 
     async def _read(self, last: bytes | None) -> bytes:
-        """Return the present answer, and publish it if it is new."""
+        """Return the current answer, and publish it if it is new."""
         client, internals = self._client, ClientInternals(self._client)
         await self._timeout.repeat(
             partial(internals.schema_check.require, self._procedure, self._query), internals.feed
         )
         found = await self._timeout.repeat(lambda seconds: client.read(self._query, timeout=seconds), internals.feed)
         if len(found.answer) > WATCH_BYTES:
-            raise HttpProblem(ProblemCode.TOO_LARGE, f"a watched answer has at most {WATCH_BYTES:,} bytes")
+            raise HttpProblem(ProblemCode.TOO_LARGE, f"the watched query's answer exceeds {WATCH_BYTES:,} bytes")
         if found.answer != last:
             height, result = (
                 max(found.height or 0, self._backlog.top[0] + 1),
@@ -319,6 +317,6 @@ class WatchUpstream(Upstream):
             try:
                 await ClientInternals(self._client).feed().await_change(self._query, answer)
             except NotReady as error:
-                _log.debug("a watch ends with its next read: %s", error)
+                _log.debug("cannot wait for changes to a watched query: %s", error)
             self._has_changed = True
             self._wanted.set()

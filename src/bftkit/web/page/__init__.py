@@ -1,1 +1,1 @@
-"""The live page: its files in `static`, the record of the cluster that it shows, and its controls."""
+"""The live page: static files, cluster status and history, and controls. Read `routes.py` first."""

@@ -1,4 +1,4 @@
-"""The last few blocks, each cut down to some lines of text."""
+"""Short text excerpts of the latest blocks."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -15,12 +15,12 @@ from bftkit.web.documents import BlockDocuments, CommandDocument, EventDocument
 
 BLOCKS_SHOWN = 5
 LINES_SHOWN = 2
-"""Of the commands of a block, and of its events."""
+"""Maximum number of commands, and of events, shown per block."""
 LONGEST_LINE = 160
 
 
 class BlockExcerpt(msgspec.Struct, frozen=True):
-    """The first commands and events of a block, as text for people."""
+    """A human-readable summary of a block's first commands and events."""
 
     height: int
     time: float
@@ -32,18 +32,18 @@ class BlockExcerpt(msgspec.Struct, frozen=True):
 
 
 class LastBlocks:
-    """Fetches the newest blocks when asked, and skips all between."""
+    """Fetches the latest blocks on demand, skipping any older ones."""
 
     def __init__(self, source: Client, documents: BlockDocuments) -> None:
         self.excerpts: list[BlockExcerpt] = []
-        """The newest first."""
+        """Excerpts of the latest blocks, newest first."""
         self.problem: str | None = None
-        """Why the last attempt has failed."""
+        """Why the last refresh failed; None if it succeeded."""
         self._source = source
         self._documents = documents
 
     async def refresh(self, height: int) -> None:
-        """Fetch the blocks up to a height that are not here yet."""
+        """Update the excerpts to end at `height`, fetching only blocks that are not cached."""
         known, excerpts = {each.height: each for each in self.excerpts}, []
         try:
             schema = await ClientInternals(self._source).schema_check.schema(timeout=5.0)

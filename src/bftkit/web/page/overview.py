@@ -1,6 +1,6 @@
-"""What the live page shows of the members, worked out from successive surveys of their status.
+"""Derive the live page's cluster overview from successive status surveys.
 
-A faulty member may report any figure. So each figure of the cluster is a median, or what most members say.
+A faulty member can report anything, so each cluster-wide value is the median or the most common value.
 """
 
 import math
@@ -19,9 +19,9 @@ from bftkit.errors import ActivityCode
 POINTS_KEPT = 600
 MARKS_KEPT = 100
 SAME_FAILURE_S = 15.0
-"""Where leaders rotate, an absent member fails each of its turns. Failed views so close together get one mark."""
+"""Failed views within this many seconds share a mark; with rotating leaders, a down member fails every turn."""
 LONGEST_TEXT = 600
-"""Members choose the words of their problems, and their length."""
+"""Maximum length of a displayed string, since members can report arbitrarily long ones."""
 
 _JOINING = CATCHING_UP | {ActivityCode.LEARNING}
 
@@ -30,7 +30,7 @@ MarkKind = Literal["down", "back", "view", "engine", "epoch", "quorum_lost", "qu
 
 
 class MemberRow(msgspec.Struct, frozen=True):
-    """One member. If it does not answer, `height` is the last that it has reported."""
+    """A member's status. If the member is not responding, `height` is its last reported height."""
 
     id: str
     role: MemberRole
@@ -38,20 +38,20 @@ class MemberRow(msgspec.Struct, frozen=True):
     view: int | None
     height: int | None
     lag: int | None
-    """Blocks that it has executed fewer than the cluster."""
+    """Number of blocks by which the member trails the cluster."""
 
 
 class TimelinePoint(msgspec.Struct, frozen=True):
-    """The period that ends at `time`, in seconds since 1970."""
+    """Measurements for the interval that ends at `time`, in seconds since the Unix epoch."""
 
     time: float
     throughput_tx_s: float | None
     latency_ms: float | None
-    """Mean time from the making of a batch to its decision; null if none was decided."""
+    """Mean time from batch creation to decision; null if none was decided."""
 
 
 class TimelineMark(msgspec.Struct, frozen=True):
-    """A change between two surveys."""
+    """A notable event on the timeline, such as a member failure or a leader change."""
 
     time: float
     kind: MarkKind
@@ -60,7 +60,7 @@ class TimelineMark(msgspec.Struct, frozen=True):
 
 
 class ClusterOverview(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster at `time`, and its recent past. `summary` and `can_decide` are those of `bftkit cluster status`."""
+    """The cluster's status at `time` and recent history. `summary` and `can_decide` match `bftkit cluster status`."""
 
     time: float
     cluster: str
@@ -76,35 +76,35 @@ class ClusterOverview(msgspec.Struct, frozen=True, kw_only=True):
     summary: str
     can_decide: bool
     tolerates: int
-    """How many more members may stop."""
+    """Number of additional member failures that the cluster tolerates."""
     trust: list[str]
-    """Sentences on the Byzantine faults that are tolerated right now; empty if too few members answer."""
+    """Sentences describing the current Byzantine fault tolerance; empty if too few members respond."""
     trust_pending: bool
-    """Whether fewer faults are tolerated than after the leases of an earlier epoch have expired."""
+    """Whether fault tolerance is reduced until an earlier epoch's leases expire."""
     members: list[MemberRow]
     timeline: list[TimelinePoint]
     marks: list[TimelineMark]
 
 
 class Chronicle:
-    """Compares each survey with the one before, and keeps the newest points and marks."""
+    """Builds a bounded timeline of points and marks by comparing consecutive surveys."""
 
     def __init__(self) -> None:
         self._points: deque[TimelinePoint] = deque(maxlen=POINTS_KEPT)
         self._marks: deque[TimelineMark] = deque(maxlen=MARKS_KEPT)
         self._last: ClusterOverview | None = None
         self._answers: dict[str, NodeStatus] = {}
-        """Those of the last survey."""
+        """The statuses from the previous survey, by member."""
         self._usual: NodeStatus | None = None
         """A status with the epoch and the engine that most members report."""
         self._lead: tuple[int, int, str] | None = None
         """The last epoch, view and leader that a quorum has reported."""
         self._failed: tuple[int, int] | None = None
-        """Where leaders rotate: the epoch, and the most views that it has had beyond its positions."""
+        """With rotating leaders, the epoch and its highest count of failed views (view minus log position)."""
         self._failed_at = -math.inf
 
     def add(self, time: float, statuses: Sequence[NodeStatus | SilentNode], killed: Collection[str]) -> ClusterOverview:
-        """Take the next survey, and return the overview. `killed` are members that were stopped on purpose."""
+        """Record a survey and return the overview. `killed` are members that were stopped on purpose."""
         statuses = [
             SilentNode(each.id, "killed") if isinstance(each, SilentNode) and each.id in killed else each
             for each in statuses
@@ -149,7 +149,7 @@ class Chronicle:
         return msgspec.structs.replace(now, timeline=list(self._points), marks=list(self._marks))
 
     def _follow_epoch(self, answering: Sequence[NodeStatus]) -> None:
-        """Follow a majority of all members: a few that still answer may be those that lag."""
+        """Adopt the epoch that a majority of all members report; a responding minority may be lagging."""
         for kind, count in Counter(map(_kind_of, answering)).most_common(1):
             status = next(status for status in answering if _kind_of(status) == kind)
             is_backed = 2 * count > len(self._last.members) if self._last else False
@@ -171,7 +171,7 @@ class Chronicle:
         self._failed = max(before or failed, failed)
         if before is not None and before[0] == now.epoch and failed > before:
             if now.time - self._failed_at > SAME_FAILURE_S:
-                text = "A leader has missed its turn, and the next one has taken over."
+                text = "A leader missed its turn, and the next leader took over."
                 self._marks.append(TimelineMark(now.time, "view", "View failed", text))
             self._failed_at = now.time
 
@@ -203,7 +203,7 @@ class Chronicle:
             before = self._answers.get(status.id)
             if before is None:
                 continue
-            # Sums begin again when a member restarts.
+            # Counters reset when a member restarts.
             if (count := _growth(before.counters.get("commands", 0), status.counters.get("commands", 0))) is not None:
                 commands.append(count)
             batches = _growth(before.decided_batches, status.decided_batches)
@@ -214,7 +214,7 @@ class Chronicle:
 
 
 def _growth(before: int, after: int) -> int | None:
-    """Return by how much a sum has grown; None if it has begun again, or is too large to be true."""
+    """Return a counter's increase, or None if the counter was reset or the increase is implausible."""
     return after - before if 0 <= after - before < 1 << 53 else None
 
 
@@ -235,7 +235,7 @@ def _health(survey: Survey, diagnosis: Diagnosis) -> tuple[Literal["healthy", "d
     failures = {0: "no more failures", 1: "one more failure"}.get(spare, f"{spare} more failures")
     unable = {name for cause in diagnosis.causes for name in cause.members}
     voters = len(survey.running.keys() - unable) + len(survey.hidden)
-    votes = f"{voters} of {len(survey.names)} members vote, and a decision needs {survey.quorum}"
+    votes = f"{voters} of {len(survey.names)} members are voting, and a quorum is {survey.quorum}"
     if not diagnosis.causes:
         return "healthy", f"Healthy: tolerates {failures}", f"{votes}."
     causes = "; ".join(cause.text for cause in diagnosis.causes)
@@ -249,7 +249,10 @@ def _capital(text: str, names: Sequence[str]) -> str:
 def _member_marks(
     last: ClusterOverview, now: ClusterOverview, killed: Collection[str], leader: str
 ) -> Iterator[TimelineMark]:
-    """A failure is marked where the member was last heard, and so stands before its consequences."""
+    """Yield marks for member failures and recoveries.
+
+    A failure is dated to the previous survey, so that it precedes its consequences.
+    """
     before = {member.id: member.role for member in last.members}
     changed = [
         each for each in now.members if each.id in before and (each.role == "down") != (before[each.id] == "down")
@@ -257,24 +260,24 @@ def _member_marks(
     for member in sorted(changed, key=lambda member: member.role != "down"):
         if member.role == "down":
             who = f"Leader {member.id}" if member.id == leader and not last.leaders_rotate else member.id
-            how, text = ("killed", "Its process was ended.") if member.id in killed else ("down", "It does not answer.")
+            how, text = ("killed", "Process terminated.") if member.id in killed else ("down", "Not responding.")
             yield TimelineMark(last.time, "down", f"{who} {how}", text)
         else:
-            yield TimelineMark(now.time, "back", f"{member.id} is back", "It fetches the blocks that it has missed.")
+            yield TimelineMark(now.time, "back", f"{member.id} is back", "Catching up on missed blocks.")
 
 
 def _cluster_marks(
     last: ClusterOverview, now: ClusterOverview, led: tuple[int, int, str] | None, leads: tuple[int, int, str] | None
 ) -> Iterator[TimelineMark]:
     if last.can_decide and not now.can_decide:
-        yield TimelineMark(now.time, "quorum_lost", "Quorum lost", "Too few members vote. Commands wait.")
+        yield TimelineMark(now.time, "quorum_lost", "Quorum lost", "Commands wait until enough members vote.")
     elif now.can_decide and not last.can_decide:
-        yield TimelineMark(now.time, "quorum_back", "Quorum regained", "Enough members vote again.")
+        yield TimelineMark(now.time, "quorum_back", "Quorum regained", "Enough members are voting again.")
     if led and leads and led[0] == leads[0] and led[1] < leads[1] and not now.leaders_rotate:
-        yield TimelineMark(now.time, "view", f"{leads[2]} leads", f"The view has changed from {led[1]} to {leads[1]}.")
+        yield TimelineMark(now.time, "view", f"{leads[2]} leads", f"The view changed from {led[1]} to {leads[1]}.")
     if last.engine and now.epoch > last.epoch:
         if now.engine == last.engine:
-            yield TimelineMark(now.time, "epoch", f"Epoch {now.epoch}", "The configuration has changed.")
+            yield TimelineMark(now.time, "epoch", f"Epoch {now.epoch}", "The configuration changed.")
         else:
-            text = f"The engine has changed from {last.engine} to {now.engine}, in epoch {now.epoch}."
+            text = f"The engine changed from {last.engine} to {now.engine} in epoch {now.epoch}."
             yield TimelineMark(now.time, "engine", f"Engine {now.engine}", text)

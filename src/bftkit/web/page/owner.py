@@ -1,4 +1,4 @@
-"""What a program that runs the members itself offers to the page."""
+"""The interface through which the live page controls a program that runs the members."""
 
 from collections.abc import Collection
 from typing import Protocol
@@ -7,40 +7,58 @@ import msgspec
 
 
 class Tour(msgspec.Struct, frozen=True):
-    """The progress of a demonstration, for people."""
+    """The progress of a guided demo, as shown on the live page."""
 
     steps: tuple[str, ...]
     step: int
-    """Index of the present step."""
+    """Index of the current step."""
     caption: str
     score: str
 
 
 class ClusterOwner(Protocol):
-    """Stops and starts members, and changes the engine. Each action raises a `BftkitError` if it is not done."""
+    """Stops and starts members, and changes the engine. Each action raises a `BftkitError` on failure."""
 
     @property
     def members(self) -> Collection[str]:
-        """The members that it runs, or has stopped."""
+        """The names of all managed members, running or stopped."""
         ...
 
     @property
     def killed(self) -> Collection[str]:
-        """Those that it has stopped."""
+        """The names of the members that this owner has stopped."""
         ...
 
     async def stop(self, member: str) -> None:
-        """Kill a member's process."""
+        """Kill a member's process.
+
+        Args:
+            member: The member's name.
+        """
         ...
 
     async def start(self, member: str) -> None:
-        """Start a member that it has stopped."""
+        """Restart a stopped member.
+
+        Args:
+            member: The member's name.
+        """
         ...
 
     async def change_engine(self, engine: str, *, allow_downgrade: bool, group: int | None = None) -> None:
-        """Return once the cluster, or this group of a sharded one, runs another engine."""
+        """Hot-swap the engine and wait for the swap to complete.
+
+        Args:
+            engine: The new engine's name.
+            allow_downgrade: Whether to allow a swap from Byzantine to crash fault tolerance.
+            group: The group number, in a sharded cluster.
+        """
         ...
 
     def on_view(self) -> Tour | None:
-        """Note that the page has a viewer, and return the demonstration to show, if there is one."""
+        """Record that the page is being viewed.
+
+        Returns:
+            The demo progress to show, or None.
+        """
         ...

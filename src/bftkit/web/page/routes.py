@@ -38,7 +38,7 @@ POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
     "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
-"""With the last two, the browser refuses to turn any text into markup."""
+"""The Content Security Policy. Its Trusted Types directives stop the browser from parsing strings as markup."""
 HEADERS = {
     "Cache-Control": "no-cache",
     "Content-Security-Policy": POLICY,
@@ -51,36 +51,36 @@ _log = logging.getLogger("bftkit")
 
 
 class OfferedEngine(msgspec.Struct, frozen=True):
-    """An engine that is installed beside the gateway, and suits the number of members."""
+    """An installed engine that supports the cluster's size."""
 
     name: str
     fault_model: FaultModel
 
 
 class GroupGlance(GroupRow, frozen=True, kw_only=True):
-    """One group of a sharded cluster, at its last survey."""
+    """The latest status summary of one group in a sharded cluster."""
 
     throughput_tx_s: float | None
 
 
 class ClusterDocument(ClusterOverview, frozen=True, kw_only=True):
-    """The cluster and its recent past. `summary` and `can_decide` are those of `bftkit cluster status`."""
+    """The cluster's status and recent history. `summary` and `can_decide` match `bftkit cluster status`."""
 
     blocks: list[BlockExcerpt]
     blocks_problem: str | None
     engines: list[OfferedEngine]
     controls: dict[str, bool] | None
-    """Whether each member runs that this program can stop and start; null if it does not own the cluster."""
+    """Whether each controllable member is running; null if the gateway has no cluster owner."""
     may_control: bool
     tour: Tour | None
     group: int | msgspec.UnsetType = msgspec.UNSET
-    """In a sharded cluster: the group that all of the above is about."""
+    """In a sharded cluster, the group that the preceding fields describe."""
     groups: list[GroupGlance] | msgspec.UnsetType = msgspec.UNSET
     groups_summary: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class PageRoutes:
-    """The page of one gateway."""
+    """The routes and status samplers of a gateway's live page."""
 
     def __init__(self, client: Client, documents: BlockDocuments, owner: ClusterOwner | None) -> None:
         self._owner = owner
@@ -96,17 +96,17 @@ class PageRoutes:
         ]
 
     async def start(self) -> None:
-        """Begin the surveys of all groups, unless they are under way."""
+        """Start polling every group's status, unless already started."""
         for sampler in self._samplers.values():
             await sampler.start()
 
     async def close(self) -> None:
-        """End the surveys."""
+        """Stop polling."""
         for sampler in self._samplers.values():
             await sampler.close()
 
     async def newest(self) -> dict[int | None, ClusterOverview]:
-        """Return the newest overview of each group, without noting a viewer; NotReady if the client is not open."""
+        """Return each group's latest overview without counting as a viewer; raise NotReady if the client is closed."""
         await self.start()
         return {group: await sampler.newest() for group, sampler in self._samplers.items()}
 
@@ -114,7 +114,7 @@ class PageRoutes:
         rights, owner = require(request, Right.READ).rights, self._owner
         with_blocks = Right.BLOCKS in rights
         group, newest = _named_group(request, self._samplers), await self.newest()
-        if group is None:  # the worst, so that `can_decide` and `health` hold for the whole cluster
+        if group is None:  # pick the least healthy group, so that `can_decide` and `health` hold for the whole cluster
             group = min(newest, key=lambda each: (newest[each].can_decide, newest[each].health == "healthy"))
         overview = await self._samplers[group].view(with_blocks=with_blocks)
         blocks = self._samplers[group].blocks
@@ -134,13 +134,13 @@ class PageRoutes:
 
 
 def _glance(row: GroupRow, overview: ClusterOverview) -> GroupGlance:
-    """Members choose the length of their texts, which the overview has cut."""
+    """Summarize a group, using the overview's truncated strings instead of the members' unbounded ones."""
     fields = msgspec.structs.asdict(row) | {"summary": overview.summary, "engine": overview.engine or None}
     return GroupGlance(**fields, throughput_tx_s=overview.timeline[-1].throughput_tx_s if overview.timeline else None)
 
 
 def _named_group(request: Request, groups: Collection[int | None]) -> int | None:
-    """Return the parameter `group`, if there is one; raises HttpProblem unless the gateway has that group."""
+    """Return the `group` query parameter, or None if absent; raise HttpProblem for an unknown group."""
     text, known = request.query_params.get("group"), {str(group or 0): group for group in groups}
     if text is not None and text not in known:
         raise HttpProblem(ProblemCode.NOT_FOUND, "this gateway has no such group")
@@ -148,23 +148,25 @@ def _named_group(request: Request, groups: Collection[int | None]) -> int | None
 
 
 def _control_routes(owner: ClusterOwner, groups: Collection[int | None]) -> list[Route]:
-    """No address has the right `control` without a token, so neither other sites nor other local users have it."""
+    """Return the control routes. They always require a token, which keeps out other sites and other local users."""
 
     async def member(request: Request) -> Response:
         require(request, Right.CONTROL)
         name, action = request.path_params["name"], {"stop": owner.stop, "start": owner.start}
         if name not in owner.members or request.path_params["action"] not in action:
-            raise HttpProblem(ProblemCode.NOT_FOUND, f"this program can stop and start {', '.join(owner.members)}")
+            raise HttpProblem(
+                ProblemCode.NOT_FOUND, f"unknown member or action; you can stop or start {', '.join(owner.members)}"
+            )
         await action[request.path_params["action"]](name)
         return Response(status_code=204)
 
     async def engine(request: Request) -> Response:
         require(request, Right.CONTROL)
         if (name := request.path_params["name"]) not in installed_engines():
-            raise HttpProblem(ProblemCode.NOT_FOUND, f"the engines are {', '.join(installed_engines())}")
+            raise HttpProblem(ProblemCode.NOT_FOUND, f"unknown engine; available: {', '.join(installed_engines())}")
         if (group := _named_group(request, groups)) not in groups:
             raise HttpProblem(
-                ProblemCode.NOT_FOUND, "each group has its own engine: name one with the parameter `group`"
+                ProblemCode.NOT_FOUND, "each group has its own engine: select a group with the `group` parameter"
             )
         await owner.change_engine(
             name, allow_downgrade=request.query_params.get("allow_downgrade") == "true", group=group
@@ -178,7 +180,7 @@ def _control_routes(owner: ClusterOwner, groups: Collection[int | None]) -> list
 
 
 async def _file(request: Request) -> Response:
-    """The files hold nothing about the cluster, and need no token: the page asks for one."""
+    """Serve a static file. No token is required, because the files contain no cluster data."""
     name = request.path_params.get("name", "index.html")
     if name not in _files():
         raise HttpProblem(ProblemCode.NOT_FOUND, "the page has no such file")
@@ -190,7 +192,7 @@ async def _file(request: Request) -> Response:
 
 @cache
 def _files() -> dict[str, tuple[bytes, str]]:
-    """Return the content and the entity tag of each file. No request names a path on the disk."""
+    """Return each static file's content and ETag. Files are preloaded, so request paths never reach the disk."""
     paths = [path for path in STATIC.rglob("*") if path.suffix in MEDIA_TYPES]
     contents = {path.relative_to(STATIC).as_posix(): path.read_bytes() for path in paths}
     return {name: (content, f'"{sha256(content).hexdigest()[:32]}"') for name, content in contents.items()}

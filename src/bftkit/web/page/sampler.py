@@ -1,4 +1,4 @@
-"""Ask the members for their status again and again, once for all viewers of the page."""
+"""Poll the members' status, and share the result among all viewers of the page."""
 
 import math
 import time
@@ -15,25 +15,25 @@ from bftkit.web.page.last_blocks import LastBlocks
 from bftkit.web.page.overview import Chronicle, ClusterOverview
 
 WATCHED_S = 0.5
-"""From one survey to the next while the page has a viewer."""
+"""Polling interval, in seconds, while the page has a viewer."""
 UNWATCHED_S = 2.0
-"""The same without a viewer, at least."""
+"""Minimum polling interval, in seconds, while the page has no viewer."""
 UNWATCHED_SHARE = 0.1
-"""Without a viewer, surveys take at most this share of the time: a status needs the state root, which may be costly."""
+"""Maximum fraction of time spent polling without a viewer; a status includes the state root, which can be costly."""
 BLOCKS_S = 2.0
-"""From one fetch of the last blocks to the next. Without a viewer, none is fetched."""
+"""Seconds between fetches of the latest blocks. Blocks are fetched only while the page has a viewer."""
 VIEWER_S = 5.0
 """How long after its last request a viewer counts as present."""
 
 
 class ClusterSampler:
-    """Keeps the overview and the last blocks up to date, in a task of its own that ends with the client."""
+    """Refreshes the overview and the latest blocks in a background task until the client closes."""
 
     def __init__(self, client: Client, blocks: LastBlocks, killed: Callable[[], Collection[str]]) -> None:
         self._client = client
         self.blocks = blocks
         self.row: GroupRow | None = None
-        """The last survey in short, for a group of a sharded cluster."""
+        """A summary of the latest survey; None unless the cluster is sharded."""
         self._killed = killed
         self._chronicle = Chronicle()
         self._overview: ClusterOverview | None = None
@@ -41,12 +41,12 @@ class ClusterSampler:
         self._viewed_at = self._blocks_viewed_at = -math.inf
         self._viewed: anyio.Event | None = None
         self._sampled: anyio.Event | None = None
-        self._problem = "the gateway stops"
+        self._problem = "the gateway is shutting down"
         # The timeline must not jump when the machine's clock is set.
         self._wall_offset = time.time() - time.monotonic()
 
     async def start(self) -> None:
-        """Begin to sample, unless that is under way. Raises the defect that has ended the task before, if any."""
+        """Start sampling unless already running. If the previous task crashed, re-raise its exception."""
         ended = self._task
         if ended is None or ended.ended.is_set():
             self._task = None
@@ -56,12 +56,12 @@ class ClusterSampler:
             await self._task.start()
 
     async def close(self) -> None:
-        """End the sampling."""
+        """Stop sampling."""
         if self._task is not None:
             await self._task.cancel()
 
     async def view(self, *, with_blocks: bool) -> ClusterOverview:
-        """Note a viewer, and return the newest overview; raise NotReady if the client is not open."""
+        """Record a viewer and return the newest overview; raise NotReady if the client is not open."""
         now = time.monotonic()
         if self._viewed is not None and now - self._viewed_at > VIEWER_S:
             self._viewed.set()
@@ -71,7 +71,7 @@ class ClusterSampler:
         return await self.newest()
 
     async def newest(self) -> ClusterOverview:
-        """Return the newest overview without noting a viewer; raise NotReady if the client is not open."""
+        """Return the newest overview without recording a viewer; raise NotReady if the client is not open."""
         await self.start()
         if self._sampled is not None:
             await self._sampled.wait()
@@ -96,7 +96,7 @@ class ClusterSampler:
             sampled.set()
 
     async def _sample(self, sampled: anyio.Event) -> None:
-        """Make one survey, and wait until the next one is due."""
+        """Poll the members once, then wait until the next poll is due."""
         began = time.monotonic()
         statuses = await self._client.admin.status()
         now = time.monotonic()

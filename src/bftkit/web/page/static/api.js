@@ -1,4 +1,4 @@
-// Requests to the gateway. Addresses are relative, so that it may be mounted under any prefix.
+// Gateway requests. URLs are relative, so the gateway can be mounted under any prefix.
 
 const TIMEOUT_MS = { read: 10_000, control: 60_000 };
 
@@ -6,14 +6,14 @@ const TOKEN_KEY = `bftkit token ${location.pathname}`;
 
 export const setToken = (token) => sessionStorage.setItem(TOKEN_KEY, token);
 
-/** Return whether there was a token. */
+/** Discard the stored token and return whether there was one. */
 export function forgetToken() {
   const hadOne = sessionStorage.getItem(TOKEN_KEY) !== null;
   sessionStorage.removeItem(TOKEN_KEY);
   return hadOne;
 }
 
-/** Move a token from the address's fragment, which no server receives, into this tab's storage. */
+/** Move a token from the URL fragment, which no server receives, into this tab's storage. */
 export function takeToken() {
   const token = new URLSearchParams(location.hash.slice(1)).get("token");
   if (token === null) return;
@@ -21,7 +21,7 @@ export function takeToken() {
   history.replaceState(null, "", location.pathname + location.search);
 }
 
-/** The gateway has answered with a problem. */
+/** An error response from the gateway. */
 export class Refusal extends Error {
   constructor(status, message) {
     super(message);

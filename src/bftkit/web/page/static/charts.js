@@ -1,4 +1,4 @@
-// Throughput and latency on one axis of time, with a line and a flag for each mark.
+// Throughput and latency on a shared time axis, with a line and a flag for each mark.
 
 import { byId, clock, element, number, setText } from "./dom.js";
 import { MARKS } from "./marks.js";
@@ -32,7 +32,7 @@ const CHARTS = [
     height: 140,
     unit: "latency, ms",
     hasTimes: true,
-    // Logarithmic: a change of the leader takes a hundred times as long as a usual block.
+    // Logarithmic, because a leader change takes a hundred times as long as a typical block.
     scale: { distr: 3, range: (_, low, high) => [1, 10 ** Math.ceil(Math.log10(Math.max(high ?? 0, 100)))] },
     axis: {
       splits: (plot, _, low, high) => Array.from({ length: Math.round(Math.log10(high)) + 1 }, (_, power) => 10 ** power),
@@ -128,7 +128,7 @@ export class Charts {
           stroke: () => colour(chart.tone),
           fill: () => `${colour(chart.tone)}1f`,
           width: 1.75,
-          // A value between two gaps has no line to be seen by.
+          // Draw isolated values as points, since no line passes through them.
           points: { show: false, size: 4, fill: () => colour(chart.tone), filter: lonePoints },
         },
       ],
@@ -188,7 +188,7 @@ export class Charts {
   }
 }
 
-/** Place a flag beside each pole. Where words leave no room, the flags around show only their signs. */
+/** Place a flag beside each pole. Where labels do not fit, nearby flags show only their symbols. */
 function arrangeFlags(poles, width, sizeOf) {
   const place = (isBrief) => {
     const flags = [];

@@ -1,4 +1,4 @@
-// The question before a member is stopped or started, or the engine changed. Without controls: the command to run.
+// Confirmation dialog for stopping or starting a member or swapping the engine. Without controls, it shows a command.
 
 import { Refusal, control } from "./api.js";
 import { byId, element, setText } from "./dom.js";
@@ -6,10 +6,10 @@ import { byId, element, setText } from "./dom.js";
 const FAULTS = { byzantine: "tolerates Byzantine faults", crash: "tolerates crashes only" };
 
 const dialog = byId("dialog");
-/** What the dialog was last opened for. */
+/** The action that the dialog was last opened for. */
 let asked = null;
 
-/** A name as one word of a shell: the cluster chooses it, and the user pastes it. */
+/** Shell-quote a name: it comes from the cluster, and the user will paste it into a terminal. */
 const quoted = (word) => (/^\w[\w./-]*$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
 export function askAboutMember(cluster, member, action) {
@@ -17,21 +17,21 @@ export function askAboutMember(cluster, member, action) {
   // A machine stops in all its groups, not only in the one that is shown.
   const lost = cluster.groups?.filter((row) => row.tolerates === 0 && row.answering.includes(id)).map((row) => row.group);
   const isLast = lost ? lost.length > 0 : member.votes && cluster.tolerates === 0;
-  const who = !lost ? "The cluster then has" : lost.length > 1 ? `Groups ${lost.join(", ")} then have` : `Group ${lost} then has`;
+  const who = !lost ? "The cluster will have" : lost.length > 1 ? `Groups ${lost.join(", ")} will have` : `Group ${lost} will have`;
   const words = {
     stop: {
       question: `Stop ${id}?`,
-      consequence: `${cluster.controls ? "Its process is killed, as in a crash. " : ""}${lost ? "It stops in all its groups. " : ""}Its data stays, so it can start again.`,
+      consequence: `${cluster.controls ? "Its process will be killed, simulating a crash. " : ""}${lost ? "It will stop in all its groups. " : ""}Its data is kept, so it can be restarted.`,
       warning: isLast ? `${who} no quorum: nothing commits until a member returns.` : "",
       command: `bftkit down ${quoted(`net/${id}`)}`,
-      where: "On its machine, stop its service. If bftkit up has started it, run this with its folder:",
+      where: "Stop the service on the member's machine. If it was started by bftkit up, run this with its directory:",
       tone: "bad",
     },
     start: {
       question: `Start ${id}?`,
-      consequence: "It starts from its own data, and fetches the blocks that it has missed.",
+      consequence: "It will restart from its own data and catch up on missed blocks.",
       command: `bftkit node run ${quoted(`net/${id}`)}`,
-      where: "On its machine, start its service, or run this with its folder:",
+      where: "Start the service on the member's machine, or run this with its directory:",
     },
   }[action];
   byId("choices").hidden = true;
@@ -46,13 +46,13 @@ export function askAboutEngine(cluster) {
     fill(cluster, {
       path: `engine/${encodeURIComponent(engine.name)}?allow_downgrade=${isDowngrade}${withGroup("&group=")}`,
       question: `Change the engine${withGroup(" of group ")} from ${cluster.engine}?`,
-      consequence: "The members agree on a last block, and continue with the new engine. State and waiting commands stay.",
+      consequence: "The members agree on a final block, then switch engines. State and pending commands are preserved.",
       warning: [
         isDowngrade ? `With ${engine.name}, one member that sends false messages can corrupt the state.` : "",
-        cluster.can_decide ? "" : "The change needs a quorum, and there is none now.",
+        cluster.can_decide ? "" : "This change requires a quorum, which is currently unavailable.",
       ].join(" ").trim(),
       command: `bftkit engine swap ${quoted(engine.name)}${withGroup(" --group ")}${isDowngrade ? " --allow-downgrade" : ""}`,
-      where: "Run this where the operator's key is:",
+      where: "Run this on a machine that has the operator's key:",
       confirm: `Change to ${engine.name}`,
     });
   };
@@ -68,7 +68,7 @@ export function askAboutEngine(cluster) {
   open(labels[0].firstChild);
 }
 
-/** The engines to change to, first those that tolerate the same faults. */
+/** Return the other engines, listing those with the same fault model first. */
 export function otherEngines(cluster) {
   const differs = (engine) => engine.fault_model !== cluster.fault_model;
   return cluster.engines.filter(({ name }) => name !== cluster.engine).sort((a, b) => differs(a) - differs(b));
@@ -78,11 +78,11 @@ function fill(cluster, words) {
   const canAct = cluster.may_control;
   asked = { ...words, canAct, isBusy: false };
   for (const id of ["question", "consequence", "warning", "command", "where"]) setText(byId(id), words[id] ?? "");
-  // The owner of the cluster would end, or not know the member, if it were stopped or started behind its back.
+  // Hide the manual command: the cluster's owner would exit, or lose track of a member stopped or started externally.
   const lacksToken = cluster.controls !== null && !canAct;
   byId("by-hand").hidden = cluster.controls !== null;
   byId("confirm").hidden = lacksToken;
-  setText(byId("refusal"), lacksToken ? "To do this, open the whole address that bftkit has printed, with its token." : "");
+  setText(byId("refusal"), lacksToken ? "To do this, open the full URL that bftkit printed, including the token." : "");
   setText(byId("cancel"), canAct ? "Cancel" : "Close");
   setText(byId("confirm"), canAct ? words.confirm : "Copy the command");
   byId("confirm").dataset.tone = (canAct && words.tone) || "accent";
@@ -103,7 +103,7 @@ async function act(request) {
     await control(request.path);
     if (asked === request) dialog.close();
   } catch (error) {
-    const problem = error instanceof Refusal ? `Not done: ${error.message}` : "The gateway has not answered.";
+    const problem = error instanceof Refusal ? `Failed: ${error.message}` : "The gateway did not respond.";
     if (asked !== request) return;
     if (!dialog.open) open(byId("cancel"));
     request.isBusy = false;
@@ -119,7 +119,7 @@ async function copy() {
     await navigator.clipboard.writeText(byId("command").textContent);
     setText(byId("confirm"), "Copied");
   } catch {
-    setText(byId("refusal"), "The browser does not let this page copy. The command is selected: copy it yourself.");
+    setText(byId("refusal"), "Clipboard access was denied. Copy the selected command manually.");
   }
 }
 

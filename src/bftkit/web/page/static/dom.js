@@ -9,14 +9,14 @@ export function element(tag, className, ...children) {
   return made;
 }
 
-/** Leave equal text alone: a selection survives, and a screen reader does not repeat it. */
+/** Set text only if it changed, to preserve selections and avoid repeated screen reader announcements. */
 export function setText(target, text) {
   if (target.textContent !== text) target.textContent = text;
 }
 
 const shown = new WeakMap();
 
-/** Give a list one child for each item, unless it shows these items already. */
+/** Render one child per item, unless the items are unchanged. */
 export function setList(target, items, build) {
   const key = JSON.stringify(items);
   if (shown.get(target) === key) return;

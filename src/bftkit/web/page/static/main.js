@@ -1,4 +1,4 @@
-// The live page: asks the gateway for the cluster again and again, and shows the answer.
+// The live page's entry point: polls the gateway and renders the cluster's status.
 
 import { Refusal, forgetToken, readCluster, setToken, takeToken } from "./api.js";
 import { Charts } from "./charts.js";
@@ -26,7 +26,7 @@ function showLink(text, tone, notice = "") {
 
 const chosenGroup = () => new URLSearchParams(location.search).get("group");
 
-/** The address keeps the choice, for a reload or a link. */
+/** Store the selected group in the URL, so that reloads and links preserve it. */
 function chooseGroup(group) {
   history.replaceState(null, "", group === null ? location.pathname : `?group=${group}`);
   holdBlocks(false);
@@ -68,14 +68,14 @@ async function follow() {
         continue;
       }
       if (error instanceof Refusal && [401, 403].includes(error.status)) {
-        // The token may be that of an earlier run, and reading may need none.
+        // The token may be left over from an earlier run, so retry without it first.
         if (forgetToken()) tokenProblem = `Refused: ${error.message}.`;
         else await askForToken(tokenProblem);
         continue;
       }
-      const problem = error instanceof Refusal ? `The gateway refuses: ${error.message}.` : "The gateway does not answer.";
-      const age = cluster ? ` This is the cluster as it was at ${clock(cluster.time)}.` : "";
-      showLink("offline", "bad", `${problem}${age} Trying again…`);
+      const problem = error instanceof Refusal ? `Gateway error: ${error.message}.` : "The gateway is not responding.";
+      const age = cluster ? ` Showing the cluster as of ${clock(cluster.time)}.` : "";
+      showLink("offline", "bad", `${problem}${age} Retrying…`);
       document.title = "offline · bftkit";
       await pause(RETRY_MS);
       continue;

@@ -1,4 +1,4 @@
-// Health, tour, members, marks and blocks: each function shows one part of the answer of `/api/v1/cluster`.
+// Health, tour, members, marks and blocks: each function shows one part of the `/api/v1/cluster` response.
 
 import { askAboutMember, otherEngines } from "./dialog.js";
 import { byId, clock, counted, element, number, setList, setText } from "./dom.js";
@@ -41,7 +41,7 @@ export function showGroups({ group: chosen, groups, groups_summary: summary }, c
   groups.forEach((row, index) => {
     const button = list.children[index];
     const set = (selector, text) => setText(button.querySelector(selector), text);
-    const lead = !row.can_decide ? "no quorum" : row.leaders_rotate ? "in turns" : row.leader ? `${row.leader} leads` : "no leader";
+    const lead = !row.can_decide ? "no quorum" : row.leaders_rotate ? "rotating" : row.leader ? `${row.leader} leads` : "no leader";
     button.dataset.tone = HEALTH[row.health].tone;
     button.title = row.summary;
     button.setAttribute("aria-label", `Group ${row.group}: ${row.health.replace("_", " ")}`);
@@ -54,7 +54,7 @@ export function showGroups({ group: chosen, groups, groups_summary: summary }, c
   const machines = new Set(groups.flatMap(({ members }) => members)).size;
   const throughput = groups.reduce((sum, row) => sum + (row.throughput_tx_s ?? 0), 0);
   setText(byId("groups-title"), summary.replace(/\.$/, ""));
-  setText(byId("groups-note"), `${counted(machines, "machine")} · ${number(throughput)} commands/s in all`);
+  setText(byId("groups-note"), `${counted(machines, "machine")} · ${number(throughput)} commands/s in total`);
 }
 
 export function showTour({ tour }) {
@@ -92,7 +92,7 @@ export function showMembers(cluster) {
     button.setAttribute("aria-label", `${runs ? "Stop" : "Start"} ${member.id}`);
     button.onclick = () => askAboutMember(cluster, member, runs ? "stop" : "start");
   });
-  const leaders = cluster.leaders_rotate ? "Members take turns to lead" : "One member leads until it fails";
+  const leaders = cluster.leaders_rotate ? "Leadership rotates" : "One member leads until it fails";
   setText(byId("members-note"), cluster.engine ? `${leaders} · epoch ${cluster.epoch}` : "");
 }
 
@@ -109,7 +109,7 @@ export function showMarks({ marks }) {
 }
 
 export function showBlocks({ blocks, blocks_problem: problem }) {
-  setText(byId("blocks-note"), problem ? `The newest blocks are not shown: ${sentence(problem)}` : blocks.length ? "" : "No block yet.");
+  setText(byId("blocks-note"), problem ? `The newest blocks are not shown: ${sentence(problem)}` : blocks.length ? "" : "No blocks yet.");
   const lines = (className, texts, total, noun) => {
     const codes = texts.map((text) => Object.assign(element("code", "", text), { title: text }));
     const rest = total - texts.length;
