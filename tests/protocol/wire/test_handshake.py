@@ -7,7 +7,14 @@ from hypothesis import given, strategies as st
 from bftkit.errors import ConfigurationError, HandshakeRefused, WireError
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.protocol.wire.framing import FrameDecoder, FrameType, encode_frame
-from bftkit.protocol.wire.handshake import ChannelIdentity, Handshake, LocalIdentity, PeerIdentity, refuse_frame
+from bftkit.protocol.wire.handshake import (
+    WRONG_KEY,
+    ChannelIdentity,
+    Handshake,
+    LocalIdentity,
+    PeerIdentity,
+    refuse_frame,
+)
 from bftkit.protocol.wire.shared_settings import SHOWN_VALUE_BYTES, SKIP_SETTING, shown_settings
 
 KEYS = {name: SigningKey(bytes([number]) * 32) for number, name in enumerate(("n0", "n1", "n2", "client", "admin"), 1)}
@@ -134,7 +141,7 @@ def test_an_observers_certificate_does_not_make_a_member():
 def test_an_observer_under_a_members_name_needs_the_members_key():
     initiator = side(identity("n2", role="observer", key=KEYS["client"]), True, channel("n1"))
     responder = side(identity("n1"), False, channel("n2", "observer"), accepted_roles=frozenset({"observer"}))
-    assert_refused(initiator, responder, "the key of 'n2' is not the registered one")
+    assert_refused(initiator, responder, "the key of 'n2' is not the registered one", WRONG_KEY)
 
 
 def test_replicas_of_different_epochs_connect_with_different_settings():
@@ -169,7 +176,9 @@ REFUSALS = [
     pytest.param({"role": "client"}, "role 'client' is not accepted", "role", id="client on the peer port"),
     pytest.param({"name": "n2"}, "the certificate of 'n0' cannot be used as 'n2'", "", id="another member's name"),
     pytest.param({"name": "n9"}, "the certificate of 'n0' cannot be used as 'n9'", "", id="an unknown name"),
-    pytest.param({"key": KEYS["n2"]}, "the key of 'n0' is not the registered one", "", id="another member's key"),
+    pytest.param(
+        {"key": KEYS["n2"]}, "the key of 'n0' is not the registered one", WRONG_KEY, id="another member's key"
+    ),
     pytest.param({"key": KEYS["n1"]}, "this side's own key", "", id="the receiver's key"),
     pytest.param({"certificate_digest": b"x" * 32}, "not the certificate of the connection", "", id="certificate"),
     pytest.param({"certificate_digest": b""}, "not the certificate of the connection", "", id="no certificate"),
@@ -204,7 +213,17 @@ def test_the_responder_refuses(changes, reason, key):
 
 def test_the_initiator_refuses_a_key_that_is_not_registered():
     initiator, responder = pair(responder=identity("n1", key=KEYS["n2"]))
-    assert_refused(initiator, responder, "the key of 'n1' is not the registered one", refuser="initiator")
+    assert_refused(initiator, responder, "the key of 'n1' is not the registered one", WRONG_KEY, refuser="initiator")
+    assert (initiator.is_key_refused, responder.is_key_refused) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("reason", "key"), [("any words", WRONG_KEY), ("the key of 'n0' is not the registered one", "")]
+)
+def test_only_the_refusal_code_marks_a_key_as_refused(reason, key):
+    initiator, _ = pair()
+    initiator.receive(*frames_of([refuse_frame(reason, key)]))
+    assert initiator.is_key_refused == bool(key)
 
 
 def test_the_initiator_refuses_another_member_than_it_dialled():
