@@ -1,6 +1,8 @@
 """Generate a gateway's OpenAPI description from the application's annotations and docstrings."""
 
 import inspect
+import re
+import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import Any, get_args, get_origin
@@ -24,6 +26,10 @@ API = "/api/v1"
 
 Schema = dict[str, Any]
 
+_SECTION = re.compile(r"^(Args|Attributes|Returns|Raises):\n((?:\n* +\S.*)+)\n*", re.MULTILINE)
+"""A section of a Google-style docstring: its title and its indented body."""
+_ENTRY = re.compile(r"^(\w[\w., ]*?)(?: \(.*?\))?:(.*(?:\n+ .*)*)", re.MULTILINE)
+"""An entry in a dedented section: a name, an optional type, and a description with its continuation lines."""
 _INTEGER, _TEXT = {"type": "integer"}, {"type": "string"}
 _BASE64 = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
 _KEY_PARTS: dict[Any, Schema] = {
@@ -72,6 +78,10 @@ def describe(
     kinds += [kind for each in calls.values() for kind in (each.arguments, each.procedure.result)]
     kinds += [row for _, row in tables.values()]
     found, components = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
+    for component in components.values():
+        if "description" in component:
+            component["description"], sections = _split_docstring(inspect.cleandoc(component["description"]))
+            _describe_properties(component, sections.get("Attributes") or sections.get("Args", ""))
     _complete(found[2:], components)
     schemas = iter(found)
     height = {
@@ -145,8 +155,30 @@ def _variant(operations: dict[str, Any], name: str, parameters: list[Any]) -> di
     }
 
 
+def _split_docstring(docstring: str) -> tuple[str, dict[str, str]]:
+    """Return a docstring's prose and its dedented sections by title. Markdown would render them as run-on text."""
+    sections = {title: textwrap.dedent(body) for title, body in _SECTION.findall(docstring)}
+    return _SECTION.sub("", docstring).strip(), sections
+
+
+def _entries(section: str) -> dict[str, str]:
+    return {name: " ".join(text.split()) for name, text in _ENTRY.findall(section)}
+
+
+def _describe_properties(schema: Schema, section: str) -> None:
+    for name, text in _entries(section).items():
+        if name in schema.get("properties", ()):
+            schema["properties"][name].setdefault("description", text)
+
+
 def _paths_of(calls: JsonCalls, body: Schema, arguments: Schema, result: Schema) -> dict[str, Any]:
-    name, text = calls.procedure.name, inspect.getdoc(calls.procedure.method) or ""
+    name = calls.procedure.name
+    text, sections = _split_docstring(inspect.getdoc(calls.procedure.method) or "")
+    _describe_properties(arguments, sections.get("Args", ""))
+    if "Returns" in sections:
+        result = result | {"description": " ".join(sections["Returns"].split())}
+    if errors := _entries(sections.get("Raises", "")):
+        text += "\n\n**Errors**\n" + "".join(f"\n- `{error}`: {cause}" for error, cause in errors.items())
     answer = _json(_object(result=result, height=_INTEGER))
     content = {"application/json": {"schema": body}}
     posted = {"requestBody": {"required": bool(arguments["required"]), "content": content}}
@@ -158,6 +190,8 @@ def _paths_of(calls: JsonCalls, body: Schema, arguments: Schema, result: Schema)
         schema = {"schema": arguments["properties"][parameter]}
         form = {"content": {"application/json": schema}} if is_composite(field.type) else schema
         parameters.append({"name": parameter, "in": "query", "required": field.required, **form})
+        if description := schema["schema"].get("description"):
+            parameters[-1]["description"] = description
     resume = [_LAST_ID] if "after" in calls.fields else [_LAST_ID, _AFTER]
     return {
         f"{API}/queries/{name}": {
@@ -183,7 +217,7 @@ def _proof_path(table: str, key: Any, row: Schema) -> dict[str, Any]:
 
 def _operation(name: str, text: str, answer: tuple[str, Schema], parameters: list[Any]) -> dict[str, Any]:
     problems = {str(code.status): {"$ref": f"#/components/responses/{code.status}"} for code in ProblemCode}
-    success = {"description": "Done.", "content": {answer[0]: {"schema": answer[1]}}}
+    success = {"description": "Success.", "content": {answer[0]: {"schema": answer[1]}}}
     return {
         "operationId": name,
         "description": text,
