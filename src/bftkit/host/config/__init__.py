@@ -1,1 +1,1 @@
-"""Read, check and write the configuration files `bftkit.toml` and `genesis.toml`."""
+"""Load, validate and write configuration files such as `bftkit.toml` and `genesis.toml`. Read `loader.py` first."""

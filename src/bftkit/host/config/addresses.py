@@ -1,4 +1,4 @@
-"""The addresses of a node and their defaults: where it is reached and where it listens, for members and clients."""
+"""Resolve and validate a node's advertised and listen addresses, for peers and for clients."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -15,18 +15,18 @@ from bftkit.host.config.toml_file import ConfigFile
 
 
 class OwnAddresses(msgspec.Struct, frozen=True, kw_only=True):
-    """The addresses of one node, each "host:port"; empty if no setting gives it."""
+    """A node's addresses, each as "host:port" or empty if not configured."""
 
     address: str
-    """Where other members reach it."""
+    """The address advertised to other members."""
     listen: str
     client_address: str
-    """Where clients reach it."""
+    """The address advertised to clients."""
     client_listen: str
 
 
 def own_addresses(node: NodeSection, genesis: GenesisConfig) -> OwnAddresses:
-    """Return the addresses of a node: those of its own file, else those that the genesis file has for it."""
+    """Return a node's addresses from its configuration file, falling back to the genesis file."""
     hint, client_hint = address_hints(genesis).get(node.name, ("", ""))
     address = node.address or hint or ("" if is_wildcard(node.listen) else node.listen)
     # A node with an address of its own has moved, so the client address in the genesis file is out of date as well.
@@ -41,21 +41,19 @@ def own_addresses(node: NodeSection, genesis: GenesisConfig) -> OwnAddresses:
 
 
 def check_addresses(file: ConfigFile, node: NodeSection, peers: Mapping[str, Any], genesis: GenesisConfig) -> None:
-    """Report the problems of the addresses in a node's file."""
+    """Report invalid or missing addresses in a node's configuration file."""
     names = [member.name for member in genesis.members]
     for name, address in peers.items():
         if (problem := peer_problem(name, address)) is not None:
             file.note(("peers", name), problem)
     own = own_addresses(node, genesis)
-    # An unknown name and a malformed address are reported already.
+    # An unknown name and a malformed address have already been reported.
     if not own.listen and (node.name in names or genesis.groups) and not file.content["node"].get("address"):
-        hint = 'write address = "HOST:PORT" into [node]'
+        hint = 'add address = "HOST:PORT" to [node]'
         file.note(("node",), f"{node.name} has no address, here or in the genesis file", hint, at_key=True)
     elif own.listen and address_key(own.client_listen) in ("", address_key(own.listen)):
         hint = "set client_listen or client_address to another port"
-        file.note(
-            ("node",), f"members connect at {own.listen}, and clients need a port of their own", hint, at_key=True
-        )
+        file.note(("node",), f"members connect at {own.listen}, so clients need a different port", hint, at_key=True)
     elif genesis.groups:
         check_ports(file, {("node",): (own.listen, own.client_listen)}, len(genesis.groups))
 
@@ -63,10 +61,10 @@ def check_addresses(file: ConfigFile, node: NodeSection, peers: Mapping[str, Any
 def peer_problem(name: str, address: object) -> str | None:
     """Return why an entry of `[peers]` is not valid, or None.
 
-    The name may be that of a member that joins later, or that of the node itself: all files can have the same table.
+    The name may refer to a future member or to the node itself, so that all nodes can share the same table.
     """
     if not isinstance(address, str):
-        return 'an entry of [peers] is name = "host:port"; a name with a dot stands in quotes'
+        return 'a [peers] entry must be name = "host:port"; quote names that contain a dot'
     return name_problem(name) or address_rule(address) or reachable_address_rule(address)
 
 
@@ -79,7 +77,7 @@ def address_hints(genesis: GenesisConfig) -> dict[str, tuple[str, str]]:
 
 
 def next_port(address: str) -> str:
-    """Return "host:port" with the next port; empty for an empty address and for the last port."""
+    """Increment the port in "host:port"; return "" if the address is empty or the port is 65535."""
     host, _, port = address.rpartition(":")
     if port == "0":
         return address  # the system chooses both ports

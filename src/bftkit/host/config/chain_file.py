@@ -1,7 +1,7 @@
 """Write, read and verify the chain of epochs as a JSON file, without a node or an engine.
 
-The file holds the first genesis and all signed epoch transitions since. Any cluster's chain verifies by itself, so the
-first genesis is also compared with the `genesis.toml` of the cluster that is meant.
+The file holds the first genesis and every signed epoch transition since. A chain from any cluster is self-consistent,
+so the first genesis is also compared with the intended cluster's `genesis.toml`.
 """
 
 import tomllib
@@ -33,25 +33,25 @@ from bftkit.protocol.reconfig.trust import TrustAnchor
 from bftkit.protocol.wire.auth import verify
 
 GENESIS_FILE = "genesis.toml"
-"""The configuration of the group, the same for all members."""
+"""Name of the group's configuration file, which all members share."""
 
 CHAIN_FILE = "chain.json"
-"""Name of an exported chain in the folder of a node or client."""
+"""File name of an exported epoch chain in a node's or client's directory."""
 CHAIN_FORMAT: Final = "bftkit chain 1"
 
 AddressHints = Annotated[dict[Name, tuple[Text, Text]], Meta(max_length=MAX_EPOCHS)]
-"""The peer address and the client address of present and former members, by name."""
+"""The peer address and the client address of current and former members, by name."""
 
 
 class ChainFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The content of the file. In JSON, bytes are in base64."""
+    """An exported epoch chain. In JSON, bytes are encoded as base64."""
 
     genesis: Genesis
     """The genesis of the first epoch."""
     links: WholeChain
     format: Literal["bftkit chain 1"] = CHAIN_FORMAT
     addresses: AddressHints = {}
-    """Where members and clients reached each member when the file was written; hints, which no signature covers."""
+    """Each member's peer and client address when the file was written. These hints are not signed."""
 
 
 class ChainVerdict(msgspec.Struct, frozen=True):
@@ -59,17 +59,16 @@ class ChainVerdict(msgspec.Struct, frozen=True):
 
     ok: bool
     problem: str | None
-    """The first thing that is wrong, or None."""
+    """The first verification error, or None."""
     epoch: int
     """The newest epoch that the valid links lead to."""
     engine: str
     height: int
-    """The last height before that epoch."""
+    """The last height before `epoch` began."""
     links: int
     """Number of valid epoch transitions."""
     weakest_link: str
-    """The weakest fault model of all epochs. With "crash", a single faulty member of one could have forged the
-    chain."""
+    """The weakest fault model of any epoch. With "crash", a single faulty member could have forged the chain."""
     genesis: str
     """Digest of the first genesis, in hexadecimal digits."""
     anchored: bool
@@ -82,7 +81,7 @@ def write_chain(
     links: Sequence[EpochTransition],
     addresses: Mapping[str, tuple[str, str]] | None = None,
 ) -> None:
-    """Write a chain to a file; ConfigurationError if that fails."""
+    """Write a chain to a file; raise ConfigurationError if that fails."""
     write_json(path, ChainFile(genesis, tuple(links), addresses=dict(addresses or {})))
 
 
@@ -97,7 +96,7 @@ def advance_chain(path: Path, chain: ChainFile) -> None:
             stored = read_chain(path)
             common = min(len(stored.links), len(chain.links))
             if len({TrustAnchor.of(each.genesis, each.links[:common]) for each in (stored, chain)}) > 1:
-                raise ConfigurationError(f"{path} has another epoch {common} than the cluster")
+                raise ConfigurationError(f"{path} disagrees with the cluster about epoch {common}")
             chain = replace(chain, addresses=stored.addresses | chain.addresses)
             if len(stored.links) > common or (len(chain.links) == common and chain.addresses == stored.addresses):
                 return
@@ -127,23 +126,23 @@ def read_anchor(path: Path, first: Genesis) -> tuple[TrustAnchor, str | None]:
     if not files:
         return TrustAnchor.of(first), first_genesis_problem(first, genesis_file)
     chain = max((read_proved_chain(each, genesis_file) for each in files), key=lambda each: len(each.links))
-    problem = None if chain.genesis.digest() == first.digest() else "the proof is of another cluster or group"
+    problem = None if chain.genesis.digest() == first.digest() else "the proof belongs to another cluster or group"
     return TrustAnchor.of(chain.genesis, chain.links), problem
 
 
 def read_chain(path: Path) -> ChainFile:
-    """Read a chain without verifying it; ConfigurationError if the file does not hold one."""
+    """Read a chain without verifying it; raise ConfigurationError if the file is unreadable or malformed."""
     with decoding_file(path, "chain of epochs"):
         return msgspec.json.decode(read_json_file(path, CHAIN_FORMAT), type=ChainFile)
 
 
 def read_proved_links(path: Path, genesis_file: Path, group: int | None = None) -> tuple[EpochTransition, ...]:
-    """Return the verified epoch transitions in a file, none if there is no file; raises as `read_proved_chain`."""
+    """Like `read_proved_chain`, but return only the epoch transitions, or () if the file does not exist."""
     return read_proved_chain(path, genesis_file, group).links if path.is_file() else ()
 
 
 def read_proved_chain(path: Path, genesis_file: Path | None, group: int | None = None) -> ChainFile:
-    """Read a chain and verify it against a genesis file; ConfigurationError if it is not valid, or not of `group`."""
+    """Read and verify a chain; raise ConfigurationError if it is invalid or belongs to another genesis or group."""
     chain = read_chain(path)
     verdict = verify_chain_file(chain, genesis_file, group)
     if not verdict.ok:
@@ -177,11 +176,11 @@ def verify_chain_file(chain: ChainFile, genesis_file: Path | None, group: int | 
 def first_genesis_problem(genesis: Genesis, path: Path | None, group: int | None = None) -> str | None:
     """Return why a genesis is not the first one of the cluster that a `genesis.toml` describes, or None.
 
-    Without a path, only check that it can be the first genesis of some cluster. ConfigurationError if the file cannot
-    be read. Without `group`, that of any group of a sharded cluster will do.
+    If `path` is None, only check that `genesis` is a valid first genesis. If `group` is None, accept any group of a
+    sharded cluster. Raise ConfigurationError if the file cannot be read.
     """
     if group not in (None, genesis.config.group):
-        return f"the chain is that of group {genesis.config.group}, not of group {group}"
+        return f"the chain belongs to group {genesis.config.group}, not group {group}"
     problem = genesis.first_epoch_problem()
     if problem is not None or path is None:
         return problem
@@ -194,8 +193,8 @@ def first_genesis_problem(genesis: Genesis, path: Path | None, group: int | None
         groups = len(file.groups)
         if 0 <= genesis.config.group < groups:
             file = group_genesis(file, genesis.config.group)
-        # The engine is left out: an operator may have written the next one into the file. That is safe, because members
-        # sign nothing under a genesis with another engine than theirs.
+        # Ignore the engine, because an operator may have edited the file to request a hot swap. This is safe: members
+        # never sign under a genesis whose engine differs from their own.
         described = {
             "cluster": file.cluster.id,
             "group": file.cluster.group,
@@ -212,4 +211,4 @@ def first_genesis_problem(genesis: Genesis, path: Path | None, group: int | None
         differing.append("start")
     if groups != len(genesis.groups or ()):
         differing.append("groups")
-    return f"the chain begins with another genesis than {path}: {', '.join(differing)}" if differing else None
+    return f"the chain has a genesis that differs from {path}: {', '.join(differing)}" if differing else None

@@ -12,10 +12,10 @@ from bftkit.host.config.toml_positions import KeyPath
 from bftkit.protocol.wire.shared_settings import differing_keys
 
 KEPT_SETTINGS = (
-    "A member keeps the shared settings of its first start; only before that can its genesis file be corrected. "
+    "Shared settings are fixed at a member's first start, so its genesis file can only be corrected before then. "
     "If it started with the wrong ones, replace it (`bftkit cluster replace`), or create a new cluster."
 )
-"""The way out for a member whose genesis file differs from that of the others."""
+"""Advice shown when a member's genesis file differs from the other members' files."""
 
 
 def differing_settings(files: Mapping[str, tuple[str, GenesisConfig]]) -> list[Problem]:
@@ -35,7 +35,7 @@ def differing_settings(files: Mapping[str, tuple[str, GenesisConfig]]) -> list[P
 
 
 def unusual_values(key: str, values: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield each member whose value of a setting is not that of most members, with a message that has both values."""
+    """Yield each member whose value differs from the most common one, with a message that shows both values."""
     for usual, _ in Counter(values.values()).most_common(1):
         others = ", ".join(name for name, value in values.items() if value == usual)
         for name, value in values.items():
@@ -44,7 +44,7 @@ def unusual_values(key: str, values: Mapping[str, str]) -> Iterator[tuple[str, s
 
 
 def _place(key: str, genesis: GenesisConfig) -> KeyPath:
-    """Return where a genesis file has a setting, given its name in `consensus_settings`."""
+    """Return a setting's key path in the genesis file, given its name in `consensus_settings`."""
     table, _, field = key.rpartition(".")
     for number, member in enumerate(genesis.members):
         if table == f"members.{member.name}":

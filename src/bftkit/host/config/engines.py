@@ -20,7 +20,7 @@ DEFAULT_ENGINE = ClusterSection(id="x").engine
 
 
 def check_engine(file: ConfigFile, cluster: Values, engines: Engines) -> Values:
-    """Check name and options of the first engine; return all its options, defaults included."""
+    """Validate the first engine's name and options; return all its options, defaults included."""
     name = cluster.get("engine", DEFAULT_ENGINE)
     if name not in engines:
         hint = did_you_mean(name, engines) or "no engine is installed"
@@ -41,7 +41,7 @@ def _check_options(file: ConfigFile, place: KeyPath, raw: Any, options_type: typ
         reason = str(error).removesuffix(" - at `$`")
         # The message comes from the engine's own `__post_init__`. If it names an option, put the caret there.
         named = [key for key in found if re.search(rf"\b{re.escape(key)}\b", reason)]
-        file.note((*place, named[0]) if named else place, f"the engine refuses its options: {reason}")
+        file.note((*place, named[0]) if named else place, f"invalid engine options: {reason}")
         return {}
     # `render_genesis` writes these options, and TOML has no null.
     return {key: value for key, value in options.items() if value is not None}
@@ -62,30 +62,30 @@ def check_schedule(file: ConfigFile, values: Values, engines: Engines, first: En
                 _check_successor(file, place, entry, (before, engine), members)
         elif name is not None:
             # Only a warning: the engine may be installed before its epoch begins.
-            message = f'the engine "{name}" is not installed: without it this member stops at {moment}'
+            message = f'the engine "{name}" is not installed: without it this member will stop at {moment}'
             file.note((*place, "engine"), message, did_you_mean(name, engines), severity="warning")
         # If the engine is not installed, this is None, and the next entry is not compared with it.
         before = engine
 
 
 MOMENTS = ("from_height", "from_time", "from_slot")
-"""Keys that say when an engine takes over."""
+"""The keys of an `[[epochs]]` entry that specify when its engine takes over."""
 
 
 def _check_moment(file: ConfigFile, place: KeyPath, entry: Values, slots: SlotsSection, last: Values) -> str:
-    """Check that an entry takes over at one moment, after the entries before it; return the moment in words.
+    """Check that an entry has exactly one start point, later than previous entries; return a description of it.
 
-    `last` holds the last height and the last time so far, and is updated.
+    `last` holds the latest height and time seen so far, and is updated in place.
     """
     written = [key for key in MOMENTS if key in file.content["epochs"][place[-1]]]
     if len(written) != 1:
-        several = f"an entry has one of from_height, from_time and from_slot, not {' and '.join(written)}"
+        several = f"an entry needs exactly one of from_height, from_time and from_slot, not {' and '.join(written)}"
         file.note(place, several if written else "the entry lacks from_height, from_time or from_slot", at_key=True)
-        return "there"
+        return "that epoch"
     (key,) = written
     value = entry.get(key)
     if value is None:
-        return "there"  # its problem was reported when the table was read
+        return "that epoch"  # its problem was reported when the table was read
     moment = value
     if key == "from_slot":
         try:
@@ -95,7 +95,7 @@ def _check_moment(file: ConfigFile, place: KeyPath, entry: Values, slots: SlotsS
             return f"slot {value}"
     kind = "height" if key == "from_height" else "time"
     if kind in last and moment <= last[kind]:
-        message = f"{moment} does not follow {last[kind]}: entries are in the order of heights and times"
+        message = f"{moment} does not follow {last[kind]}: entries must be sorted by height and time"
         file.note((*place, key), message)
     last[kind] = moment
     return f"{kind} {moment}" if kind == "height" else str(moment)
@@ -108,8 +108,8 @@ def _check_successor(
     before, after = engines
     model = after.fault_model
     if (before.fault_model, model) == (FaultModel.BYZANTINE, FaultModel.CRASH) and not entry.get("allow_downgrade"):
-        message = f"{entry['engine']} tolerates only crashes, and the engine before it Byzantine faults"
-        file.note((*place, "engine"), message, "set allow_downgrade = true to change nevertheless")
+        message = f"{entry['engine']} tolerates only crashes, but the previous engine tolerates Byzantine faults"
+        file.note((*place, "engine"), message, "set allow_downgrade = true to swap anyway")
     elif Quorum.of(before.fault_model, members).faults and not Quorum.of(model, members).faults:
-        message = f"{members} members survive no {model.value} fault: that takes {members_needed(model, 1)} by then"
+        message = f"{members} members tolerate no {model.value} fault: you need {members_needed(model, 1)} by then"
         file.note((*place, "engine"), message, severity="warning")

@@ -1,6 +1,6 @@
-"""Settings from the environment: `BFTKIT_TABLE__KEY` takes the place of a key in the file of a node or an observer.
+"""Environment overrides: `BFTKIT_TABLE__KEY` overrides a key in a node's or observer's configuration file.
 
-Two underscores keep these names apart from bftkit's other variables, and from those that Kubernetes makes for services.
+The double underscore avoids clashes with bftkit's other variables and with Kubernetes service variables.
 """
 
 import os
@@ -18,7 +18,7 @@ _TABLES = (*NodeFile.__struct_fields__, "observer")
 
 
 def apply_environment(content: dict[str, Any], layout: type[msgspec.Struct]) -> dict[KeyPath, str]:
-    """Put the environment's settings into the unchecked content of a file; return the variable behind each place."""
+    """Apply environment overrides to unvalidated file content; return the variable that set each key path."""
     tables = {field.name: field.type for field in msgspec.structs.fields(layout)}
     origins: dict[KeyPath, str] = {}
     for variable in sorted(os.environ):
@@ -36,7 +36,7 @@ def apply_environment(content: dict[str, Any], layout: type[msgspec.Struct]) -> 
 
 
 def misspelled_variables(layout: type[msgspec.Struct]) -> dict[str, str]:
-    """Return the variables that name a key with only one underscore, each with its right spelling."""
+    """Map each variable that uses one underscore instead of two to its correct spelling."""
     names = (
         f"BFTKIT_{table.name}__{key}".upper()
         for table in msgspec.structs.fields(layout)
@@ -46,7 +46,7 @@ def misspelled_variables(layout: type[msgspec.Struct]) -> dict[str, str]:
 
 
 def _value(text: str, section: Any, key: str) -> Any:
-    """Return the text itself if the key takes it, and otherwise what it means in TOML."""
+    """Parse a variable's value: as a string if the key accepts it, otherwise as a TOML value."""
     fields = msgspec.structs.fields(section) if hasattr(section, "__struct_fields__") else ()
     try:
         return msgspec.convert(text, next((field.type for field in fields if field.name == key), str))
@@ -54,4 +54,4 @@ def _value(text: str, section: Any, key: str) -> Any:
         try:
             return tomllib.loads(f"value = {text}")["value"]
         except (ValueError, RecursionError):
-            return text  # the check of the file says what the key takes
+            return text  # validation will report the expected type

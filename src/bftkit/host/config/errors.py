@@ -1,4 +1,4 @@
-"""Problems in configuration files, printed as a compiler does: file, line, caret and a suggestion."""
+"""Compiler-style diagnostics for configuration files: file, line, caret and a suggestion."""
 
 from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
@@ -10,14 +10,14 @@ Severity = Literal["error", "warning"]
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
-    """One problem in one file."""
+    """An error or warning in a configuration file."""
 
     file: str
     """The path as it was opened."""
     line: int = 0
-    """Counted from 1; 0 if the problem has no place in the text."""
+    """1-based line number; 0 if the problem has no location."""
     column: int = 0
-    """Counted from 1, in characters."""
+    """1-based column, in characters."""
     width: int = 1
     """How many characters the caret underlines."""
     source: str = ""
@@ -32,7 +32,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     """Errors keep the node from starting, warnings do not."""
 
     def render(self) -> str:
-        """Return the problem as text of several lines, without a newline at the end."""
+        """Format the problem as a multi-line diagnostic, without a trailing newline."""
         place = f"{self.file}:{self.line}:{self.column}" if self.line else self.file
         lines = [f"{place}: {self.severity}: {self.message}"]
         if self.line:
@@ -53,9 +53,9 @@ def render(problems: Sequence[Problem]) -> str:
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """Return a suggestion for an unknown word: the most similar known one, or else the list of all."""
+    """Suggest the closest match for an unknown word, or list all choices if none is close."""
     choices = sorted(known)
     nearest = get_close_matches(word.lower(), choices, n=1, cutoff=0.6)
     if nearest:
         return f'did you mean "{nearest[0]}"?'
-    return f"known here: {', '.join(choices)}" if choices else ""
+    return f"valid choices: {', '.join(choices)}" if choices else ""

@@ -1,4 +1,4 @@
-"""The version in a TOML or JSON file. It is read first: the keys of another format would only look like mistakes."""
+"""Check a TOML or JSON file's format version first, so that another version's keys are not reported as typos."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,8 +12,8 @@ from bftkit.host.config.schema import CONFIGURATION_FORMAT
 from bftkit.host.storage.file_header import other_format
 
 FORMAT_KEY: Final = "format"
-FORMAT_LINES: Final = ("# Version of this file's keys; 1 if it is missing.", f"{FORMAT_KEY} = {CONFIGURATION_FORMAT}")
-"""What a written TOML file has before its first table."""
+FORMAT_LINES: Final = ("# File format version (default: 1).", f"{FORMAT_KEY} = {CONFIGURATION_FORMAT}")
+"""The lines that precede the first table in a generated TOML file."""
 
 
 class _Head(msgspec.Struct):
@@ -24,7 +24,7 @@ def toml_format_problem(content: Mapping[str, Any]) -> str | None:
     """Return why this release cannot read a TOML file of this version, or None."""
     found = content.get(FORMAT_KEY, 1)
     if type(found) is not int:
-        return f"{FORMAT_KEY} must be a whole number; this bftkit reads {CONFIGURATION_FORMAT}"
+        return f"{FORMAT_KEY} must be an integer; this bftkit reads {CONFIGURATION_FORMAT}"
     if found == CONFIGURATION_FORMAT:
         return None
     return f"the file {other_format('the configuration', found, CONFIGURATION_FORMAT)}"
@@ -42,8 +42,8 @@ def read_json_file(path: Path, own: str) -> bytes:
     """Return the content of a JSON file whose key `format` should be `own`, such as "bftkit chain 1".
 
     Raises:
-        ConfigurationError: it is another version of that kind of file.
-        OSError, `DECODE_ERRORS`: it cannot be read, or holds no JSON object.
+        ConfigurationError: the file has a different format version.
+        OSError, `DECODE_ERRORS`: the file is unreadable or is not a JSON object.
     """
     data = path.read_bytes()
     kind, _, version = own.rpartition(" ")

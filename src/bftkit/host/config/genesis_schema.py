@@ -1,4 +1,4 @@
-"""The keys of `genesis.toml`: what the members of a group must agree on before they can agree on anything."""
+"""The schema of `genesis.toml`: the settings that a group's members must share from the start."""
 
 import re
 from datetime import UTC, datetime, timedelta
@@ -19,20 +19,22 @@ _APPLICATION = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
 
 
 def _application_rule(value: str) -> str | None:
-    return None if not value or _APPLICATION.fullmatch(value) else 'an application is named "package.module:Class"'
+    return (
+        None if not value or _APPLICATION.fullmatch(value) else 'an application must be given as "package.module:Class"'
+    )
 
 
 def _public_key_rule(value: str) -> str | None:
     if re.fullmatch(r"[0-9A-Fa-f]*", value) is None:
-        return "a public key is written in hexadecimal digits only"
+        return "a public key must contain hexadecimal digits only"
     if len(value) != 2 * PUBLIC_KEY_BYTES:
-        return f"a public key has {2 * PUBLIC_KEY_BYTES} hexadecimal digits, this one has {len(value)}"
+        return f"a public key must have {2 * PUBLIC_KEY_BYTES} hexadecimal digits, not {len(value)}"
     problem = public_key_problem(bytes.fromhex(value))
     return problem and f"{problem}, so its signatures prove nothing; use the public key of a new key pair"
 
 
 def _digest_rule(value: str) -> str | None:
-    return None if re.fullmatch(r"[0-9a-f]{64}", value) else "a digest has 64 hexadecimal digits, in lower case"
+    return None if re.fullmatch(r"[0-9a-f]{64}", value) else "a digest must be 64 lowercase hexadecimal digits"
 
 
 def _operator_keys_rule(value: tuple[str, ...]) -> str | None:
@@ -40,21 +42,21 @@ def _operator_keys_rule(value: tuple[str, ...]) -> str | None:
     return next((f"operator {number}: {problem}" for number, problem in enumerate(problems) if problem), None)
 
 
-# The three below cannot be bounds: msgspec takes none for a type that may be None.
+# The next three rules cannot be msgspec bounds, which do not support optional types.
 def _faults_rule(value: int | None) -> str | None:
-    return None if value is None or value >= 0 else "there cannot be fewer than 0 faults"
+    return None if value is None or value >= 0 else "min_faults must be at least 0"
 
 
 def _height_rule(value: int | None) -> str | None:
-    return None if value is None or 2 <= value <= 10**15 else "a later epoch begins with a height of at least 2"
+    return None if value is None or 2 <= value <= 10**15 else "from_height must be at least 2 and at most 10^15"
 
 
 def _slot_rule(value: int | None) -> str | None:
-    return None if value is None or 1 <= value <= 10**15 else "a later epoch begins with a slot of at least 1"
+    return None if value is None or 1 <= value <= 10**15 else "from_slot must be at least 1 and at most 10^15"
 
 
 def _time_rule(value: datetime | None) -> str | None:
-    return "a time needs its zone: Z at its end, or +01:00" if value is not None and value.tzinfo is None else None
+    return "a time zone is required, such as Z or +01:00" if value is not None and value.tzinfo is None else None
 
 
 _LIMITS = Limits()
@@ -63,18 +65,14 @@ _LIMITS = Limits()
 class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[cluster]`: the name of the group, its engine and its application."""
 
-    id: Annotated[
-        str, key("Name of the cluster. It is part of everything that is signed.", CLUSTER_CHANGE, name_problem)
-    ]
+    id: Annotated[str, key("Name of the cluster. Every signature covers it.", CLUSTER_CHANGE, name_problem)]
     group: Annotated[int, key("Number of this group within the cluster.", CLUSTER_CHANGE, ge=0, le=65_535)] = 0
-    engine: Annotated[
-        str, key("Consensus engine, by its name in the output of `bftkit engine list`.", CLUSTER_CHANGE)
-    ] = "pbft"
+    engine: Annotated[str, key("Consensus engine, as listed by `bftkit engine list`.", CLUSTER_CHANGE)] = "pbft"
     application: Annotated[
         str,
         key(
-            "Where `bftkit node run` and the tools import the state machine from, as package.module:Class. It may "
-            "differ between members. Without it, they use a key-value store.",
+            "Import path of the state machine for `bftkit node run` and the tools, as package.module:Class. It may "
+            "differ between members. Defaults to a key-value store.",
             RESTART,
             _application_rule,
         ),
@@ -82,16 +80,16 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
     application_name: Annotated[
         str,
         key(
-            "Name of the application that the group replicates: a node refuses to start with another. Without it, "
-            "the Class of `application`; without both, a node takes any.",
+            "Name of the replicated application; a node refuses to start with any other. Defaults to "
+            "the class name in `application`. If both are empty, any application is accepted.",
             CLUSTER_CHANGE,
         ),
     ] = ""
     min_faults: Annotated[
         int | None,
         key(
-            "Number of faulty members that the group must tolerate; with too few members for that, no node starts. "
-            "At least 0. Without it: 1 for Byzantine fault-tolerant engines, 0 for the others.",
+            "Number of faulty members that the group must tolerate; nodes refuse to start in too small a group. "
+            "At least 0. Defaults to 1 for Byzantine fault-tolerant engines, 0 for the others.",
             CLUSTER_CHANGE,
             _faults_rule,
         ),
@@ -113,31 +111,31 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
 class LimitsSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[limits]`: bounds on commands, batches, client sessions, rows, results and answers in the first epoch."""
 
-    max_command_bytes: Annotated[int, key("Longest command, in bytes.", CLUSTER_CHANGE, ge=1, le=1 << 26)] = (
+    max_command_bytes: Annotated[int, key("Maximum command size, in bytes.", CLUSTER_CHANGE, ge=1, le=1 << 26)] = (
         _LIMITS.max_command_bytes
     )
-    max_batch_bytes: Annotated[
-        int, key("Longest batch of commands, in bytes.", CLUSTER_CHANGE, ge=1024, le=1 << 27)
-    ] = _LIMITS.max_batch_bytes
+    max_batch_bytes: Annotated[int, key("Maximum batch size, in bytes.", CLUSTER_CHANGE, ge=1024, le=1 << 27)] = (
+        _LIMITS.max_batch_bytes
+    )
     checkpoint_interval: Annotated[
-        int, key("Log positions from one checkpoint to the next.", CLUSTER_CHANGE, ge=1, le=256)
+        int, key("Number of log positions between checkpoints.", CLUSTER_CHANGE, ge=1, le=256)
     ] = _LIMITS.checkpoint_interval
     max_sessions: Annotated[
         int,
         key(
-            "Client sessions that are kept. When there are more, one of the client with the most is evicted.",
+            "Maximum number of client sessions. Beyond this limit, the client with the most sessions loses one.",
             CLUSTER_CHANGE,
             ge=1,
             le=HIGHEST["max_sessions"],
         ),
     ] = _LIMITS.max_sessions
     session_window: Annotated[
-        int, key("Commands that one client session may have in flight.", CLUSTER_CHANGE, ge=1, le=1 << 24)
+        int, key("Maximum in-flight commands per client session.", CLUSTER_CHANGE, ge=1, le=1 << 24)
     ] = _LIMITS.session_window
     session_reply_bytes: Annotated[
         int,
         key(
-            "Results that a client session has not acknowledged, in bytes, from which on its further commands wait.",
+            "Size of a session's unacknowledged results, in bytes, at which its new commands must wait.",
             CLUSTER_CHANGE,
             ge=1024,
             le=HIGHEST["session_reply_bytes"],
@@ -145,27 +143,30 @@ class LimitsSection(msgspec.Struct, frozen=True, kw_only=True):
     ] = _LIMITS.session_reply_bytes
     open_batches: Annotated[
         int,
-        key("Batches of one member that may be under way. Long links need more.", CLUSTER_CHANGE, ge=1, le=16),
+        key("Maximum in-flight batches per member. High-latency links need more.", CLUSTER_CHANGE, ge=1, le=16),
     ] = _LIMITS.open_batches
     max_key_bytes: Annotated[
-        int, key("Longest key of a row, in bytes.", CLUSTER_CHANGE, ge=64, le=HIGHEST["max_key_bytes"])
+        int, key("Maximum size of a row key, in bytes.", CLUSTER_CHANGE, ge=64, le=HIGHEST["max_key_bytes"])
     ] = _LIMITS.max_key_bytes
     max_row_bytes: Annotated[
         int,
         key(
-            "Longest row or plain field of a typed class, in bytes.", CLUSTER_CHANGE, ge=64, le=HIGHEST["max_row_bytes"]
+            "Maximum size of a row or plain field of a typed class, in bytes.",
+            CLUSTER_CHANGE,
+            ge=64,
+            le=HIGHEST["max_row_bytes"],
         ),
     ] = _LIMITS.max_row_bytes
     max_result_bytes: Annotated[
-        int, key("Longest result of a command, in bytes.", CLUSTER_CHANGE, ge=1024, le=HIGHEST["max_result_bytes"])
+        int, key("Maximum size of a command result, in bytes.", CLUSTER_CHANGE, ge=1024, le=HIGHEST["max_result_bytes"])
     ] = _LIMITS.max_result_bytes
     max_answer_bytes: Annotated[
-        int, key("Longest answer to a query, in bytes.", CLUSTER_CHANGE, ge=1024, le=HIGHEST["max_answer_bytes"])
+        int, key("Maximum size of a query answer, in bytes.", CLUSTER_CHANGE, ge=1024, le=HIGHEST["max_answer_bytes"])
     ] = _LIMITS.max_answer_bytes
     clock_ms: Annotated[
         int,
         key(
-            "Step in which the agreed time advances, in milliseconds. With 0, applications have no time.",
+            "Resolution of the agreed time, in milliseconds. 0 disables the agreed time.",
             CLUSTER_CHANGE,
             ge=0,
             le=HIGHEST["clock_ms"],
@@ -173,24 +174,24 @@ class LimitsSection(msgspec.Struct, frozen=True, kw_only=True):
     ] = _LIMITS.clock_ms
 
     def limits(self) -> Limits:
-        """Return these limits as the replica takes them."""
+        """Convert this section to `Limits`."""
         return Limits(**msgspec.structs.asdict(self))
 
 
 class MemberSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[[members]]`: one voting replica."""
 
-    name: Annotated[str, key("Name of the member, also in its TLS certificate.", CLUSTER_CHANGE, name_problem)]
+    name: Annotated[str, key("Name of the member; must match its TLS certificate.", CLUSTER_CHANGE, name_problem)]
     peer_address: Annotated[
         str,
         key(
-            "Where other members look for it until it announces an address, host:port. Files may differ here.",
+            "Peer address, host:port, used until the member announces one. May differ between files.",
             RESTART,
             reachable_address_rule,
         ),
     ] = ""
     client_address: Annotated[
-        str, key("The same for clients. Empty: the port after peer_address.", RESTART, reachable_address_rule)
+        str, key("Initial client address. Defaults to the port after peer_address.", RESTART, reachable_address_rule)
     ] = ""
     public_key: Annotated[str, key("Ed25519 public key, 64 hexadecimal digits.", CLUSTER_CHANGE, _public_key_rule)]
     weight: Annotated[
@@ -205,42 +206,42 @@ class MemberSection(msgspec.Struct, frozen=True, kw_only=True):
     ] = 1
 
     def member(self) -> Member:
-        """Return this member as the replica takes it."""
+        """Convert this section to a `Member`."""
         return Member(self.name, bytes.fromhex(self.public_key), self.weight)
 
 
 class SlotsSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[slots]`: numbered time slots of equal length, by which `[[epochs]]` may be scheduled as blockchains do it.
+    """`[slots]`: numbered time slots of equal length, for blockchain-style scheduling of `[[epochs]]`.
 
     A *slot epoch* is a number of successive slots. Elsewhere in this library an epoch is one configuration of a group.
     """
 
     origin: Annotated[
         datetime | None,
-        key("When slot 0 begins, such as 2030-01-01T00:00:00Z. Without it there are no slots.", AT_HEIGHT, _time_rule),
+        key("When slot 0 begins, such as 2030-01-01T00:00:00Z. Required for from_slot.", AT_HEIGHT, _time_rule),
     ] = None
     slot_ms: Annotated[int, key("Length of a slot, in milliseconds.", AT_HEIGHT, ge=1, le=86_400_000)] = 12_000
     slots_per_epoch: Annotated[
-        int, key("Slots in a slot epoch. An engine can only take over with the first of them.", AT_HEIGHT, ge=1)
+        int, key("Slots in a slot epoch. A hot swap can only happen at the first slot.", AT_HEIGHT, ge=1)
     ] = 1
 
     def start_of(self, slot: int) -> datetime:
-        """Return the time at which a slot begins; ValueError says why no engine can take over then."""
+        """Return a slot's start time; raise ValueError if a hot swap cannot be scheduled for that slot."""
         if self.origin is None:
             raise ValueError("set slots.origin, the time at which slot 0 begins")
         length = self.slots_per_epoch
         if slot % length:
             following = slot - slot % length + length
-            raise ValueError(f"slot {slot} is inside a slot epoch of {length}: the next begins with {following}")
+            raise ValueError(f"slot {slot} is inside a slot epoch of length {length}: the next begins at {following}")
         try:
-            # One multiplication from the origin, so that the error of no slot adds to the next.
+            # Multiply from the origin, so that rounding errors do not accumulate.
             return self.origin.astimezone(UTC) + timedelta(milliseconds=slot * self.slot_ms)
         except OverflowError as error:
             raise ValueError(f"slot {slot} begins after the year 9999") from error
 
 
 class EpochSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[[epochs]]`: a change of the engine at a height, a time or a slot. An entry has exactly one of the three."""
+    """`[[epochs]]`: a scheduled hot swap. Each entry specifies exactly one of a height, a time or a slot."""
 
     from_height: Annotated[
         int | None, key("First height that the engine orders, at least 2.", AT_HEIGHT, _height_rule)
@@ -250,23 +251,23 @@ class EpochSection(msgspec.Struct, frozen=True, kw_only=True):
     ] = None
     from_slot: Annotated[
         int | None,
-        key("Slot with which the engine takes over, at least 1; see slots.origin.", AT_HEIGHT, _slot_rule),
+        key("Slot at which the engine takes over, at least 1; see slots.origin.", AT_HEIGHT, _slot_rule),
     ] = None
-    engine: Annotated[str, key("The new engine, by its name in the output of `bftkit engine list`.", AT_HEIGHT)]
+    engine: Annotated[str, key("The new engine, as listed by `bftkit engine list`.", AT_HEIGHT)]
     engine_options: Annotated[
-        dict[str, Any], key("Options of the engine. Those that are left out have their defaults.", AT_HEIGHT)
+        dict[str, Any], key("Engine options. Omitted options use their defaults.", AT_HEIGHT)
     ] = {}
     allow_downgrade: Annotated[
         bool, key("Allow an engine that tolerates only crashes after one that tolerates Byzantine faults.", AT_HEIGHT)
     ] = False
     allow_missing: Annotated[
         bool,
-        key("Take over although some members are not ready, up to the number that may be faulty.", AT_HEIGHT),
+        key("Swap even if some members are not ready, up to the number that may be faulty.", AT_HEIGHT),
     ] = False
     fall_back_after_s: Annotated[
         float,
         key(
-            "Return to the engine before if this one decides nothing for so long, in seconds. 0: never.",
+            "Seconds without a decision before reverting to the previous engine. 0 disables the fallback.",
             AT_HEIGHT,
             ge=0,
         ),
@@ -288,7 +289,7 @@ class OperatorsSection(msgspec.Struct, frozen=True, kw_only=True):
     threshold: Annotated[int, key("Number of operators that must sign a change.", CLUSTER_CHANGE, ge=1)] = 1
 
     def operators(self) -> Operators:
-        """Return these keys as the replica takes them."""
+        """Convert this section to `Operators`."""
         return Operators(tuple(map(bytes.fromhex, self.keys)), self.threshold)
 
 
@@ -302,38 +303,41 @@ class StartSection(msgspec.Struct, frozen=True, kw_only=True):
     position: Annotated[int, key("Log position of the backup.", CLUSTER_CHANGE, ge=0)] = 0
     state_root: Annotated[str, key("Digest of the application's state.", CLUSTER_CHANGE, _digest_rule)] = _NO_DIGEST
     sessions_root: Annotated[str, key("Digest of the client sessions.", CLUSTER_CHANGE, _digest_rule)] = _NO_DIGEST
-    application_version: Annotated[int, key("Version of the application in force.", CLUSTER_CHANGE, ge=1)] = 1
+    application_version: Annotated[int, key("Active application version.", CLUSTER_CHANGE, ge=1)] = 1
     origin: Annotated[
         str, key("Genesis digest of the epoch in which the backup was made.", CLUSTER_CHANGE, _digest_rule)
     ] = _NO_DIGEST
 
     def checkpoint(self) -> Checkpoint:
-        """Return the start of the first epoch. Its log is empty: no batch of the origin can be proved to be in it."""
+        """Return the first epoch's starting checkpoint.
+
+        Its log is empty, so batches from before the restore cannot be proved against it.
+        """
         roots = bytes.fromhex(self.state_root), bytes.fromhex(self.sessions_root)
         return Checkpoint(self.position, self.height, ZERO_DIGEST, *roots)
 
 
 def _group_rule(value: tuple[str, ...]) -> str | None:
-    return None if 0 < len(value) == len(set(value)) else "a group has at least one member, and each of them once"
+    return None if 0 < len(value) == len(set(value)) else "a group needs at least one member, without duplicates"
 
 
 class GroupSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[[groups]]`: one group of a sharded cluster. They are numbered from 0, and their number never changes."""
+    """`[[groups]]`: one group of a sharded cluster. Groups are numbered from 0, and their number never changes."""
 
     members: Annotated[
         tuple[str, ...],
-        key("Names of the members that the group begins with; the first leads.", CLUSTER_CHANGE, _group_rule),
+        key("Names of the group's initial members; the first is the leader.", CLUSTER_CHANGE, _group_rule),
     ]
     start: StartSection = StartSection()
     """The group's state in a restored cluster, with the keys of `[start]`."""
 
 
 class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """`genesis.toml`."""
+    """The contents of `genesis.toml`."""
 
     cluster: ClusterSection
     engine_options: dict[str, Any] = {}
-    """Options of the engine. Those that the file leaves out get their defaults."""
+    """Engine options. Omitted options use their defaults."""
     genesis_arguments: dict[str, Any] = {}
     """Arguments of the application's `@genesis` by name, with bytes in hexadecimal digits; at most 64 KiB. All members
     must share them, and they never change."""
@@ -341,12 +345,12 @@ class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
     operators: OperatorsSection = OperatorsSection()
     members: tuple[MemberSection, ...]
     groups: tuple[GroupSection, ...] = ()
-    """Without any, all members form one group."""
+    """The groups of a sharded cluster. If empty, all members form one group."""
     start: StartSection = StartSection()
     slots: SlotsSection = SlotsSection()
     epochs: tuple[EpochSection, ...] = ()
-    """Files may differ here: a node that holds an operator's key proposes what its own file says."""
+    """Scheduled hot swaps. Files may differ: a node with an operator's key proposes the schedule in its own file."""
 
     def machines(self) -> tuple[MemberSection, ...]:
-        """Return all machines that the file has addresses of."""
+        """Return every machine listed in the genesis file."""
         return self.members

@@ -1,4 +1,4 @@
-"""Check the groups of a sharded cluster in its files, and the ports that they need."""
+"""Validate a sharded cluster's group settings and port ranges."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -18,11 +18,11 @@ def check_groups(file: ConfigFile, values: Values) -> None:
     """Report the problems of `[[groups]]`, given the valid keys of a genesis file."""
     groups, members = values["groups"], values.get("members", [])
     if not 2 <= len(groups) <= MAX_GROUPS:
-        file.note(("groups",), f"a sharded cluster has from 2 to {MAX_GROUPS} groups", at_key=True)
+        file.note(("groups",), f"a sharded cluster must have from 2 to {MAX_GROUPS} groups", at_key=True)
     if values.get("cluster", {}).get("group"):
-        file.note(("cluster", "group"), "[[groups]] are numbered by their order", "remove this key")
+        file.note(("cluster", "group"), "cluster.group cannot be used with [[groups]]", "remove this key")
     if "start" in values:
-        file.note(("start",), "each of [[groups]] has its own start", at_key=True)
+        file.note(("start",), "[start] cannot be used with [[groups]]: each group has its own start", at_key=True)
     names = [member.get("name", "") for member in members]
     for number, group in enumerate(groups):
         for name in group.get("members", ()):
@@ -39,17 +39,19 @@ def check_node(file: ConfigFile, node: NodeSection, groups: int) -> None:
     """Report the keys of `[node]` that do not fit the number of groups, which is 0 without sharding."""
     if not node.skipped_by_group().keys() <= set(range(groups) or [None]):
         form = f"GROUP:HEIGHT/INDEX, with a group from 0 to {groups - 1}" if groups else "HEIGHT/INDEX"
-        file.note(("node", "skip"), f"in this cluster, a command is named as {form}")
+        file.note(("node", "skip"), f"in this cluster, a skip entry must be {form}")
     if groups and node.has_run:
-        file.note(("node", "has_run"), "has_run is not for sharded clusters: a group that moves here starts empty")
+        file.note(
+            ("node", "has_run"), "has_run is not supported in sharded clusters: a group that moves here starts empty"
+        )
     if groups and node.chain:
         file.note(
-            ("node", "chain"), "each group has a chain of its own", "put it at group-N/chain.json in the data folder"
+            ("node", "chain"), "each group has its own chain", "put it at group-N/chain.json in the data directory"
         )
 
 
 def check_ports(file: ConfigFile, pairs: Mapping[KeyPath, Sequence[str | None]], groups: int) -> None:
-    """Report machines whose ports for all groups overlap or do not exist; each has a peer and a client address."""
+    """Report machines whose port ranges overlap or exceed 65535; `pairs` holds their peer and client addresses."""
     taken: set[tuple[str, int]] = set()
     for place, (address, client_address) in pairs.items():
         if not address:
@@ -63,6 +65,6 @@ def check_ports(file: ConfigFile, pairs: Mapping[KeyPath, Sequence[str | None]],
         }
         needed = PORTS_OF_A_GROUP * groups
         if len(own - taken) < needed or max(number for _, number in own) > _LAST_PORT:
-            hint = "group G adds 2 G to the port for members, and to that for clients"
-            file.note(place, f"{groups} groups need {needed} ports of their own from {address} on", hint)
+            hint = "group G adds 2 * G to both the peer port and the client port"
+            file.note(place, f"{groups} groups need {needed} dedicated ports, starting at {address}", hint)
         taken |= own

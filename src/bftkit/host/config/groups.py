@@ -1,6 +1,6 @@
 """The settings of one group of a sharded cluster, derived from the files that describe all its groups.
 
-Below this module a group is a cluster like any other: it has its own members, ports, data folder and chain of epochs.
+Lower layers treat a group as an ordinary cluster, with its own members, ports, data directory and epoch chain.
 """
 
 import re
@@ -12,14 +12,14 @@ from bftkit.errors import ConfigurationError
 from bftkit.host.config.genesis_schema import GenesisConfig, MemberSection
 
 PORTS_OF_A_GROUP = 2
-"""One for members and one for clients."""
+"""Number of ports per group: one for peers and one for clients."""
 
 
 class GroupGenesis(GenesisConfig, frozen=True, kw_only=True):
     """The genesis of one group of a sharded cluster."""
 
     whole: GenesisConfig
-    """The file, with all groups."""
+    """The complete genesis file, including all groups."""
 
     def machines(self) -> tuple[MemberSection, ...]:
         """Return all machines of the file with their addresses in this group: the group may move to any of them."""
@@ -27,7 +27,7 @@ class GroupGenesis(GenesisConfig, frozen=True, kw_only=True):
 
 
 def group_genesis(genesis: GenesisConfig, group: int | None) -> GenesisConfig:
-    """Return the genesis of one group; a cluster of one group has its own for None.
+    """Return one group's genesis; for an unsharded cluster, `group` may be None.
 
     Raises ConfigurationError if the cluster has no such group, or several groups and `group` is None.
     """
@@ -37,9 +37,9 @@ def group_genesis(genesis: GenesisConfig, group: int | None) -> GenesisConfig:
             raise ConfigurationError(f"there is no group {group}: this cluster is not sharded")
         return genesis
     if group is None:
-        raise ConfigurationError(f"this cluster has {count} groups: name one, with --group or `group=`")
+        raise ConfigurationError(f"this cluster has {count} groups: select one with --group or `group=`")
     if not 0 <= group < count:
-        raise ConfigurationError(f"there is no group {group}: this cluster has the groups 0 to {count - 1}")
+        raise ConfigurationError(f"there is no group {group}: this cluster has groups 0 to {count - 1}")
     section = genesis.groups[group]
     own = {
         "cluster": replace(genesis.cluster, group=group),
@@ -62,17 +62,17 @@ def group_address(address: str, group: int) -> str:
 
 
 def group_of_folder(folder: Path) -> int | None:
-    """Return the group that `group_folder` has given this name, or None."""
+    """Return the group number in a directory name of the form "group-N", or None."""
     found = re.fullmatch("group-([0-9]+)", folder.name)
     return int(found[1]) if found else None
 
 
 def group_folders(folder: Path) -> dict[int, Path]:
-    """Return the folders of groups that exist in a data folder or a client's folder, by ascending number."""
+    """Return the group subdirectories of a data or client directory, sorted by group number."""
     found = ((group_of_folder(path), path) for path in folder.glob("group-*/"))
     return dict(sorted((group, path) for group, path in found if group is not None))
 
 
 def group_folder(folder: Path, genesis: GenesisConfig) -> Path:
-    """Return the folder of a group in a data folder or a client's folder; the folder itself without sharding."""
+    """Return a group's subdirectory of a data or client directory, or the directory itself if unsharded."""
     return folder / f"group-{genesis.cluster.group}" if isinstance(genesis, GroupGenesis) else folder

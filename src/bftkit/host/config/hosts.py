@@ -1,4 +1,4 @@
-"""Compare hosts as DNS does: without regard to case, a last dot, or the spelling of an IP address."""
+"""Normalize hosts for comparison, ignoring case, a trailing dot, and IP address notation."""
 
 from contextlib import suppress
 from functools import lru_cache
@@ -9,7 +9,7 @@ _LONGEST_NAME = 254
 
 @lru_cache(maxsize=64)
 def ip_of(host: str) -> IPv4Address | IPv6Address | None:
-    """Return the IP address that a host spells, with or without brackets; None for a name."""
+    """Parse a host as an IP address, with or without brackets; return None for a host name."""
     try:
         address = ip_address(host.strip("[]"))
     except ValueError:
@@ -18,7 +18,7 @@ def ip_of(host: str) -> IPv4Address | IPv6Address | None:
 
 
 def host_key(host: str) -> str:
-    """Return a text that is equal for all spellings of a host."""
+    """Return a host's canonical form, for comparison."""
     if (address := ip_of(host)) is not None:
         return str(address)
     if not host.isascii() and len(host) <= _LONGEST_NAME:
@@ -28,16 +28,19 @@ def host_key(host: str) -> str:
 
 
 def address_key(address: str) -> str:
-    """Return a text that is equal for all spellings of "host:port", or of a host without a port."""
+    """Return the canonical form of "host:port" or a bare host, for comparison."""
     host, _, port = address.rpartition(":")
     return f"{host_key(host)} {port.lstrip('0')}" if port.isdecimal() else host_key(address)
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether a name or an IP address stands for the machine that uses it."""
+    """Return whether a host is "localhost" or a loopback address."""
     return host_key(host) == "localhost" if (address := ip_of(host)) is None else address.is_loopback
 
 
 def for_resolver(host: str) -> str:
-    """Return a host as the system can resolve it, which "localhost." is not. Other dots turn off search domains."""
+    """Prepare a host for the system resolver.
+
+    "localhost." does not resolve, so its dot is removed. Other trailing dots are kept, as they disable search domains.
+    """
     return "localhost" if host_key(host) == "localhost" else host.strip("[]")

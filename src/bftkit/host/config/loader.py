@@ -94,16 +94,16 @@ __all__ = [
 ]
 
 NODE_FILE = "bftkit.toml"
-"""The configuration of one node, in its folder."""
+"""Name of the configuration file in a node's directory."""
 RETIRED_FILE = f"{NODE_FILE}.removed"
-"""The name of that file once the node has left its cluster."""
+"""The name given to `NODE_FILE` after the node leaves its cluster."""
 
 
 class NodeConfig(NodeFile, frozen=True, kw_only=True):
-    """The checked settings of one node with those of its group. All paths are absolute."""
+    """A node's validated settings, together with its group's genesis. All paths are absolute."""
 
     path: str
-    """The node's file."""
+    """Path of the node's configuration file."""
     genesis: GenesisConfig
     warnings: tuple[Problem, ...] = ()
     """Problems that do not keep the node from starting."""
@@ -111,13 +111,13 @@ class NodeConfig(NodeFile, frozen=True, kw_only=True):
 
 @reading_files()
 def load_node_config(path: str | Path, engines: Engines, *, check_keys: bool = True) -> NodeConfig:
-    """Return the settings of a node from its file and the genesis file that it names; `path` may be the node's folder.
+    """Load a node's configuration file and its genesis file; `path` may be the node's directory.
 
     Without `check_keys`, the key files may be missing or open to other users.
 
     Raises:
         ConfigurationError: a file has errors. `problems` lists all problems, and the message shows them.
-        UnsupportedFormat: a file has errors, and another release has written the node's data folder.
+        UnsupportedFormat: a file has errors, and another release wrote the node's data directory.
     """
     problems: list[Problem] = []
     file = Path(path) / NODE_FILE if Path(path).is_dir() else Path(path)
@@ -129,7 +129,7 @@ def load_node_config(path: str | Path, engines: Engines, *, check_keys: bool = T
 
 
 def group_config(config: NodeConfig, group: int | None) -> NodeConfig:
-    """Return the settings of a machine's node in one group; raises as `group_genesis`."""
+    """Return the settings of a machine's node in one group; raises the same errors as `group_genesis`."""
     genesis, replace = group_genesis(config.genesis, group), msgspec.structs.replace
     if genesis is config.genesis:
         return config
@@ -142,7 +142,7 @@ def group_config(config: NodeConfig, group: int | None) -> NodeConfig:
         genesis=genesis,
         node=replace(config.node, data=str(data), chain=chain, skip=skip, **addresses),
         peers={name: group_address(address, number) for name, address in config.peers.items()},
-        # Both belong to the machine: its workers run the groups, and it has one page of metrics for all of them.
+        # Workers and metrics are per machine: the workers run the groups, and one endpoint serves all their metrics.
         runtime=replace(config.runtime, workers=0),
         metrics=MetricsSection(),
     )
@@ -173,9 +173,9 @@ def check_files(
     engines: Engines,
     compare: Callable[[Sequence[NodeConfig]], list[Problem]] = _differing_members,
 ) -> list[Problem]:
-    """Return the problems in these files. A folder stands for the configuration files in it and in its subfolders.
+    """Validate configuration files and return their problems; directories are searched one level deep.
 
-    `compare` gets the valid nodes in the subfolders of each folder, and then those that `paths` names one by one.
+    `compare` is called with the valid nodes under each directory, and once with the nodes that `paths` names directly.
     """
     problems: list[Problem] = []
     named: dict[str, NodeConfig] = {}
@@ -186,7 +186,7 @@ def check_files(
         if nodes := [node for file in below if (node := _check_file(file, engines, problems))]:
             problems += compare(nodes)
         if not own and not below:
-            message = f"there is no {NODE_FILE} and no {GENESIS_FILE} in this folder"
+            message = f"this directory contains no {NODE_FILE} or {GENESIS_FILE}"
             problems.append(Problem(file=str(path), message=message))
     if named:
         problems += compare(list(named.values()))
@@ -198,9 +198,9 @@ def check_files(
 
 
 def refuse_retired(folder: Path) -> None:
-    """Raise ConfigurationError if this is the folder of a member that has left its cluster."""
+    """Raise ConfigurationError if the directory belongs to a member that has left its cluster."""
     if (folder / RETIRED_FILE).is_file() and not (folder / NODE_FILE).is_file():
-        raise ConfigurationError(f"{folder} is retired: its member has left the cluster, and does not start again")
+        raise ConfigurationError(f"{folder} is retired: its member has left the cluster and cannot be restarted")
 
 
 def engine_options(genesis: GenesisConfig, engine: EngineSpec) -> Any:
@@ -236,11 +236,11 @@ def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> Epoc
 
 
 def first_genesis(genesis: GenesisConfig, engine: EngineSpec) -> Genesis:
-    """Return the genesis of the first epoch, as this genesis file describes it; raises as `group_genesis`."""
+    """Build the first epoch's `Genesis` from a genesis file; raises the same errors as `group_genesis`."""
     first = _first_alone(group_genesis(genesis, None), engine)
     if not isinstance(genesis, GroupGenesis):
         return first
-    # An operator may have written the next engine into the file, whose options this one would refuse.
+    # An operator may have edited the file for the next engine, whose options the first engine would reject.
     whole = msgspec.structs.replace(genesis.whole, engine_options=genesis.engine_options)
     groups = (_first_alone(group_genesis(whole, group), engine) for group in range(len(whole.groups)))
     return msgspec.structs.replace(first, groups=tuple(each.cluster_digest() for each in groups))
@@ -257,7 +257,7 @@ def _errors(problems: Sequence[Problem]) -> int:
 
 def _check_file(path: Path, engines: Engines, problems: list[Problem]) -> NodeConfig | None:
     """Add the problems of a file to the list; return the settings if it is a node's file without errors."""
-    # The file may have any name, so its tables show which of the two it is.
+    # The file may have any name, so tell genesis files from node files by their tables.
     content = ConfigFile(path, []).content
     if "members" in content or "cluster" in content or (not content and path.name == GENESIS_FILE):
         _read_genesis(path, engines, problems)
@@ -341,11 +341,11 @@ def _check_operators(file: ConfigFile, operators: Values) -> None:
         file.note(("operators", "keys"), f'the operator\'s key "{twice}" is used twice')
     elif threshold > max(1, len(keys)):
         place: KeyPath = ("operators", "threshold")
-        file.note(place, f"{threshold} operators must sign, and there are {len(keys)}")
+        file.note(place, f"threshold {threshold} exceeds the number of operators ({len(keys)})")
 
 
 def _check_quorum(file: ConfigFile, members: int, fault_model: FaultModel, min_faults: int | None) -> None:
-    """Report a group that is too small for the faults it must tolerate, and warn of a member without benefit."""
+    """Report a group that is too small for `min_faults`, and warn about members that add no fault tolerance."""
     place: KeyPath = ("cluster", "min_faults") if min_faults is not None else ("members",)
     if members < 1:
         file.note(("members",), "a group needs at least one member")
@@ -356,22 +356,22 @@ def _check_quorum(file: ConfigFile, members: int, fault_model: FaultModel, min_f
         hint = f"add {needed - members} members" if needed - members > 1 else "add 1 member"
         if min_faults is None:
             hint += ", or set min_faults = 0 in [cluster] if the group need not tolerate a fault"
-        message = f"{members} members cannot survive {wanted} {fault_model.value} faults: that takes {needed}"
+        message = f"{members} members cannot tolerate {wanted} {fault_model.value} faults: you need {needed}"
         file.note(place, message.replace(" 1 byzantine faults", " 1 byzantine fault"), hint, at_key=min_faults is None)
         return
     faults = Quorum.of(fault_model, members).faults
     if fault_model is FaultModel.BYZANTINE and not faults:
-        message = f"{members} members survive no byzantine fault"
+        message = f"{members} members tolerate no byzantine fault"
         file.note(place, message, f"use {members_needed(fault_model, 1)} or more", severity="warning", at_key=True)
     elif fault_model is FaultModel.CRASH and members % 2 == 0:
-        message = f"{members} members survive no more crashes than {members - 1} would"
+        message = f"{members} members tolerate no more crashes than {members - 1} would"
         file.note(place, message, "use an odd number of members", severity="warning", at_key=True)
 
 
 def _check_membership(
     file: ConfigFile, members: Sequence[Values], engine: EngineSpec, options: Values, limits: Limits
 ) -> None:
-    """Report weights and a checkpoint interval with which the engine could stop deciding for good."""
+    """Report weights or a checkpoint interval that could stall the engine permanently."""
     sections = msgspec.convert(members, tuple[MemberSection, ...])
     membership = Membership(tuple(section.member() for section in sections), engine.fault_model)
     chosen = msgspec.convert(options, engine.options_type)
@@ -403,7 +403,9 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_k
     chain = str(folder / node["chain"]) if node.get("chain") else ""
     if chain and not Path(chain).is_file():
         file.note(
-            ("node", "chain"), f"there is no chain of epochs at {chain}", "`bftkit engine history --export` makes it"
+            ("node", "chain"),
+            f"there is no chain of epochs at {chain}",
+            "create it with `bftkit engine history --export`",
         )
     # A member that joined later is not in the genesis file, but in the chain of epochs.
     if genesis and not (chain or genesis.groups) and "name" in node and node["name"] not in names:
@@ -420,7 +422,8 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_k
         needed = keys | {"consensus": ""} if signer.address else keys
         _check_key_files(file, needed, insecure=values.get("runtime", {}).get("insecure", False))
     if genesis is None or _errors(problems) > before:
-        # The keys of another release only look like mistakes, and correcting them would not let the node start.
+        # Report an incompatible data directory instead: another release's keys look like typos, but fixing them would
+        # not let the node start.
         check_folder(folder / node.get("data", DATA_FOLDER))
         return None
     settings = msgspec.convert(values, NodeFile)
@@ -440,13 +443,13 @@ _PRIVATE_KEYS = ("consensus", "tls_key", "operator")
 def _check_key_files(file: ConfigFile, keys: Mapping[str, str], *, insecure: bool) -> None:
     """Report key files that are missing, and private ones that other users may read.
 
-    Without TLS its files are not needed.
+    TLS files are not required in insecure mode.
     """
     for name, value in keys.items():
         target = Path(value)
         place: KeyPath = ("keys", name)
         if not value:
-            continue  # `operator`, or a key that is with a signer
+            continue  # no operator key, or a key held by a signer
         if not target.is_file():
             if name in ("consensus", "operator") or not insecure:
                 file.note(place, f"keys.{name}: there is no file {value}")

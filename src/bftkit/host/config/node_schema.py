@@ -1,4 +1,4 @@
-"""The keys of `bftkit.toml`, the file of one node."""
+"""The schema of `bftkit.toml`, a node's configuration file."""
 
 import re
 from pathlib import Path
@@ -13,40 +13,40 @@ from bftkit.host.config.schema import RELOAD, RESTART, address_rule, key, option
 
 DATA_FOLDER: Final = "data"
 UNIX: Final = "unix:"
-"""Begins the address of a Unix socket."""
+"""Prefix of a Unix socket address."""
 MOST_WORKERS: Final = 256
-"""Worker processes of one machine: one for each group. A single group can keep about four of them busy."""
+"""Maximum number of worker processes per machine, enough for one per group. One group can keep about four busy."""
 MAX_CLIENTS: Final = 2_000
-"""Default of `runtime.max_clients`: 1,000 workers, and as many that replace them."""
+"""Default for `runtime.max_clients`: 1,000 workers plus their replacements during a rolling restart."""
 _PLACE = re.compile(r"((0|[1-9][0-9]{0,2}):)?[0-9]{1,18}/(-?[0-9]{1,9}|batch|reads)")
 
 
 def _workers_rule(value: int | str) -> str | None:
     if isinstance(value, str) or 0 <= value <= MOST_WORKERS:
         return None
-    return f'a node has from 0 to {MOST_WORKERS} workers, or "auto"'
+    return f'workers must be from 0 to {MOST_WORKERS}, or "auto"'
 
 
 def log_limit_rule(value: int | str) -> str | None:
-    """Return why a value is no limit for the log, or None."""
+    """Validate a log size limit; return an error message or None."""
     if isinstance(value, str) or MIN_LOG_BYTES <= value <= 1 << 50:
         return None
-    return f'the log needs at least {MIN_LOG_BYTES} bytes (16 MiB) and at most 1 PiB; or write "auto"'
+    return f'the log limit must be at least {MIN_LOG_BYTES} bytes (16 MiB) and at most 1 PiB, or "auto"'
 
 
 def skip_rule(value: str) -> str | None:
-    """Return why a text does not name commands to skip, or None."""
+    """Validate a list of log entries to skip; return an error message or None."""
     if all(_PLACE.fullmatch(place.strip()) for place in value.split(",") if place.strip()):
         return None
     return (
-        'a command is named as "HEIGHT/INDEX", such as "120/3", a hook or a timer as "120/-1", a whole batch as '
+        'specify a command as "HEIGHT/INDEX", such as "120/3", a hook or a timer as "120/-1", a whole batch as '
         '"120/batch", and the ordered reads after it as "120/reads"'
     )
 
 
 def file_rule(value: str) -> str | None:
-    """Return why a text is no path, or None."""
-    return None if value and "\0" not in value else "a path is missing"
+    """Validate a file path; return an error message or None."""
+    return None if value and "\0" not in value else "a path must not be empty or contain NUL"
 
 
 def _optional_file_rule(value: str) -> str | None:
@@ -56,11 +56,11 @@ def _optional_file_rule(value: str) -> str | None:
 class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[node]`: which member this node is, where it is reached, and where its files are."""
 
-    name: Annotated[str, key("Name of the member that this node is.", RESTART, name_problem)]
+    name: Annotated[str, key("This node's member name.", RESTART, name_problem)]
     address: Annotated[
         str,
         key(
-            "Where other members reach this node, host:port. The node announces it to them. Empty: its peer_address "
+            "Address that this node advertises to other members, host:port. Defaults to its peer_address "
             "in the genesis file.",
             RESTART,
             reachable_address_rule,
@@ -70,7 +70,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
         str,
         key(
             "Where this node listens for members, host:port; host 0.0.0.0 is all interfaces. Set it behind NAT and in "
-            "containers. Empty: address.",
+            "containers. Defaults to `address`.",
             RESTART,
             optional_address_rule,
         ),
@@ -78,7 +78,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     client_address: Annotated[
         str,
         key(
-            "Where clients reach this node, host:port. Empty: the port after address, or without address its "
+            "Address advertised to clients, host:port. Defaults to the port after `address` if set, otherwise to "
             "client_address in the genesis file.",
             RESTART,
             reachable_address_rule,
@@ -87,8 +87,8 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     client_listen: Annotated[
         str,
         key(
-            "Where this node listens for clients, host:port. Empty: the port after listen, or without listen "
-            "client_address.",
+            "Where this node listens for clients, host:port. Defaults to the port after `listen` if set, "
+            "otherwise to `client_address`.",
             RESTART,
             optional_address_rule,
         ),
@@ -97,14 +97,14 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     chain: Annotated[
         str,
         key(
-            "Path of an exported chain of epochs, for a node that joins later or has missed epochs. Empty: none.",
+            "Path of an exported chain of epochs, for a node that joins later or has missed epochs. Optional.",
             RESTART,
             _optional_file_rule,
         ),
     ] = ""
-    data: Annotated[str, key("Folder for the log and snapshots.", RESTART, file_rule)] = DATA_FOLDER
+    data: Annotated[str, key("Directory for the log and snapshots.", RESTART, file_rule)] = DATA_FOLDER
     has_run: Annotated[
-        bool, key("Refuse to start with an empty data folder: this member has run before. Not with groups.", RESTART)
+        bool, key("Refuse to start with an empty data directory. Not supported in sharded clusters.", RESTART)
     ] = False
     failure_domain: Annotated[
         str,
@@ -116,14 +116,14 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     ] = ""
     log_level: Annotated[
         Literal["debug", "info", "warning", "error"],
-        key("Least severe events that are logged: debug, info, warning or error.", RELOAD),
+        key("Minimum log level: debug, info, warning or error.", RELOAD),
     ] = "info"
     skip: Annotated[
         str,
         key(
-            "Log entries that are not executed, as HEIGHT/INDEX, HEIGHT/batch or HEIGHT/reads, with commas between "
-            "them. Only for an entry that stops every member: the last log line of the node names it. All members "
-            "need the same value, and keep it. In a sharded cluster, write GROUP:HEIGHT/INDEX.",
+            "Comma-separated log entries to skip, as HEIGHT/INDEX, HEIGHT/batch or HEIGHT/reads. "
+            "Use this only for an entry that stops every member; the node's last log line names it. All members "
+            "must set and keep the same value. In a sharded cluster, write GROUP:HEIGHT/INDEX.",
             RESTART,
             skip_rule,
         ),
@@ -131,9 +131,9 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     accept_other_results: Annotated[
         bool,
         key(
-            "Execute the log behind the last certified checkpoint again, and accept other results than before. Only "
-            "for one start of a typed application, after its members have got different states and its program was "
-            "corrected.",
+            "Re-execute the log after the last certified checkpoint, even if the results change. Use this "
+            "for a single start of a typed application, after fixing a bug that made the members' states "
+            "diverge.",
             RESTART,
         ),
     ] = False
@@ -150,26 +150,25 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
         return frozenset(map(parse_entry, self.skipped_by_group().get(None, ())))
 
     def skipped_text(self) -> str:
-        """Return `skip` in a form that is equal for equal sets of commands."""
+        """Return `skip` in canonical form, for comparison between members."""
         return ", ".join(format_entry(height, index) for height, index in sorted(self.skipped_commands()))
 
 
 class KeysSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[keys]`: paths of keys and certificates. Private keys have mode 600, or 440 as platforms mount them."""
+    """`[keys]`: paths of keys and certificates. Private keys need mode 600, or 440 for mounted secrets."""
 
     consensus: Annotated[str, key("Private key for consensus messages.", RESTART, file_rule)] = "keys/consensus.key"
     tls_key: Annotated[str, key("Private key for TLS connections.", RESTART, file_rule)] = "keys/certificate.key"
     tls_certificate: Annotated[str, key("Certificate for TLS connections.", RESTART, file_rule)] = (
         "keys/certificate.pem"
     )
-    authority: Annotated[str, key("Certificate of the authority that signs all others.", RESTART, file_rule)] = (
+    authority: Annotated[str, key("Certificate of the cluster's certificate authority.", RESTART, file_rule)] = (
         "keys/authority.pem"
     )
     operator: Annotated[
         str,
         key(
-            "Private key of an operator, for a node that proposes changes of the cluster by itself, from [[epochs]]. "
-            "Empty: none.",
+            "Private key of an operator, for a node that proposes the hot swaps scheduled in [[epochs]]. Optional.",
             RESTART,
             _optional_file_rule,
         ),
@@ -177,17 +176,17 @@ class KeysSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def signer_address_rule(value: str) -> str | None:
-    """Return why a text is neither unix:PATH nor host:port, or None."""
+    """Validate a signer's listen address, unix:PATH or host:port; return an error message or None."""
     return file_rule(value.removeprefix(UNIX)) if value.startswith(UNIX) else address_rule(value)
 
 
 def dialled_signer_rule(value: str) -> str | None:
-    """Return the same as `signer_address_rule`, but accept an empty text, and refuse all interfaces."""
+    """Like `signer_address_rule`, but accept an empty string and reject wildcard hosts."""
     return signer_address_rule(value) if value.startswith(UNIX) else reachable_address_rule(value)
 
 
 def signer_address_in(folder: Path, address: str) -> str:
-    """Return an address with the absolute path of its socket, if it has one."""
+    """Resolve a Unix socket address against a directory; return other addresses unchanged."""
     return f"{UNIX}{folder.absolute() / address.removeprefix(UNIX)}" if address.startswith(UNIX) else address
 
 
@@ -195,12 +194,17 @@ class SignerSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[signer]`: the signer that holds this member's keys; `bftkit signer init` fills it in."""
 
     address: Annotated[
-        str, key("unix:PATH, or host:port. Empty: the node signs with keys.consensus.", RESTART, dialled_signer_rule)
+        str,
+        key(
+            "Signer address, unix:PATH or host:port. If empty, the node signs with keys.consensus.",
+            RESTART,
+            dialled_signer_rule,
+        ),
     ] = ""
-    public_key: Annotated[str, key("Public half of the member's first key, as 64 hex digits.", RESTART)] = ""
-    certificates: Annotated[str, key("Folder with the files for TLS to the signer.", RESTART, file_rule)] = (
-        "keys/signer"
-    )
+    public_key: Annotated[str, key("The member's initial public key, as 64 hex digits.", RESTART)] = ""
+    certificates: Annotated[
+        str, key("Directory of TLS credentials for connecting to the signer.", RESTART, file_rule)
+    ] = "keys/signer"
 
 
 class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
@@ -209,18 +213,18 @@ class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
     workers: Annotated[
         int | Literal["auto"],
         key(
-            f"Processes that verify signatures under load, from 0 to {MOST_WORKERS}, or auto: by the number of cores. "
-            "In a sharded cluster: processes that run the groups, at least 1, or auto: one for each core.",
+            f"Number of signature verification processes, from 0 to {MOST_WORKERS}; auto scales with the core count. "
+            "In a sharded cluster, the number of processes that run the groups, at least 1; auto is one per core.",
             RESTART,
             _workers_rule,
         ),
     ] = "auto"
     insecure: Annotated[bool, key("Connect without TLS, for tests on one machine only.", RESTART)] = False
-    uvloop: Annotated[bool, key("Use the event loop uvloop where it is installed.", RESTART)] = True
+    uvloop: Annotated[bool, key("Use the uvloop event loop if it is installed.", RESTART)] = True
     outbox_bytes: Annotated[
         int,
         key(
-            "Bytes that may wait for a slow peer. Beyond that, messages for it are dropped.",
+            "Size of each peer's send queue, in bytes. Messages are dropped when the queue is full.",
             RESTART,
             ge=65_536,
             le=1 << 32,
@@ -229,15 +233,15 @@ class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
     max_clients: Annotated[
         int,
         key(
-            "Connections of clients, of which each has one to every member. Operators connect beyond it. The node "
-            "takes at most a quarter of its limit of open files.",
+            "Maximum number of client connections; each client connects to every member. Operators are exempt. "
+            "Capped at a quarter of the open file limit.",
             RESTART,
             ge=1,
             le=100_000,
         ),
     ] = MAX_CLIENTS
     max_observers: Annotated[
-        int, key("Observers that this member serves at a time. Further ones follow those.", RESTART, ge=0, le=64)
+        int, key("Maximum number of observers served directly. Others follow those observers.", RESTART, ge=0, le=64)
     ] = 1
 
 
@@ -245,27 +249,27 @@ class MetricsSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[metrics]`: the HTTP server for `/livez`, `/readyz` and `/metrics`."""
 
     address: Annotated[
-        str, key("Address of the HTTP server, host:port. Empty: none.", RESTART, optional_address_rule)
+        str, key("Address of the HTTP server, host:port. Disabled if empty.", RESTART, optional_address_rule)
     ] = ""
 
 
 class AuditSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[audit]`: the audit log, in the data folder."""
+    """`[audit]`: the audit log, in the data directory."""
 
-    enabled: Annotated[bool, key("Record changes of the cluster and of this node in the audit log.", RESTART)] = True
+    enabled: Annotated[bool, key("Record changes to the cluster and to this node in the audit log.", RESTART)] = True
     keep_files: Annotated[
-        int, key("Files of 1 MiB that are kept; the oldest is removed first. 0: all are kept.", RESTART, ge=0)
+        int, key("Number of 1 MiB files to keep; the oldest is removed first. 0 keeps all.", RESTART, ge=0)
     ] = 100
 
 
 class StorageSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[storage]`: the limit of the log."""
+    """`[storage]`: the log size limit."""
 
     max_log_bytes: Annotated[
         int | Literal["auto"],
         key(
-            "Limit of the log's size, in bytes, or auto: 512 MiB to 2 GiB by free space, or four times the state if "
-            "that is more. A scarce disk lowers it. Give all members the same value.",
+            "Maximum log size, in bytes. auto is 512 MiB to 2 GiB depending on free space, or four times the state "
+            "size if that is larger. Low disk space reduces the limit. Give all members the same value.",
             RESTART,
             log_limit_rule,
         ),
@@ -277,7 +281,7 @@ class StorageSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _history_rule(value: int | str) -> str | None:
-    return None if isinstance(value, str) or value >= 0 else 'write a number of bytes, or "all"'
+    return None if isinstance(value, str) or value >= 0 else 'max_bytes must be a non-negative integer or "all"'
 
 
 class HistorySection(msgspec.Struct, frozen=True, kw_only=True):
@@ -286,7 +290,7 @@ class HistorySection(msgspec.Struct, frozen=True, kw_only=True):
     max_bytes: Annotated[
         int | Literal["all"],
         key(
-            "Bytes of blocks that stay on the disk, apart from the log, or all. With 0, only the last 4 to 8 MiB stay, "
+            "Bytes of blocks to keep on disk, in addition to the log, or all. 0 keeps only the last 4 to 8 MiB, "
             "in memory.",
             RESTART,
             _history_rule,
@@ -299,7 +303,7 @@ class HistorySection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
-    """`bftkit.toml`; paths are relative to the file."""
+    """The contents of `bftkit.toml`; paths are relative to the file."""
 
     node: NodeSection
     peers: Annotated[

@@ -1,4 +1,4 @@
-"""`observer.toml`, the file of an observer: its keys, and how it is loaded."""
+"""The schema and loader of `observer.toml`, an observer's configuration file."""
 
 import os
 from pathlib import Path
@@ -20,7 +20,7 @@ OBSERVER_FILE = "observer.toml"
 
 
 def dialled_address_rule(value: str) -> str | None:
-    """Return why no other machine can dial an address, or None."""
+    """Validate a required address that other machines must dial; return an error message or None."""
     return address_rule(value) or reachable_address_rule(value)
 
 
@@ -31,14 +31,14 @@ def _seeds_rule(values: tuple[str, ...]) -> str | None:
 class ObserverSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[observer]`: where this observer is, which nodes it follows, and where its files are."""
 
-    name: Annotated[str, key("The name in its certificate.", RESTART, name_problem)]
+    name: Annotated[str, key("Name of the observer; must match its TLS certificate.", RESTART, name_problem)]
     address: Annotated[
-        str, key("Where clients and other observers reach it, host:port.", RESTART, dialled_address_rule)
+        str, key("Address advertised to clients and other observers, host:port.", RESTART, dialled_address_rule)
     ]
     listen: Annotated[
         str,
         key(
-            "Where it listens, host:port; host 0.0.0.0 is all interfaces. Empty: address.",
+            "Listen address, host:port; host 0.0.0.0 is all interfaces. Defaults to `address`.",
             RESTART,
             optional_address_rule,
         ),
@@ -46,28 +46,29 @@ class ObserverSection(msgspec.Struct, frozen=True, kw_only=True):
     seeds: Annotated[
         tuple[str, ...],
         key(
-            "Addresses of observers or members, host:port. One that answers leads to the others.", RESTART, _seeds_rule
+            "Addresses of observers or members, host:port. One reachable seed is enough to discover the rest.",
+            RESTART,
+            _seeds_rule,
         ),
     ]
-    seeds_only: Annotated[bool, key("Dial no other node than the seeds.", RESTART)] = False
-    group: Annotated[int | None, key("The group that it follows, in a sharded cluster.", RESTART)] = None
-    max_observers: Annotated[int, key("Other observers that it serves at a time.", RESTART, ge=1, le=64)] = 8
-    max_clients: Annotated[int, key("Connections of clients.", RESTART, ge=1, le=100_000)] = MAX_CLIENTS
+    seeds_only: Annotated[bool, key("Connect only to the seeds.", RESTART)] = False
+    group: Annotated[int | None, key("The group to follow, in a sharded cluster.", RESTART)] = None
+    max_observers: Annotated[int, key("Maximum number of downstream observers.", RESTART, ge=1, le=64)] = 8
+    max_clients: Annotated[int, key("Maximum number of client connections.", RESTART, ge=1, le=100_000)] = MAX_CLIENTS
     genesis: Annotated[str, key("Path of the genesis file.", RESTART, file_rule)] = GENESIS_FILE
-    data: Annotated[str, key("Folder for the state and the history.", RESTART, file_rule)] = "data/observer"
+    data: Annotated[str, key("Directory for the state and the history.", RESTART, file_rule)] = "data/observer"
     signing_key: Annotated[
-        str, key("Private key for its address, and for its votes if it becomes a member.", RESTART, file_rule)
+        str,
+        key("Private key that signs the observer's address, and its votes if it becomes a member.", RESTART, file_rule),
     ] = "keys/consensus.key"
-    certificates: Annotated[str, key("Folder with the files for TLS.", RESTART, file_rule)] = "keys/observer"
+    certificates: Annotated[str, key("Directory of TLS credentials.", RESTART, file_rule)] = "keys/observer"
     insecure: Annotated[bool, key("Connect without TLS, for tests on one machine only.", RESTART)] = False
-    skip: Annotated[str, key("The value of node.skip that the members have.", RESTART, skip_rule)] = ""
-    log_level: Annotated[
-        Literal["debug", "info", "warning", "error"], key("Least severe events that are logged.", RELOAD)
-    ] = "info"
+    skip: Annotated[str, key("Log entries to skip; must match the members' node.skip.", RESTART, skip_rule)] = ""
+    log_level: Annotated[Literal["debug", "info", "warning", "error"], key("Minimum log level.", RELOAD)] = "info"
 
 
 class ObserverFile(msgspec.Struct, frozen=True, kw_only=True):
-    """`observer.toml`; paths are relative to the file."""
+    """The contents of `observer.toml`; paths are relative to the file."""
 
     observer: ObserverSection
     metrics: MetricsSection = MetricsSection()
@@ -75,23 +76,23 @@ class ObserverFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def is_observer(path: Path) -> bool:
-    """Return whether a path is the file of an observer, or the folder of one that has not become a member."""
+    """Return whether a path is an observer's file, or the directory of an observer that has not become a member."""
     has_joined = os.path.lexists(path / NODE_FILE) or os.path.lexists(path / RETIRED_FILE)
     return path.name == OBSERVER_FILE or (os.path.lexists(path / OBSERVER_FILE) and not has_joined)
 
 
 def refuse_observer(path: Path) -> None:
-    """Raise ConfigurationError if a tool that knows members only is given an observer."""
+    """Raise ConfigurationError if `path` is an observer; for commands that support only members."""
     if is_observer(path):
         raise ConfigurationError(
-            f"{path} is an observer, and this command knows members only: `bftkit node run {path}` runs it until "
+            f"{path} is an observer, but this command is for members only: `bftkit node run {path}` runs it until "
             f"SIGTERM or Ctrl-C, and `bftkit config check {path}` checks its files"
         )
 
 
 @reading_files()
 def load_observer_file(path: Path) -> ObserverFile:
-    """Return the settings in a file or its folder, with absolute paths; raises ConfigurationError with all problems."""
+    """Load an observer's file or directory, making paths absolute; raise ConfigurationError with all problems."""
     path = path / OBSERVER_FILE if path.is_dir() else path
     problems: list[Problem] = []
     file = ConfigFile(path, problems)

@@ -20,11 +20,11 @@ from bftkit.host.config.groups import GroupGenesis
 from bftkit.host.config.schema import CLUSTER_CHANGE, meta_of
 
 WIDTH = 100
-"""Longest line of a comment in written files."""
+"""Maximum width of comment lines in generated files."""
 
 
 def toml_value(value: Any) -> str:
-    """Return a value as TOML, lists and tables inline; TypeError for a value that TOML lacks, such as None."""
+    """Format a value as inline TOML; raise TypeError for a value that TOML cannot represent, such as None."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int | float):
@@ -38,7 +38,7 @@ def toml_value(value: Any) -> str:
         return f"[{', '.join(toml_value(item) for item in value)}]"
     if isinstance(value, Mapping):
         return f"{{{', '.join(f'{toml_key(name)} = {toml_value(item)}' for name, item in value.items())}}}"
-    raise TypeError(f"TOML has no value for {type(value).__name__}")
+    raise TypeError(f"TOML cannot represent {type(value).__name__}")
 
 
 def toml_key(name: str) -> str:
@@ -69,12 +69,12 @@ def _section(header: str, section: msgspec.Struct, *, comments: bool = True) -> 
 
 def render_genesis(genesis: GenesisConfig) -> str:
     """Return a commented `genesis.toml` that loads as the same settings."""
-    lines = _comment("What all members of the group must agree on. Give every member the same file.")
+    lines = _comment("Settings that all members of the group must agree on. Give every member the same file.")
     lines += _comment(
-        f'Members refuse to connect to a node in which a key marked "{CLUSTER_CHANGE}" has another value, and name the '
-        "key. The file describes the cluster as it began. To change a running cluster, use `bftkit engine swap`, "
+        f'Members refuse to connect if they disagree on a key marked "{CLUSTER_CHANGE}", and report the '
+        "key. The file describes the initial cluster. To change a running cluster, use `bftkit engine swap`, "
         "`bftkit cluster add`, `remove`, `replace` and `upgrade`, and `bftkit keys rotate`. A node with an operator's "
-        "key also proposes another engine that is written here."
+        "key also proposes a hot swap if you change the engine here."
     )
     lines += ["", *FORMAT_LINES, "", *_section("[cluster]", genesis.cluster), "", "[engine_options]"]
     lines += [f"{toml_key(name)} = {toml_value(value)}" for name, value in genesis.engine_options.items()]
@@ -97,12 +97,12 @@ def render_genesis(genesis: GenesisConfig) -> str:
 
 
 def render_start(start: StartSection) -> str:
-    """Return the table `[start]`, for the end of a `genesis.toml`; nothing unless the cluster is a restored one."""
+    """Render the `[start]` table that ends a restored cluster's `genesis.toml`; return "" for other clusters."""
     return "" if start == StartSection() else "\n".join(["", *_section("[start]", start), ""])
 
 
 def with_table(text: str, name: str, table: msgspec.Struct) -> str:
-    """Return a TOML text with this table in place of the one that it may have; raises ConfigurationError."""
+    """Add or replace a table in a TOML document; raise ConfigurationError if it cannot be replaced safely."""
     rest = re.sub(rf"^\[{name}\].*(\n(?![ \t]*\[).*)*\n?", "", text, flags=re.MULTILINE)
     new = "\n".join([rest.rstrip(), "", *_section(f"[{name}]", table), ""])
     with suppress(tomllib.TOMLDecodeError):
@@ -145,7 +145,7 @@ def consensus_settings(genesis: GenesisConfig) -> list[tuple[str, str]]:
         ("operators.threshold", genesis.operators.threshold),
     ]
     if genesis.genesis_arguments:
-        # As one value, for a hello has room for few; and as the application gets them, for files may order them freely.
+        # Use a single value, because a hello holds few settings, and normalize it, because key order may differ.
         arguments = decode_arguments(encode_arguments(genesis.genesis_arguments))
         found.append(("genesis_arguments", msgspec.json.encode(arguments).decode()))
     if genesis.start != StartSection():
@@ -164,15 +164,15 @@ def consensus_settings(genesis: GenesisConfig) -> list[tuple[str, str]]:
 
 _WORDS = {
     bool: "true or false",
-    int: "a whole number",
+    int: "an integer",
     float: "a number",
-    str: "a text",
-    datetime: "a date with a time",
+    str: "a string",
+    datetime: "a date and time",
 }
 
 
 def type_in_words(annotation: Any) -> str:
-    """Describe the values of a type for an error message, such as "a whole number, at least 1"."""
+    """Describe the values of a type for an error message, such as "an integer, at least 1"."""
     meta = meta_of(annotation)
     if meta is not None:
         return ", ".join([type_in_words(get_args(annotation)[0]), *_bounds(meta)])
@@ -182,7 +182,7 @@ def type_in_words(annotation: Any) -> str:
         return "a table"
     choices = get_args(annotation)
     if choices[1:] == (Ellipsis,):
-        return f"a list, each of it {type_in_words(choices[0])}"
+        return f"a list in which each item is {type_in_words(choices[0])}"
     if choices and all(isinstance(choice, str) for choice in choices):
         return "one of " * (len(choices) > 1) + ", ".join(f'"{choice}"' for choice in choices)
     words = [type_in_words(choice) for choice in choices if choice is not type(None)]

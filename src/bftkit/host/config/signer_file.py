@@ -1,4 +1,4 @@
-"""`signer.toml`, the file of a signer, and the other names in its folder."""
+"""The schema and loader of `signer.toml`, and the layout of a signer's directory."""
 
 from pathlib import Path
 from typing import Annotated
@@ -22,7 +22,7 @@ class ServiceSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[service]`: whose keys this signer holds, and where that member's node reaches it."""
 
     member: Annotated[str, key("Name of the member. The guard is bound to it.", RESTART, name_problem)]
-    groups: Annotated[tuple[int, ...], key("The groups that it signs for; each has a guard.", RESTART)]
+    groups: Annotated[tuple[int, ...], key("The groups to sign for; each has a guard.", RESTART)]
     listen: Annotated[
         str,
         key("unix:PATH, or host:port for mutual TLS; host 0.0.0.0 is all interfaces.", RESTART, signer_address_rule),
@@ -30,14 +30,14 @@ class ServiceSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SignerFile(msgspec.Struct, frozen=True, kw_only=True):
-    """`signer.toml`; paths are relative to the file."""
+    """The contents of `signer.toml`; paths are relative to the file."""
 
     service: ServiceSection
 
 
 @reading_files()
 def load_signer_file(folder: Path) -> ServiceSection:
-    """Return the settings in a signer's folder; raises ConfigurationError with all problems."""
+    """Return the settings in a signer's directory; raises ConfigurationError with all problems."""
     problems: list[Problem] = []
     file = ConfigFile(folder / SIGNER_FILE, problems)
     values = file.table((), file.content, SignerFile) if file.is_readable else {}

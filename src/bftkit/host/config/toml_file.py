@@ -55,7 +55,7 @@ class ConfigFile:
     def note(
         self, path: KeyPath, message: str, suggestion: str = "", *, severity: Severity = "error", at_key: bool = False
     ) -> None:
-        """Add a problem whose caret points to a value, or to its key; or that names the variable with the value."""
+        """Record a problem at a value, at its key (`at_key`), or at the environment variable that overrode it."""
         if variable := self._variables.get(path[:2]):
             self.problems.append(
                 Problem(
@@ -79,10 +79,15 @@ class ConfigFile:
         )
 
     def with_environment(self, layout: type[msgspec.Struct]) -> Values:
-        """Return what `table` does for the whole file, with the settings of the environment in place of its own."""
+        """Apply environment overrides, then validate the whole file as `table` does."""
         self._variables = apply_environment(self.content, layout)
         self.problems.extend(
-            Problem(file=f"${wrong}", message="it is ignored", suggestion=f"did you mean {right}?", severity="warning")
+            Problem(
+                file=f"${wrong}",
+                message="this variable is ignored",
+                suggestion=f"did you mean {right}?",
+                severity="warning",
+            )
             for wrong, right in misspelled_variables(layout).items()
         )
         return self.table((), self.content, layout)
@@ -112,7 +117,7 @@ class ConfigFile:
         section = _section_type(annotation)
         if section is not None and get_origin(annotation) is tuple:
             if not isinstance(raw, list):
-                self.note(path, f"{name} must be an array of tables, each begun with [[{name}]]")
+                self.note(path, f"{name} must be an array of tables, each starting with [[{name}]]")
                 return {}
             return {name: [self.table((*path, number), item, section) for number, item in enumerate(raw)]}
         if section is not None:
@@ -143,7 +148,7 @@ class ConfigFile:
                 line=line,
                 column=column,
                 source=lines[line - 1].rstrip("\r") if line <= len(lines) else "",
-                message=f"this is not TOML: {reason[:1].lower()}{reason[1:]}",
+                message=f"invalid TOML: {reason[:1].lower()}{reason[1:]}",
             )
         )
 

@@ -1,7 +1,7 @@
-"""Find line and column of each key and value in a TOML text, which `tomllib` does not provide.
+"""Locate each key and value in a TOML document, since `tomllib` does not report positions.
 
-The scanner expects text that `tomllib` has parsed, so it checks nothing and only looks for the end of each token. At
-syntax that it does not know it stops and keeps the positions found so far: then some problems lack a caret.
+The scanner assumes valid TOML and only looks for token boundaries. It stops at unrecognized syntax and keeps the
+positions found so far, so later diagnostics may lack an accurate caret.
 """
 
 import re
@@ -10,7 +10,7 @@ from bisect import bisect_right
 from typing import NamedTuple
 
 KeyPath = tuple[str | int, ...]
-"""Path of a value: names of keys and, inside arrays, numbers counted from 0."""
+"""The path to a value, as key names and 0-based array indexes."""
 
 _BLANK = re.compile(r"(?:[ \t\r\n]|#[^\n]*)*")
 _SPACE = re.compile(r"[ \t]*")
@@ -25,12 +25,12 @@ _BARE_VALUE = re.compile(r"[^,\]}#\r\n]+")
 
 
 class Position(NamedTuple):
-    """Place of a token in the text."""
+    """The location of a token in a TOML document."""
 
     line: int
-    """Counted from 1."""
+    """1-based line number."""
     column: int
-    """Counted from 1, in characters."""
+    """1-based column, in characters."""
     width: int
     """Length in characters, up to the end of the line."""
 
@@ -40,7 +40,7 @@ class _Unskippable(Exception):
 
 
 class TomlPositions:
-    """The positions of all keys and values of a TOML text, by path."""
+    """The positions of all keys and values in a TOML document, by path."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -58,7 +58,7 @@ class TomlPositions:
             self._at = len(text)
 
     def key(self, path: KeyPath) -> Position:
-        """Return the position of a key or of a table header; of the innermost table around it if it is missing."""
+        """Return the position of a key or table header; for a missing key, that of the nearest enclosing table."""
         while path and path not in self._keys and path not in self._values:
             path = path[:-1]
         if not path:
@@ -71,7 +71,7 @@ class TomlPositions:
         return self._position(*span) if span else self.key(path)
 
     def line(self, number: int) -> str:
-        """Return the text of a line, counted from 1, without its end."""
+        """Return a line by its 1-based number, without the line ending."""
         return self._lines[number - 1].rstrip("\r") if 0 < number <= len(self._lines) else ""
 
     def _position(self, start: int, end: int) -> Position:
