@@ -70,5 +70,5 @@ async def test_a_malformed_address_in_a_clients_file_is_named(tmp_path):
     net = LoopbackNet(tmp_path / "net", NewCluster(base_port=0))
     with (net.folder / "client" / "client.toml").open("a") as file:
         file.write('[peers]\nn1 = "db"\n')
-    with pytest.raises(ConfigurationError, match=r"peers\.n1: an address is"):
+    with pytest.raises(ConfigurationError, match=r"peers\.n1: an address must be"):
         Client.open(net.folder)

@@ -45,7 +45,7 @@ def test_a_chain_of_another_cluster_is_invalid(tmp_path, capsys):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     write_chain(tmp_path / "net" / "chain.json", *chain_of("pbft", "hotstuff"))
     assert run(["verify", str(tmp_path / "net")]) == CHECK_FAILED
-    assert "begins with another genesis" in capsys.readouterr().out
+    assert "has a genesis that differs" in capsys.readouterr().out
     write_chain(tmp_path / "chain.json", *chain_of("pbft", "hotstuff"))
     elsewhere = str(tmp_path / "net" / "genesis.toml")
     assert run(["verify", str(tmp_path / "chain.json"), "--genesis", elsewhere]) == CHECK_FAILED
@@ -77,7 +77,7 @@ def test_a_proof_of_another_cluster_is_invalid(tmp_path, capsys):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     write_proof(tmp_path / "net" / "proof.json", proof_of())
     assert run(["verify", str(tmp_path / "net" / "proof.json")]) == CHECK_FAILED
-    assert "begins with another genesis" in capsys.readouterr().out
+    assert "has a genesis that differs" in capsys.readouterr().out
 
 
 def test_a_first_genesis_with_an_unsigned_past_proves_nothing(tmp_path, capsys, monkeypatch):

@@ -111,7 +111,7 @@ def test_a_later_member_starts_from_a_chain_file_that_lists_it(tmp_path):
     with pytest.raises(ConfigurationError, match="there is no chain of epochs"):
         node_parts(str(file))
     write_chain(file.with_name("chain.json"), other, ())
-    with pytest.raises(ConfigurationError, match="begins with another genesis"):
+    with pytest.raises(ConfigurationError, match="has a genesis that differs"):
         node_parts(str(file))
     write_chain(file.with_name("chain.json"), first, ())
     with pytest.raises(ConfigurationError, match="none of its epochs has a member n4"):

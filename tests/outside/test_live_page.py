@@ -137,7 +137,7 @@ async def test_the_demo_shows_a_death_a_return_and_a_new_engine_and_then_obeys_t
             assert page.url == origin, "the token stays in the address"
             assert all(url.startswith(origin) for url in requested)
             process.send_signal(signal.SIGINT)
-            await see(page, "#offline", "The gateway does not answer")
+            await see(page, "#offline", "The gateway is not responding")
         assert re.search(r"verdict ok: [\d,]{3,} commands committed, 0 lost, 0 duplicated", process.stdout.read())
         assert process.wait() == 0
 

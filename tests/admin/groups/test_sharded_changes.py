@@ -161,7 +161,7 @@ async def test_changes_go_through_the_groups_in_turn_and_skip_those_that_are_don
     assert [len(each) for each in (await ShardedOperator(net.where).history()).values()] == [6, 5, 5]
     await net.count()
     shutil.copy(tmp_path / "chain.group-0.json", net.where / "client/group-1/chain.json")
-    assert "of group 0, not of group 1" in (await net("engine history --group 1", 2))["error"]
+    assert "to group 0, not group 1" in (await net("engine history --group 1", 2))["error"]
 
 
 class InterruptionError(Exception):

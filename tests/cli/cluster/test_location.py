@@ -58,7 +58,7 @@ def test_which_folder_and_address_count(arguments, environment, clients, found, 
     [
         (["--cluster", "127.0.0.1:1"], "specify its directory with --client"),
         (["--cluster", "127.0.0.1:1", "--client", "typo"], "no client.toml in typo"),
-        (["--cluster", "::1:7001"], "an IPv6 host in brackets"),
+        (["--cluster", "::1:7001"], "IPv6 hosts in brackets"),
         (["--cluster", "tcp://127.0.0.1:1"], '"host:port"'),
         (["--cluster", "127.0.0.1:70000"], "a port from 1 to 65535"),
         (["--cluster", "net", "--client", "net"], "--client needs --cluster HOST:PORT"),

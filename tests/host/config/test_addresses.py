@@ -29,13 +29,13 @@ def test_defaults(keys, expected):
 @pytest.mark.parametrize(
     ("lines", "key", "words"),
     [
-        ('address = "0.0.0.0:1"', "node.address", "it is a value for `listen`"),
+        ('address = "0.0.0.0:1"', "node.address", "use it only for `listen`"),
         ('listen = "db"', "node.listen", "host:port"),
-        ('listen = "db:1"\nclient_listen = "db:1"', "node", "a port of their own"),
-        ('address = "db:65535"', "node", "a port of their own"),
+        ('listen = "db:1"\nclient_listen = "db:1"', "node", "a different port"),
+        ('address = "db:65535"', "node", "a different port"),
         ('[peers]\nn1 = "db"', "peers.n1", "host:port"),
         ('[peers]\nn1 = ""', "peers.n1", "host:port"),
-        ('[peers]\ndb.one = "db:1"', "peers.db", "stands in quotes"),
+        ('[peers]\ndb.one = "db:1"', "peers.db", "quote names that contain a dot"),
     ],
 )
 def test_wrong_addresses_are_reported_at_their_key(folder, lines, key, words):

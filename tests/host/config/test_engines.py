@@ -34,7 +34,13 @@ def test_a_schedule_loads_as_it_stands(folder):
         ("raft", "", "epochs[0].engine", "tolerates only crashes", "error"),
         ("rafd", "", "epochs[0].engine", "stops at height 100", "warning"),
         ("pbft", "engine_options = {timeout = 1}", "epochs[0].engine_options.timeout", "unknown key", "error"),
-        ("pbft", "engine_options = {window = 5000}", "epochs[0].engine_options.window", "refuses its", "error"),
+        (
+            "pbft",
+            "engine_options = {window = 5000}",
+            "epochs[0].engine_options.window",
+            "invalid engine options",
+            "error",
+        ),
         ("pbft", "engine_options = 3", "epochs[0].engine_options", "must be a table", "error"),
         ("pbft", "from_hight = 3", "epochs[0].from_hight", "unknown key", "error"),
     ],
@@ -56,8 +62,8 @@ def test_heights_of_a_schedule_ascend(folder):
     ("moment", "key", "word"),
     [
         ("from_time = 2030-01-31T12:00:00Z", None, ""),
-        ("from_time = 2030-01-31T12:00:00", "epochs[0].from_time", "needs its zone"),
-        ('from_time = "soon"', "epochs[0].from_time", "must be a date with a time"),
+        ("from_time = 2030-01-31T12:00:00", "epochs[0].from_time", "time zone is required"),
+        ('from_time = "soon"', "epochs[0].from_time", "must be a date and time"),
         ("from_height = 9\nfrom_time = 2030-01-31T12:00:00Z", "epochs[0]", "not from_height and from_time"),
         ("", "epochs[0]", "lacks from_height, from_time or from_slot"),
     ],
@@ -93,11 +99,11 @@ slots_per_epoch = 32
     ("slots", "entry", "key", "word"),
     [
         ("", "from_slot = 64", "epochs[0].from_slot", "set slots.origin"),
-        (SLOTS, "from_slot = 65", "epochs[0].from_slot", "the next begins with 96"),
+        (SLOTS, "from_slot = 65", "epochs[0].from_slot", "the next begins at 96"),
         (SLOTS, "from_slot = 3200000000000", "epochs[0].from_slot", "after the year 9999"),
         (SLOTS, "from_slot = 0", "epochs[0].from_slot", "at least 1"),
         (SLOTS, "from_slot = 64\nfrom_height = 9", "epochs[0]", "not from_height and from_slot"),
-        (SLOTS.replace("Z", ""), "from_height = 100", "slots.origin", "needs its zone"),
+        (SLOTS.replace("Z", ""), "from_height = 100", "slots.origin", "time zone is required"),
     ],
 )
 def test_a_slot_in_which_no_engine_can_take_over_is_reported(folder, slots, entry, key, word):
@@ -119,4 +125,4 @@ def test_a_group_too_small_for_a_scheduled_engine_is_warned(folder):
     text = render_genesis(genesis(3, engine="raft")) + SCHEDULE.format("raft", "")
     problem = only_problem(folder, genesis=text)
     assert (problem.key, problem.severity) == ("epochs[1].engine", "warning")
-    assert "that takes 4" in problem.message
+    assert "you need 4" in problem.message

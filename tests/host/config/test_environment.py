@@ -67,5 +67,5 @@ def test_one_underscore_in_place_of_two_is_a_warning(net, monkeypatch):
 def test_has_run_is_refused_where_groups_arrive_with_empty_folders(tmp_path, monkeypatch):
     write_testnet(tmp_path, NewCluster(groups=2))
     monkeypatch.setenv("BFTKIT_NODE__HAS_RUN", "true")
-    with pytest.raises(ConfigurationError, match="not for sharded clusters"):
+    with pytest.raises(ConfigurationError, match="not supported in sharded clusters"):
         load_node_config(tmp_path / "n0", load_engines())

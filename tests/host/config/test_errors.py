@@ -44,5 +44,5 @@ def test_errors_come_before_warnings_and_lines_in_order():
 def test_the_nearest_word_is_suggested_and_otherwise_all():
     assert did_you_mean("hotstuf", ["pbft", "raft", "hotstuff"]) == 'did you mean "hotstuff"?'
     assert did_you_mean("PBFT", ["pbft", "raft"]) == 'did you mean "pbft"?'
-    assert did_you_mean("zzz", ["raft", "pbft"]) == "known here: pbft, raft"
+    assert did_you_mean("zzz", ["raft", "pbft"]) == "valid choices: pbft, raft"
     assert did_you_mean("zzz", []) == ""

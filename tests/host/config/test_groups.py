@@ -60,11 +60,11 @@ def test_the_start_of_each_group_is_written_and_read(tmp_path: Path):
     ("old", "new", "problem"),
     [
         ('members = ["', 'members = ["x', "there is no member"),
-        ('members = ["', 'members = ["n0", "n0", "', "each of them once"),
-        ("group = 0", "group = 1", "numbered by their order"),
+        ('members = ["', 'members = ["n0", "n0", "', "without duplicates"),
+        ("group = 0", "group = 1", "cannot be used with"),
         (":20008", ":20006", "4 groups need 8 ports"),
         (":20008", ":65532", "4 groups need 8 ports"),
-        ("# min_faults =", "min_faults = 2", "3 members cannot survive"),
+        ("# min_faults =", "min_faults = 2", "3 members cannot tolerate"),
     ],
 )
 def test_mistakes_in_the_groups_are_named(tmp_path: Path, old, new, problem):

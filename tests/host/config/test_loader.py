@@ -216,10 +216,10 @@ def test_all_mistakes_are_reported_together(tmp_path_factory, chosen):
     ("keys", "threshold", "key", "word"),
     [
         (["AB" * 32, "ab" * 32], 1, "operators.keys", "is used twice"),
-        (["ab" * 31], 1, "operators.keys", "operator 0: a public key has 64 hexadecimal digits, this one has 62"),
+        (["ab" * 31], 1, "operators.keys", "operator 0: a public key must have 64 hexadecimal digits, not 62"),
         (["00" * 32], 1, "operators.keys", "operator 0: the public key is a point of small order"),
         (["00" * 32], 1, "operators.keys", "use the public key of a new key pair"),
-        (["ab" * 32], 2, "operators.threshold", "2 operators must sign, and there are 1"),
+        (["ab" * 32], 2, "operators.threshold", "threshold 2 exceeds the number of operators"),
         (["ab" * 32], 0, "operators.threshold", "at least 1"),
     ],
 )
@@ -272,14 +272,14 @@ def test_unknown_tables_are_refused(folder):
     [
         ("node = 3", "[node] must be a table"),
         ('[node]\nname = "n0"\ngenesis = ["x"]', "genesis must be a text, not an array"),
-        ('[node]\nname = "n0"\n[runtime]\nworkers = true', 'workers must be a whole number or "auto"'),
-        ('[node]\nname = "n0"\n[runtime]\nworkers = 257', 'a node has from 0 to 256 workers, or "auto"'),
+        ('[node]\nname = "n0"\n[runtime]\nworkers = true', 'workers must be an integer or "auto"'),
+        ('[node]\nname = "n0"\n[runtime]\nworkers = 257', 'workers must be from 0 to 256, or "auto"'),
         (
             '[node]\nname = "n0"\nlog_level = "warnning_"',
             'log_level must be one of "debug", "info", "warning", "error"',
         ),
-        ('[node]\nname = "n0"\n[metrics]\naddress = "here"', 'an address is "host:port"'),
-        ('[node]\nname = "n0"\ndata = ""', "a path is missing"),
+        ('[node]\nname = "n0"\n[metrics]\naddress = "here"', 'an address must be "host:port"'),
+        ('[node]\nname = "n0"\ndata = ""', "a path must not be empty"),
     ],
 )
 def test_values_of_the_wrong_kind(folder, text, message):
@@ -288,7 +288,7 @@ def test_values_of_the_wrong_kind(folder, text, message):
 
 def test_members_must_be_an_array(folder):
     text = GENESIS[: GENESIS.index("[[members]]")] + "[members]\nx = 1\n"
-    assert "must be an array of tables, each begun with [[members]]" in problems_in(folder, genesis=text)[0].message
+    assert "must be an array of tables, each starting with [[members]]" in problems_in(folder, genesis=text)[0].message
 
 
 def test_options_that_the_engine_does_not_know_are_refused(folder):
@@ -314,7 +314,7 @@ def test_a_command_must_fit_into_a_batch(folder):
 )
 def test_a_mistake_of_syntax_has_a_place(folder, text, line):
     problem = only_problem(folder, node=text)
-    assert problem.message.startswith("this is not TOML: ")
+    assert problem.message.startswith("invalid TOML: ")
     assert problem.line == line
     assert problem.source == text.split("\n")[line - 1]
 

@@ -23,7 +23,7 @@ __all__ = ["folder"]
         ({"weight": 9}, "members[3].weight", "at most 8, not 9"),
         ({"client_address": "127.0.0.1:0"}, "members[3].client_address", "port from 1 to 65535"),
         ({"client_address": "127.0.0.1:65536"}, "members[3].client_address", "port from 1 to 65535"),
-        ({"public_key": "04" * 31}, "members[3].public_key", "this one has 62"),
+        ({"public_key": "04" * 31}, "members[3].public_key", "not 62"),
     ],
 )
 def test_invalid_members_are_reported(folder, changes, key, word):
@@ -43,17 +43,17 @@ def test_keys_that_differ_in_case_are_the_same(folder):
     ("engine", "replicas", "min_faults", "severity", "word"),
     [
         ("pbft", 4, None, None, ""),
-        ("pbft", 3, None, "error", "3 members cannot survive 1 byzantine fault: that takes 4"),
-        ("pbft", 3, 0, "warning", "survive no byzantine fault"),
-        ("pbft", 6, 2, "error", "that takes 7"),
+        ("pbft", 3, None, "error", "3 members cannot tolerate 1 byzantine fault: you need 4"),
+        ("pbft", 3, 0, "warning", "tolerate no byzantine fault"),
+        ("pbft", 6, 2, "error", "you need 7"),
         ("pbft", 7, 2, None, ""),
-        ("pbft", 1, 0, "warning", "survive no byzantine fault"),
+        ("pbft", 1, 0, "warning", "tolerate no byzantine fault"),
         ("raft", 3, None, None, ""),
         ("raft", 3, 1, None, ""),
         ("raft", 4, None, "warning", "no more crashes than 3"),
-        ("raft", 4, 2, "error", "that takes 5"),
+        ("raft", 4, 2, "error", "you need 5"),
         ("raft", 1, None, None, ""),
-        ("raft", 1, -1, "error", "fewer than 0"),
+        ("raft", 1, -1, "error", "must be at least 0"),
     ],
 )
 def test_the_number_of_members_must_fit_the_faults(folder, engine, replicas, min_faults, severity, word):

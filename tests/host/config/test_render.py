@@ -103,12 +103,12 @@ def test_a_comment_names_the_range_of_its_key():
 def test_a_written_genesis_says_how_a_running_cluster_is_changed():
     text = render_genesis(GENESIS).replace("\n# ", " ")
     assert "To change a running cluster, use `bftkit engine swap`, `bftkit cluster add`" in text
-    assert "proposes another engine that is written here" in text
+    assert "proposes a hot swap if you change the engine here" in text
 
 
 @pytest.mark.parametrize(
     ("annotation", "words"),
-    [(bool, "true or false"), (int | None, "a whole number"), (int | str, "a whole number or a text"), (list, "list")],
+    [(bool, "true or false"), (int | None, "an integer"), (int | str, "an integer or a string"), (list, "list")],
 )
 def test_types_in_words(annotation, words):
     assert type_in_words(annotation) == words

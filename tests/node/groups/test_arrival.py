@@ -112,7 +112,7 @@ def test_a_forged_chain_and_that_of_another_group_are_refused():
         forged = replace(story.links[0], certificate=story.links[1].certificate)
         with pytest.raises(Rejected):
             story.place().admits(replace(story.offer(LEARNS), links=(forged,)))
-        with pytest.raises(Rejected, match="of group 0, not of group 1"):
+        with pytest.raises(Rejected, match="to group 0, not group 1"):
             story.place(1).dismisses(story.offer(LEFT), 0)
 
 
