@@ -12,7 +12,7 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 from bftkit import Client, NotReady
 from bftkit.admin.clients import add_client
 from bftkit.web import Right, Tokens, streams, upstream
-from bftkit.web.connections import ReaderConnection
+from bftkit.web.server import ReaderConnection
 from tests.web.market import code_of, site_of, token_of_eve, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
