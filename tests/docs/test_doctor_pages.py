@@ -39,7 +39,7 @@ def test_the_table_has_every_check_with_the_thresholds_of_the_code():
     assert list(ROWS) == [check.code for check in CHECKS]
     thresholds = {
         "open-files": (machine.TARGET_OPEN_FILES, machine.LEAST_OPEN_FILES),
-        "certificate": (findings.WARNED_DAYS, findings.URGENT_DAYS),
+        "certificate": (findings.EXPIRY_WARNING_DAYS, findings.URGENT_DAYS),
         "disk-sync": (disk.SLOW_SYNC_MS, disk.UNUSABLE_SYNC_MS),
         "lag": (members.LAG_HEIGHTS, 1),
         "clock-skew": (members.SKEW_S, members.WRONG_CLOCK_S),

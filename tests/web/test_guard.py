@@ -14,12 +14,12 @@ def outcome(guard, peer="127.0.0.1", query="", **headers):
         (name.replace("_", "-").encode(), text.encode()) for name, text in ({"host": "localhost:80"} | headers).items()
     ]
     try:
-        visit = guard.admit(
+        admission = guard.admit(
             HTTPConnection({"type": "http", "client": (peer, 1), "headers": pairs, "query_string": query.encode()})
         )
     except HttpProblem as problem:
         return problem.code.status
-    return sorted(visit.rights)
+    return sorted(admission.rights)
 
 
 def guard_of(tokens=None, **settings):

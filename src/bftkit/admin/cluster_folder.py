@@ -22,7 +22,7 @@ from bftkit.core.membership import Member, name_problem
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.host.config.addresses import address_hints, next_port, own_addresses
 from bftkit.host.config.chain_file import CHAIN_FILE, ChainFile, advance_chain, write_chain
-from bftkit.host.config.groups import PORTS_OF_A_GROUP, group_address, group_folder, group_genesis
+from bftkit.host.config.groups import PORTS_PER_GROUP, group_address, group_folder, group_genesis
 from bftkit.host.config.hosts import address_key, host_key
 from bftkit.host.config.loader import (
     NODE_FILE,
@@ -117,7 +117,7 @@ class ClusterFolder:
             raise Rejected(f"{name} has no local directory: pass its --peer-address")
         else:
             taken = [group_address(each, group) for each in others if each for group in groups]
-            address = address or _free_addresses(taken, PORTS_OF_A_GROUP * len(groups))[0]
+            address = address or _free_addresses(taken, PORTS_PER_GROUP * len(groups))[0]
             pair = self.planned[name] = address, client_address or next_port(address)
             check_addresses(name, *pair, taken)
             for group in groups:

@@ -35,7 +35,7 @@ from bftkit.host.config.addresses import next_port
 from bftkit.host.config.chain_file import GENESIS_FILE
 from bftkit.host.config.file_format import FORMAT_LINES
 from bftkit.host.config.genesis_schema import GroupSection
-from bftkit.host.config.groups import PORTS_OF_A_GROUP, group_genesis
+from bftkit.host.config.groups import PORTS_PER_GROUP, group_genesis
 from bftkit.host.config.loader import (
     ClusterSection,
     GenesisConfig,
@@ -209,7 +209,7 @@ def parse_members(texts: Iterable[str]) -> dict[str, str]:
 
 
 def _on_loopback(cluster: NewCluster) -> dict[str, str]:
-    each = PORTS_OF_A_GROUP * cluster.groups
+    each = PORTS_PER_GROUP * cluster.groups
     ports = choose_ports(cluster.base_port, each * cluster.replicas)[::each]
     return {name: f"{HOST}:{port}" for name, port in zip(member_names(cluster.replicas), ports, strict=True)}
 

@@ -51,7 +51,7 @@ def named_call(calls: Mapping[str, JsonCalls], request: HTTPConnection, *, is_qu
     return calls[name]
 
 
-def require_fitting(call: bytes, client: Client) -> None:
+def check_call_size(call: bytes, client: Client) -> None:
     """Raise HttpProblem if an encoded call exceeds the cluster's command size limit."""
     if len(call) > (most := client.limits.max_command_bytes):
         raise HttpProblem(ProblemCode.TOO_LARGE, f"the call is {len(call):,} bytes, but max_command_bytes is {most:,}")
@@ -93,7 +93,7 @@ class CallRoutes:
         await ClientInternals(group).schema_check.require(calls.procedure, call, self._settings.timeout_s)
         if keys:
             call = msgspec.msgpack.encode(KeyedCall(keys[0].encode(), milliseconds_of(SystemClock().wall_time()), call))
-        require_fitting(call, group)
+        check_call_size(call, group)
         with self._traced(request):
             receipt = await self.clients[group].submit(token, call)
         if keys:
@@ -126,7 +126,7 @@ class CallRoutes:
         return calls, calls.from_parameters(request.query_params.multi_items())
 
     async def _answer(self, group: Client, calls: JsonCalls, call: bytes) -> dict[str, Any]:
-        require_fitting(call, group)
+        check_call_size(call, group)
         await ClientInternals(group).schema_check.require(calls.procedure, call, self._settings.timeout_s)
         found = await group.read(call, timeout=self._settings.timeout_s)
         return {"result": result_json(calls.procedure, found.answer)} | at_height(group, found.height)

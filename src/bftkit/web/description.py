@@ -20,7 +20,7 @@ from bftkit.web.documents import BlockDocument, JsonCalls, is_composite
 from bftkit.web.groups import IN_ALL_GROUPS, IN_GROUP
 from bftkit.web.page.routes import ClusterDocument
 from bftkit.web.problems import PROBLEM_JSON, ProblemCode
-from bftkit.web.streams import PLACE_PATTERN
+from bftkit.web.streams import CURSOR_PATTERN
 
 API = "/api/v1"
 
@@ -55,7 +55,7 @@ _IDEMPOTENCY_KEY = {
     "description": f"For {REPEAT_MS // 60_000} minutes, retries with the same key and token get the first result.",
     "schema": _TEXT | {"pattern": KEY_PATTERN},
 }
-_RESUME = {"description": "The height or message id to resume after.", "schema": _TEXT | {"pattern": PLACE_PATTERN}}
+_RESUME = {"description": "The height or message id to resume after.", "schema": _TEXT | {"pattern": CURSOR_PATTERN}}
 _SHOWN = {"name": "group", "in": "query", "schema": _INTEGER | {"minimum": 0}}
 _AFTER, _LAST_ID = _RESUME | {"name": "after", "in": "query"}, _RESUME | {"name": "Last-Event-ID", "in": "header"}
 _KIND = {

@@ -23,7 +23,7 @@ from bftkit.web.calls import CallRoutes, json_response
 from bftkit.web.description import API, describe
 from bftkit.web.documents import BlockDocuments, json_calls_of
 from bftkit.web.groups import IN_ALL_GROUPS, IN_GROUP
-from bftkit.web.guard import VISIT, Guard, is_among_origins, require
+from bftkit.web.guard import ADMISSION, Guard, is_among_origins, require
 from bftkit.web.page.owner import ClusterOwner
 from bftkit.web.page.routes import PageRoutes
 from bftkit.web.problems import HttpProblem, ProblemCode, problem_of
@@ -144,14 +144,14 @@ class Gateway:
 
     async def _admit(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
-            visit = scope[VISIT] = self._guard.admit(HTTPConnection(scope))
+            admission = scope[ADMISSION] = self._guard.admit(HTTPConnection(scope))
         except HttpProblem as problem:
             await problem.response_to(HTTPConnection(scope))(scope, receive, send)
             return
         try:
             await self._routes(scope, receive, send)
         finally:
-            visit.end()
+            admission.end()
 
 
 async def _refuse(request: HTTPConnection, error: Exception) -> Response:

@@ -12,8 +12,8 @@ from bftkit.web.problems import HttpProblem, ProblemCode
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right, Token, Tokens
 
-VISIT = "bftkit.visit"
-"""Key of a request's `Visit` in its ASGI scope."""
+ADMISSION = "bftkit.admission"
+"""Key of a request's `Admission` in its ASGI scope."""
 
 TOKEN_PARAMETER = "access_token"
 """Query parameter for a stream's token (RFC 6750 §2.3); browsers cannot set headers on EventSource or WebSocket."""
@@ -25,7 +25,7 @@ RATES_KEPT = 10_000
 """Maximum number of tokens and addresses that the rate limiter tracks."""
 
 
-class Places:
+class ConcurrencyLimit:
     """A concurrency limit under which no user may hold more than half of the slots."""
 
     def __init__(self, most: int, what: str) -> None:
@@ -53,48 +53,48 @@ class Places:
             del self._by_user[user]
 
 
-class Visit:
+class Admission:
     """An admitted request."""
 
-    def __init__(self, user: str, token: Token | None, rights: frozenset[Right], places: Places) -> None:
-        places.take(user)
+    def __init__(self, user: str, token: Token | None, rights: frozenset[Right], limit: ConcurrencyLimit) -> None:
+        limit.take(user)
         self.user: str = user
         """A human-readable label for the request's token or address."""
         self.token: Token | None = token
         self.rights: frozenset[Right] = rights
-        self._places = places
+        self._limit = limit
 
-    def move_to(self, places: Places) -> None:
+    def move_to(self, limit: ConcurrencyLimit) -> None:
         """Move the request to another concurrency limit; raise HttpProblem if that limit is reached."""
-        places.take(self.user)
+        limit.take(self.user)
         self.end()
-        self._places = places
+        self._limit = limit
 
     def end(self) -> None:
         """Release the request's slot."""
-        self._places.release(self.user)
+        self._limit.release(self.user)
 
 
-def require(request: HTTPConnection, right: Right) -> Visit:
+def require(request: HTTPConnection, right: Right) -> Admission:
     """Return the admitted request, or raise HttpProblem if it lacks `right`. Every data route must call this."""
-    visit: Visit = request.scope[VISIT]
-    if right in visit.rights:
-        return visit
-    if visit.token is None:
+    admission: Admission = request.scope[ADMISSION]
+    if right in admission.rights:
+        return admission
+    if admission.token is None:
         raise HttpProblem(
             ProblemCode.UNAUTHORIZED,
             f"send a token with the right '{right}' as `Authorization: Bearer TOKEN`; "
             "create one with `bftkit gateway token add`",
         )
-    raise HttpProblem(ProblemCode.FORBIDDEN, f"{visit.user} lacks the right '{right}'")
+    raise HttpProblem(ProblemCode.FORBIDDEN, f"{admission.user} lacks the right '{right}'")
 
 
 class Guard:
     """Authenticates requests and enforces the gateway's rate and concurrency limits."""
 
     def __init__(self, tokens: Tokens, settings: GatewaySettings) -> None:
-        self.calls: Places = Places(settings.calls, "requests in flight")
-        self._without_rights = Places(settings.calls, "unauthenticated requests in flight")
+        self.calls: ConcurrencyLimit = ConcurrencyLimit(settings.calls, "requests in flight")
+        self._without_rights = ConcurrencyLimit(settings.calls, "unauthenticated requests in flight")
         """A separate limit, because a peer that never reads its response holds a slot until disconnected."""
         self._tokens = tokens
         self._settings = settings
@@ -102,7 +102,7 @@ class Guard:
         self._paid_until: OrderedDict[str, float] = OrderedDict()
         """When each user's rate limit is fully replenished, least recently active user first."""
 
-    def admit(self, request: HTTPConnection) -> Visit:
+    def admit(self, request: HTTPConnection) -> Admission:
         """Admit a request or raise HttpProblem. The caller must call `end` on the result."""
         headers = request.headers
         authority, origin = headers.get("host", ""), headers.get("origin")
@@ -132,7 +132,7 @@ class Guard:
             and not (is_forwarded or is_embedded or self._settings.require_token)
         ):
             rights |= LOCAL_RIGHTS
-        return Visit(user, token, rights, self.calls if rights else self._without_rights)
+        return Admission(user, token, rights, self.calls if rights else self._without_rights)
 
     def _count(self, user: str) -> None:
         """Charge a request to the user's rate limit; raise HttpProblem if the limit is exceeded."""

@@ -34,7 +34,7 @@ from bftkit.web.gateway import Gateway
 from bftkit.web.upstream import WRITE_FRAMES
 
 MAX_CONNECTIONS = 16_384
-HANDSHAKES_AT_ONCE = 256
+MAX_TLS_HANDSHAKES = 256
 """Maximum number of concurrent TLS handshakes; each needs a 256 KiB buffer."""
 RECEIVE_BYTES = 32_768
 """Socket receive buffer size, which also bounds each read. Linux doubles this value."""
@@ -204,7 +204,7 @@ class _Server:
         self._most = most
         self._timeout_s = gateway.settings.timeout_s
         self._tls: dict[str, Any] = {} if tls is None else {"ssl": tls, "ssl_handshake_timeout": self._timeout_s}
-        self._handshakes = anyio.Semaphore(HANDSHAKES_AT_ONCE)
+        self._handshakes = anyio.Semaphore(MAX_TLS_HANDSHAKES)
         self._state = ServerState()
         config = Config(
             gateway,
@@ -236,7 +236,7 @@ class _Server:
                 _log.warning("the gateway cannot accept a connection: %s", error)
                 await anyio.sleep(0.1)
             else:
-                if len(self._state.connections) + HANDSHAKES_AT_ONCE - self._handshakes.value <= self._most:
+                if len(self._state.connections) + MAX_TLS_HANDSHAKES - self._handshakes.value <= self._most:
                     return connection
                 connection.close()
                 await anyio.lowlevel.checkpoint()

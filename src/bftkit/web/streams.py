@@ -15,10 +15,10 @@ from bftkit.client.client import Client
 from bftkit.client.internals import ClientInternals
 from bftkit.errors import BftkitError
 from bftkit.host.embedding.background import BackgroundTask
-from bftkit.web.calls import named_call, require_fitting
+from bftkit.web.calls import check_call_size, named_call
 from bftkit.web.documents import BlockDocuments, JsonCalls
 from bftkit.web.groups import group_for, group_for_call
-from bftkit.web.guard import TOKEN_PARAMETER, Places, Visit, require
+from bftkit.web.guard import TOKEN_PARAMETER, Admission, ConcurrencyLimit, require
 from bftkit.web.problems import HttpProblem, ProblemCode, problem_of
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right, Tokens
@@ -27,7 +27,7 @@ from bftkit.web.upstream import (
     WRITE_FRAMES,
     Backlog,
     BlockUpstream,
-    Place,
+    Cursor,
     PushMessage,
     Upstream,
     WatchUpstream,
@@ -40,13 +40,13 @@ QUIET_TICKS = 30
 """Idle ticks after which a reader is sent its position, which also serves as a keepalive for proxies."""
 LINGER_TICKS = 20
 """Ticks for which an unused subscription stays open. Members cannot be told to unsubscribe, so churn must be low."""
-MESSAGES_AT_ONCE = 64
+MESSAGES_PER_PUSH = 64
 CATCHING_UP = 32
 """Maximum number of readers fetching old blocks concurrently; one user may hold at most half of these slots."""
 FAREWELL_TIMEOUTS = 3
 """Number of timeout periods allowed for sending the final error to a dropped reader."""
 
-PLACE_PATTERN = r"^([0-9]{1,18})(?:\.([0-9]{1,18}))?$"
+CURSOR_PATTERN = r"^([0-9]{1,18})(?:\.([0-9]{1,18}))?$"
 _SSE_HEADERS = [
     (b"content-type", b"text/event-stream"),
     (b"cache-control", b"no-store"),
@@ -55,8 +55,8 @@ _SSE_HEADERS = [
 
 
 @lru_cache(maxsize=16)
-def _position(place: Place) -> PushMessage:
-    return PushMessage(place, "position", {})
+def _position(cursor: Cursor) -> PushMessage:
+    return PushMessage(cursor, "position", {})
 
 
 class _Reader:
@@ -65,9 +65,9 @@ class _Reader:
     The response is deferred until the first message, so that an earlier error can set the HTTP status.
     """
 
-    def __init__(self, request: HTTPConnection, visit: Visit, send: Send, place: Place) -> None:
-        self.visit = visit
-        self.place = place
+    def __init__(self, request: HTTPConnection, admission: Admission, send: Send, cursor: Cursor) -> None:
+        self.admission = admission
+        self.cursor = cursor
         """The position up to which all messages have been sent."""
         self.kinds: frozenset[str] = frozenset()
         self.scope = anyio.CancelScope()
@@ -89,20 +89,20 @@ class _Reader:
         await self._send({"type": "websocket.accept"} if self._is_websocket else head)
         self.has_begun = True
 
-    async def push(self, messages: list[PushMessage], end: Place, tick: int) -> None:
+    async def push(self, messages: list[PushMessage], end: Cursor, tick: int) -> None:
         """Send the messages that match the filter and advance to `end`; when idle, periodically send the position."""
         self.is_sending, is_quiet, last_tick, self.tick = True, True, self.tick, tick
         if not self.has_begun:
             await self.begin()
-            if self.place[0] >= 0:
-                messages = [_position(self.place), *messages]
+            if self.cursor[0] >= 0:
+                messages = [_position(self.cursor), *messages]
         for message in messages:
             if not self.kinds or message.kind is None or message.kind in self.kinds:
                 await self._send(message.websocket if self._is_websocket else message.sse)
-                self.place, is_quiet = message.place, False
-        self.place = max(self.place, end)
+                self.cursor, is_quiet = message.cursor, False
+        self.cursor = max(self.cursor, end)
         if is_quiet and tick - last_tick >= QUIET_TICKS:
-            await self._send(_position(self.place).websocket if self._is_websocket else _position(self.place).sse)
+            await self._send(_position(self.cursor).websocket if self._is_websocket else _position(self.cursor).sse)
         elif is_quiet:
             self.tick = last_tick
         self.is_sending = False
@@ -112,7 +112,7 @@ class _Reader:
 
         Meanwhile the backlog may write directly, which is cheaper than waking the task.
         """
-        if self._write_frames is None or self.kinds or news.is_set() or self.place != backlog.top:
+        if self._write_frames is None or self.kinds or news.is_set() or self.cursor != backlog.top:
             await news.wait()
             return
         woken = backlog.idle[self._take] = anyio.Event()
@@ -121,15 +121,15 @@ class _Reader:
         finally:
             del backlog.idle[self._take]
 
-    def _take(self, frames: bytes, end: Place) -> bool:
+    def _take(self, frames: bytes, end: Cursor) -> bool:
         if self.problem is not None or self._write_frames is None or not self._write_frames(frames):
             return False
-        self.place = end
+        self.cursor = end
         return True
 
     async def end(self, problem: HttpProblem) -> None:
         """Send the error and the position to resume from, then close the stream."""
-        message = PushMessage(None, "problem", problem.document() | {"after": id_of(max(self.place, (0, WHOLE)))})
+        message = PushMessage(None, "problem", problem.document() | {"after": id_of(max(self.cursor, (0, WHOLE)))})
         if self._is_websocket:
             await self._send(message.websocket)
             code, reason = 4000 + problem.code.status, problem.code.name.lower()
@@ -211,8 +211,8 @@ class StreamRoutes:
         self._documents = documents
         self._tokens = tokens
         self._timeout_s = settings.timeout_s
-        self._places = Places(settings.streams, "open streams")
-        self._watches = Places(settings.watches, "distinct watches")
+        self._limit = ConcurrencyLimit(settings.streams, "open streams")
+        self._watches = ConcurrencyLimit(settings.watches, "distinct watches")
         self._catching_up = _Turns(CATCHING_UP)
         self._shared: dict[_Subject, _Shared] = {}
         self._readers: set[_Reader] = set()
@@ -228,55 +228,57 @@ class StreamRoutes:
         """Stream the events after a given position."""
         await self._follow("event", require(request, Right.EVENTS), request, receive, send)
 
-    async def _follow(self, name: str, visit: Visit, request: HTTPConnection, receive: Receive, send: Send) -> None:
+    async def _follow(
+        self, name: str, admission: Admission, request: HTTPConnection, receive: Receive, send: Send
+    ) -> None:
         known = ["after", "kind"] if name == "event" else ["after"]
         if unknown := sorted(request.query_params.keys() - {*known, TOKEN_PARAMETER}):
             raise HttpProblem(ProblemCode.MALFORMED, f"unknown parameter {unknown[0]!r}; allowed: {', '.join(known)}")
-        place = _place_in(request, request.query_params.get("after"))
-        reader = _Reader(request, visit, send, place or (0, WHOLE))
+        cursor = _resume_cursor(request, request.query_params.get("after"))
+        reader = _Reader(request, admission, send, cursor or (0, WHOLE))
         reader.kinds = frozenset(request.query_params.getlist("kind"))
         group = group_for(self._client, request)
-        ClientInternals(group).feed().refuse_later_generation(reader.place[0])
+        ClientInternals(group).feed().refuse_later_generation(reader.cursor[0])
         make = partial(BlockUpstream, group, self._documents, self._timeout_s)
         async with (
             self._reading(reader, request, receive),
             self._joined((group, b""), make, name, None) as (upstream, backlog),
         ):
-            reader.place = place or backlog.top
-            while reader.place < backlog.floor and isinstance(upstream, BlockUpstream):
-                async with self._catching_up.turn(visit.user):
-                    if reader.place < backlog.floor:
-                        await reader.push(*await upstream.page(name, reader.place), self._tick)
+            reader.cursor = cursor or backlog.top
+            while reader.cursor < backlog.floor and isinstance(upstream, BlockUpstream):
+                async with self._catching_up.turn(admission.user):
+                    if reader.cursor < backlog.floor:
+                        await reader.push(*await upstream.page(name, reader.cursor), self._tick)
             await self._push(reader, upstream, backlog)
 
     async def watch(self, request: HTTPConnection, receive: Receive, send: Send) -> None:
         """Stream a query's current answer and its later changes."""
-        visit, calls = require(request, Right.READ), named_call(self._calls, request, is_query=True)
+        admission, calls = require(request, Right.READ), named_call(self._calls, request, is_query=True)
         own = {"after", TOKEN_PARAMETER} - calls.fields.keys()
         query = calls.from_parameters(each for each in request.query_params.multi_items() if each[0] not in own)
         group = group_for_call(self._client, request, calls.procedure, query)
-        require_fitting(query, group)
-        known = _place_in(request, request.query_params.get("after") if "after" in own else None)
-        reader = _Reader(request, visit, send, (-1, WHOLE))
+        check_call_size(query, group)
+        known = _resume_cursor(request, request.query_params.get("after") if "after" in own else None)
+        reader = _Reader(request, admission, send, (-1, WHOLE))
         make = partial(WatchUpstream, group, calls.procedure, query, self._timeout_s)
         async with (
             self._reading(reader, request, receive),
-            self._joined((group, query), make, "answer", visit.user) as joined,
+            self._joined((group, query), make, "answer", admission.user) as joined,
         ):
             if known == joined[1].top:  # at any other height, the answer may have differed
-                reader.place = joined[1].top
+                reader.cursor = joined[1].top
             await self._push(reader, *joined)
 
     async def _push(self, reader: _Reader, upstream: Upstream, backlog: Backlog) -> None:
         """Send a backlog's messages as they arrive, until cancelled; raise HttpProblem if the stream fails."""
         while True:
             news = backlog.news
-            if reader.place < backlog.floor:
+            if reader.cursor < backlog.floor:
                 raise HttpProblem(ProblemCode.TOO_SLOW, "the reader fell behind the gateway's backlog")
-            messages = backlog.after(reader.place, MESSAGES_AT_ONCE)
-            has_more = len(messages) == MESSAGES_AT_ONCE
+            messages = backlog.after(reader.cursor, MESSAGES_PER_PUSH)
+            has_more = len(messages) == MESSAGES_PER_PUSH
             problem = upstream.problem
-            await reader.push(messages, messages[-1].place if has_more else backlog.top, self._tick)
+            await reader.push(messages, messages[-1].cursor if has_more else backlog.top, self._tick)
             if has_more:
                 await anyio.lowlevel.checkpoint()
             elif problem is not None:
@@ -289,7 +291,7 @@ class StreamRoutes:
         """Run the `with` body until the reader disconnects, is dropped or fails; then send it the reason."""
         if request.scope.get("method") == "HEAD":
             raise HttpProblem(ProblemCode.MALFORMED, "streams do not support HEAD; use GET")
-        reader.visit.move_to(self._places)
+        reader.admission.move_to(self._limit)
         self._readers.add(reader)
         try:
             async with anyio.create_task_group() as tasks:
@@ -363,7 +365,7 @@ class StreamRoutes:
             for reader in self._readers:
                 if reader.is_sending and reader.tick <= overdue:
                     reader.drop(HttpProblem(ProblemCode.TOO_SLOW, f"the reader has stalled for {self._timeout_s:g} s"))
-                elif reader.visit.token is not None and reader.visit.token not in self._tokens:
+                elif reader.admission.token is not None and reader.admission.token not in self._tokens:
                     reader.drop(HttpProblem(ProblemCode.UNAUTHORIZED, "the token was withdrawn"))
             for query, shared in list(self._shared.items()):
                 shared.idle_ticks += 1
@@ -387,12 +389,12 @@ class StreamRoutes:
             await self._shared.popitem()[1].upstream.task.cancel()
 
 
-def _place_in(request: HTTPConnection, after: str | None) -> Place | None:
+def _resume_cursor(request: HTTPConnection, after: str | None) -> Cursor | None:
     """Return the resume position. `Last-Event-ID` overrides `after`, because an EventSource reuses its first URL."""
     text = request.headers.get("last-event-id", after)
     if text is None:
         return None
-    if (found := re.fullmatch(PLACE_PATTERN, text)) is None:
+    if (found := re.fullmatch(CURSOR_PATTERN, text)) is None:
         raise HttpProblem(ProblemCode.MALFORMED, f"the resume position must be a height or a message id, not {text!r}")
     height = int(found[1])
     return height, WHOLE if found[2] is None or not height else int(found[2])

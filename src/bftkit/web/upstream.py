@@ -33,7 +33,7 @@ PAGE_BLOCKS, PAGE_BYTES = 256, 512 << 10
 WATCH_BYTES = 1 << 20
 """Maximum size of a watched query's answer."""
 
-AT_ONCE_BYTES = 16 << 10
+DIRECT_WRITE_BYTES = 16 << 10
 """Maximum bytes per height written directly to idle readers. Larger updates go through the readers' tasks."""
 WRITE_FRAMES = "bftkit.write_frames"
 """The ASGI extension by which our own server lets one task write to many WebSockets."""
@@ -41,31 +41,31 @@ WRITE_FRAMES = "bftkit.write_frames"
 WHOLE = 1 << 62
 """Sentinel event index for the position after all events in a block."""
 
-Place = tuple[int, int]
+Cursor = tuple[int, int]
 """A stream position: a block height and an event index in that block."""
 
 _log = logging.getLogger("bftkit")
 
 
-def id_of(place: Place) -> str:
+def id_of(cursor: Cursor) -> str:
     """Format a position as a message id: "12" is after all of block 12, and "12.0" is after its first event."""
-    return str(place[0]) if place[1] == WHOLE else f"{place[0]}.{place[1]}"
+    return str(cursor[0]) if cursor[1] == WHOLE else f"{cursor[0]}.{cursor[1]}"
 
 
 class PushMessage:
     """A stream message, pre-encoded as ASGI events for SSE and WebSocket."""
 
-    __slots__ = ("kind", "place", "size", "sse", "websocket")
+    __slots__ = ("cursor", "kind", "size", "sse", "websocket")
 
-    def __init__(self, place: Place | None, name: str, members: dict[str, Any]) -> None:
-        head = {"type": name} if place is None else {"type": name, "id": id_of(place)}
+    def __init__(self, cursor: Cursor | None, name: str, members: dict[str, Any]) -> None:
+        head = {"type": name} if cursor is None else {"type": name, "id": id_of(cursor)}
         data = msgspec.json.encode(head | members)
-        self.place: Place = place or (0, 0)
+        self.cursor: Cursor = cursor or (0, 0)
         self.kind: str | None = members.get("kind")
         """The event's kind; None for other messages."""
         self.size: int = len(data) + MESSAGE_BYTES
         # Data messages have no SSE event name, so that `onmessage` receives them.
-        lines = "" if place is None else f"id: {head['id']}\n"
+        lines = "" if cursor is None else f"id: {head['id']}\n"
         lines += f"event: {name}\n" if name in ("position", "problem") else ""
         body = b"%sdata: %s\n\n" % (lines.encode(), data)
         self.sse: dict[str, Any] = {"type": "http.response.body", "body": body, "more_body": True}
@@ -80,13 +80,13 @@ class Backlog:
     """The latest messages of one stream."""
 
     def __init__(self, height: int) -> None:
-        self.floor: Place = (height, WHOLE)
+        self.floor: Cursor = (height, WHOLE)
         """The backlog holds every message after this position."""
-        self.top: Place = self.floor
+        self.top: Cursor = self.floor
         """The position up to which the backlog is complete."""
         self.news: anyio.Event = anyio.Event()
         """Set and then replaced to wake the readers."""
-        self.idle: dict[Callable[[bytes, Place], bool], anyio.Event] = {}
+        self.idle: dict[Callable[[bytes, Cursor], bool], anyio.Event] = {}
         """Maps each caught-up reader's direct write callback to the event that wakes its task."""
         self.readers: int = 0
         self.quiet_ticks: int = 0
@@ -94,9 +94,9 @@ class Backlog:
         self._messages: list[PushMessage] = []
         self._bytes = 0
 
-    def after(self, place: Place, most: int) -> list[PushMessage]:
+    def after(self, cursor: Cursor, most: int) -> list[PushMessage]:
         """Return up to `most` messages after a position."""
-        start = bisect_right(self._messages, place, key=lambda message: message.place)
+        start = bisect_right(self._messages, cursor, key=lambda message: message.cursor)
         return self._messages[start : start + most]
 
     def append(self, height: int, messages: list[PushMessage]) -> None:
@@ -109,16 +109,16 @@ class Backlog:
             while self._bytes > BACKLOG_BYTES:
                 self._bytes -= self._messages[count].size
                 count += 1
-            self.floor = self._messages[count - 1].place
+            self.floor = self._messages[count - 1].cursor
             del self._messages[:count]
         self._insert(len(self._messages), messages)
-        is_short = self.idle and sum(message.size for message in messages) <= AT_ONCE_BYTES
+        is_short = self.idle and sum(message.size for message in messages) <= DIRECT_WRITE_BYTES
         self.wake(b"".join(message.frame() for message in messages) if is_short else b"")
 
-    def prepend(self, floor: Place, messages: list[PushMessage], end: Place) -> None:
+    def prepend(self, floor: Cursor, messages: list[PushMessage], end: Cursor) -> None:
         """Cache older messages if they are contiguous and fit; after a restart, all readers need the same ones."""
         if floor < self.floor <= end and self._bytes < BACKLOG_BYTES:
-            self._insert(0, [message for message in messages if floor < message.place <= self.floor])
+            self._insert(0, [message for message in messages if floor < message.cursor <= self.floor])
             self.floor = floor
 
     def replace(self, height: int, message: PushMessage) -> None:
@@ -219,10 +219,10 @@ class BlockUpstream(Upstream):
         except HistoryTrimmed:
             _log.debug("cannot check block access: the members do not have the newest block")
 
-    async def page(self, name: str, place: Place) -> tuple[list[PushMessage], Place]:
+    async def page(self, name: str, cursor: Cursor) -> tuple[list[PushMessage], Cursor]:
         """Fetch a page of messages that are older than the backlog; return them and their end position."""
         backlog, messages, size = self.backlogs[name], list[PushMessage](), 0
-        after = height = place[0] - (place[1] != WHOLE)
+        after = height = cursor[0] - (cursor[1] != WHOLE)
         try:
             with anyio.move_on_after(self._timeout_s):
                 async with aclosing(self._client.blocks(after=after)) as blocks:
@@ -237,7 +237,7 @@ class BlockUpstream(Upstream):
         if height == after:
             raise NotReady(f"too few members sent the block at height {after + 1} in time")
         backlog.prepend((after, WHOLE), messages, (height, WHOLE))
-        return [message for message in messages if message.place > place], (height, WHOLE)
+        return [message for message in messages if message.cursor > cursor], (height, WHOLE)
 
     def _messages(self, name: str, block: Block) -> list[PushMessage]:
         height, asdict = block.height, msgspec.structs.asdict

@@ -8,7 +8,7 @@ import pytest
 
 from bftkit.host.clock import SystemClock
 from bftkit.host.network import certificate_watch
-from bftkit.host.network.certificate_watch import WARNED_DAYS, CertificateWatch
+from bftkit.host.network.certificate_watch import EXPIRY_WARNING_DAYS, CertificateWatch
 from bftkit.host.network.credentials import (
     AUTHORITY_FILE,
     CERTIFICATE_FILE,
@@ -41,7 +41,7 @@ def overwrite(folder: Path, credentials: Credentials) -> None:
 async def test_a_long_lived_certificate_causes_no_warning(tmp_path):
     said = []
     with anyio.move_on_after(0.02):
-        await watch_in(tmp_path, days=WARNED_DAYS + 1).warn(said.append)
+        await watch_in(tmp_path, days=EXPIRY_WARNING_DAYS + 1).warn(said.append)
     assert said == []
 
 

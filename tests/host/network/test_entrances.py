@@ -21,7 +21,7 @@ from bftkit.host.network.listener import (
     FREE_FAILURES,
     REFUSED_CLAIM_MS,
     REFUSED_CLAIMS_KEPT,
-    Entrances,
+    HandshakePools,
     Listener,
     Refusals,
 )
@@ -45,7 +45,7 @@ class LoopClock:
 
 async def start_a_fleet(host, failing_claims):
     """Start 1,000 workers together with 200 that fail; return how many of each got a handshake in 10 s."""
-    entrances, handshakes = Entrances(NetworkTuning(), LoopClock()), Counter()
+    entrances, handshakes = HandshakePools(NetworkTuning(), LoopClock()), Counter()
 
     async def connect(claim, is_valid):
         entrance = entrances.choose(host, claim)
@@ -96,7 +96,7 @@ def test_a_fleet_gets_in_within_ten_seconds_and_an_operator_at_once_while_others
 )
 async def test_a_flood_with_ever_new_claims_gets_the_budgets_of_three_entrances(addresses, most):
     clock = Hands()
-    entrances, waiting, handshakes = Entrances(NetworkTuning(), clock), [], 0
+    entrances, waiting, handshakes = HandshakePools(NetworkTuning(), clock), [], 0
     for number in range(20_000):
         clock.now += 1
         host, claim = (
@@ -117,7 +117,7 @@ async def test_a_flood_with_ever_new_claims_gets_the_budgets_of_three_entrances(
 
 def test_a_claim_counts_as_refused_at_one_address_until_it_authenticates_or_is_forgotten():
     clock = Hands()
-    entrances = Entrances(NetworkTuning(), clock)
+    entrances = HandshakePools(NetworkTuning(), clock)
 
     def wait():
         clock.now += REFUSED_CLAIM_MS
@@ -168,7 +168,7 @@ async def port_for_clients(folder):
 @only_linux
 async def test_a_worker_that_was_refused_waits_at_the_common_entrance_and_others_at_its_address_do_not(tmp_path):
     async with port_for_clients(tmp_path) as (listener, refusals, endpoint):
-        common, stranger = listener._entrances.common, endpoint("web", "client", create_authority("demo"))
+        common, stranger = listener._pools.common, endpoint("web", "client", create_authority("demo"))
         fail(common, "127.0.0.1", 10_000)
         with pytest.raises(HandshakeRefused, match="another authority"):
             await dial(stranger, listener.address, "n0")
@@ -186,7 +186,7 @@ async def test_a_worker_that_was_refused_waits_at_the_common_entrance_and_others
 @only_linux
 async def test_while_workers_have_all_their_places_an_operator_gets_in_and_a_worker_is_told_to_return(tmp_path):
     async with port_for_clients(tmp_path) as (listener, refusals, endpoint), anyio.create_task_group() as tasks:
-        worker, entrance = endpoint("web", "client"), listener._entrances.choose("127.0.0.1", WORKER)
+        worker, entrance = endpoint("web", "client"), listener._pools.choose("127.0.0.1", WORKER)
         places = [entrance.admit("127.0.0.1") for _ in range(QUICK.max_unauthenticated_per_address)]
         await close(await dial(endpoint("operator", "admin"), listener.address, "n0"))
         with pytest.raises(HandshakeRefused) as refusal:

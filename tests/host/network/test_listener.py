@@ -29,7 +29,7 @@ from bftkit.host.network.listener import (
     accept_all,
     host_and_port,
 )
-from bftkit.host.network.socket_stream import LEAST_READ_BYTES, DirectStream
+from bftkit.host.network.socket_stream import MIN_READ_BYTES, DirectStream
 from tests.host.network.tcp_members import QUICK, Cluster, running
 from tests.node.parts import Hands
 
@@ -258,7 +258,7 @@ async def until(condition):
 @pytest.mark.network
 async def test_a_failed_handshake_delays_the_next_and_a_probe_or_a_success_does_not(tmp_path):
     async with port_with_a_stopped_clock(tmp_path) as (listener, refusals, member):
-        connections = listener._entrances.common
+        connections = listener._pools.common
         fail(connections, "127.0.0.1", FREE_FAILURES + 1)
         await (await anyio.connect_tcp(*host_and_port(listener.address))).aclose()
         with pytest.raises(HandshakeRefused, match="answers at the address of"):
@@ -275,7 +275,7 @@ async def test_a_failed_handshake_delays_the_next_and_a_probe_or_a_success_does_
 @pytest.mark.network
 async def test_a_connection_that_loses_its_place_while_it_waits_is_closed(tmp_path):
     async with port_with_a_stopped_clock(tmp_path, NetworkTuning(max_unauthenticated=1)) as (listener, _, _):
-        connections = listener._entrances.common
+        connections = listener._pools.common
         fail(connections, "127.0.0.1", 10_000)
         async with await anyio.connect_tcp(*host_and_port(listener.address)) as waiting:
             await until(lambda: len(connections) == 1)
@@ -307,7 +307,7 @@ async def test_a_member_connects_at_its_first_attempt_during_a_flood_from_new_ad
                     caller = socket.create_connection(host_and_port(listener.address), source_address=source)
                     flood.enter_context(caller).send(data)
                 await until(lambda wave=wave: refusals.total - before == 100 * wave - places)
-            assert len(listener._entrances.common) == places
+            assert len(listener._pools.common) == places
             assert len(anyio.get_running_tasks()) < 2 * places
             await close(await dial(member, listener.address, "n1"))
         assert listener._endpoint.known_hosts == {"127.0.0.1"}
@@ -353,7 +353,7 @@ async def test_a_handshake_that_arrives_byte_by_byte_ends_after_few_reads(tmp_pa
         await anyio.connect_tcp(*host_and_port(listener.address)) as caller,
     ):
         await caller.send(b"\x16\x03\x01\x40\x00")  # the header of a record of 16 KiB
-        for sent in range(1, HANDSHAKE_BYTES // LEAST_READ_BYTES + 1):
+        for sent in range(1, HANDSHAKE_BYTES // MIN_READ_BYTES + 1):
             await until(lambda sent=sent: len(reads) > sent)
             await caller.send(b"\0")
         await until(lambda: refusals.total)

@@ -185,7 +185,7 @@ MUTANTS = (
     Mutant(
         "handshake: a refused claim keeps its entrance",
         "Workers that fail in a loop lock out the others at their address.",
-        "bftkit.host.network.listener:Entrances.on_refused",
+        "bftkit.host.network.listener:HandshakePools.on_refused",
         doing_nothing,
         fails(test_entrances.test_a_claim_counts_as_refused_at_one_address_until_it_authenticates_or_is_forgotten),
     ),

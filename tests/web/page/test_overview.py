@@ -6,7 +6,7 @@ import pytest
 from bftkit.client.status.node_status import Freeze, Silence, SilentNode
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import Activity, ActivityCode
-from bftkit.web.page.overview import LONGEST_TEXT, MARKS_KEPT, POINTS_KEPT, Chronicle
+from bftkit.web.page.overview import MARKS_KEPT, MAX_TEXT_LENGTH, POINTS_KEPT, TimelineRecorder
 from tests.cli.node_statuses import replica, silent
 
 NAMES = ("n0", "n1", "n2", "n3")
@@ -22,7 +22,7 @@ def survey(down=(), names=NAMES, odd=None, **fields):
 
 
 def after(*surveys, killed=()):
-    chronicle = Chronicle()
+    chronicle = TimelineRecorder()
     return [chronicle.add(float(time), each, killed) for time, each in enumerate(surveys)][-1]
 
 
@@ -117,5 +117,5 @@ def test_the_past_and_the_words_of_members_are_bounded():
     assert (len(overview.timeline), len(overview.marks), len(overview.detail)) == (
         POINTS_KEPT,
         MARKS_KEPT,
-        LONGEST_TEXT,
+        MAX_TEXT_LENGTH,
     )

@@ -10,7 +10,7 @@ import pytest
 from bftkit import Client, Rejected
 from bftkit.client.admin import ClientAdmin
 from bftkit.web import GatewaySettings, Right, Tokens, app
-from bftkit.web.page.last_blocks import BLOCKS_SHOWN, LONGEST_LINE
+from bftkit.web.page.last_blocks import BLOCKS_SHOWN, MAX_LINE_LENGTH
 from bftkit.web.page.routes import STATIC
 from tests.web.market import Market, bearer, code_of
 
@@ -89,7 +89,7 @@ async def test_the_cluster_has_its_members_its_past_and_the_last_blocks_cut_shor
     assert (cluster["controls"], cluster["may_control"], len(cluster["blocks"])) == (None, False, BLOCKS_SHOWN)
     refused, long, usual, *_ = (block for block in cluster["blocks"] if block["commands"])
     assert refused["commands"] == ['deposit(name="eve", amount=0, times=1) raised Rejected: an amount is positive']
-    assert [len(line) for line in long["commands"] + long["events"]] == [LONGEST_LINE] * 2
+    assert [len(line) for line in long["commands"] + long["events"]] == [MAX_LINE_LENGTH] * 2
     assert usual["commands"] == ['deposit(name="eve", amount=5, times=3) → 45']
     assert (usual["event_count"], usual["events"]) == (3, ['Paid(name="eve", amount=5, note="none")'] * 2)
 

@@ -4,7 +4,7 @@ from importlib.resources import files
 from pathlib import Path
 from string import Template
 
-from bftkit.host.config.groups import PORTS_OF_A_GROUP
+from bftkit.host.config.groups import PORTS_PER_GROUP
 from bftkit.host.config.loader import GenesisConfig, split_address
 from bftkit.host.storage.plain_file import replace_file
 
@@ -39,7 +39,7 @@ def write_instructions(directory: Path, genesis: GenesisConfig) -> None:
 
 
 def _ports(first: int, genesis: GenesisConfig) -> str:
-    ports = [str(first + PORTS_OF_A_GROUP * group) for group in range(len(genesis.groups) or 1)]
+    ports = [str(first + PORTS_PER_GROUP * group) for group in range(len(genesis.groups) or 1)]
     return ", ".join(ports if len(ports) <= 4 else [*ports[:2], "…", ports[-1]])
 
 

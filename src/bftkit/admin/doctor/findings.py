@@ -5,7 +5,7 @@ from typing import Literal, NamedTuple
 
 from bftkit.client.status.machine_report import DiskUse
 from bftkit.core.log import MIN_LOG_BYTES
-from bftkit.host.network.certificate_watch import WARNED_DAYS
+from bftkit.host.network.certificate_watch import EXPIRY_WARNING_DAYS
 from bftkit.replication.replica.sync.log_budget import needed_bytes, wanted_log_bytes
 
 Verdict = Literal["SKIP", "PASS", "WARN", "FAIL"]
@@ -41,7 +41,7 @@ def judge_expiry(days: int, way_out: str) -> Observation:
     """Rate a certificate by the number of full days until it expires."""
     if days < 0:
         return Observation("FAIL", "it has expired", way_out)
-    status: Verdict = "FAIL" if days < URGENT_DAYS else "WARN" if days < WARNED_DAYS else "PASS"
+    status: Verdict = "FAIL" if days < URGENT_DAYS else "WARN" if days < EXPIRY_WARNING_DAYS else "PASS"
     return Observation(status, f"{days:,} days left", way_out)
 
 

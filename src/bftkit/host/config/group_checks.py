@@ -5,7 +5,7 @@ from typing import Any
 
 from bftkit.core.ids import MAX_GROUPS
 from bftkit.host.config.errors import did_you_mean
-from bftkit.host.config.groups import PORTS_OF_A_GROUP
+from bftkit.host.config.groups import PORTS_PER_GROUP
 from bftkit.host.config.hosts import host_key
 from bftkit.host.config.node_schema import NodeSection
 from bftkit.host.config.toml_file import ConfigFile, Values
@@ -59,11 +59,11 @@ def check_ports(file: ConfigFile, pairs: Mapping[KeyPath, Sequence[str | None]],
         host, _, port = address.rpartition(":")
         client_host, _, client_port = (client_address or f"{host}:{int(port) + 1}").rpartition(":")
         own = {
-            (host_key(name), int(first) + PORTS_OF_A_GROUP * group)
+            (host_key(name), int(first) + PORTS_PER_GROUP * group)
             for name, first in ((host, port), (client_host, client_port))
             for group in range(groups)
         }
-        needed = PORTS_OF_A_GROUP * groups
+        needed = PORTS_PER_GROUP * groups
         if len(own - taken) < needed or max(number for _, number in own) > _LAST_PORT:
             hint = "group G adds 2 * G to both the peer port and the client port"
             file.note(place, f"{groups} groups need {needed} dedicated ports, starting at {address}", hint)

@@ -11,7 +11,7 @@ from msgspec.structs import asdict, replace
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.genesis_schema import GenesisConfig, MemberSection
 
-PORTS_OF_A_GROUP = 2
+PORTS_PER_GROUP = 2
 """Number of ports per group: one for peers and one for clients."""
 
 
@@ -58,7 +58,7 @@ def _in_group(member: MemberSection, group: int) -> MemberSection:
 def group_address(address: str, group: int) -> str:
     """Return where a machine serves a group, given its "host:port" for group 0; an empty address stays empty."""
     host, _, port = address.rpartition(":")
-    return f"{host}:{int(port) + PORTS_OF_A_GROUP * group}" if address else ""
+    return f"{host}:{int(port) + PORTS_PER_GROUP * group}" if address else ""
 
 
 def group_of_folder(folder: Path) -> int | None:

@@ -61,7 +61,7 @@ def keys_for_restart(old: msgspec.Struct, new: msgspec.Struct) -> Iterator[str]:
 
 # -- Validators ----------------------------------------------------
 
-LONGEST_ADDRESS: Final = 260
+MAX_ADDRESS_LENGTH: Final = 260
 """Maximum length of "host:port", in characters."""
 _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s:\[\]/]+):([0-9]{1,5})")
 
@@ -69,7 +69,12 @@ _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s:\[\]/]+):([0-9]{1,5})")
 def split_address(address: str) -> tuple[str, int]:
     """Split "host:port", with an IPv6 host in brackets; raise ValueError if it is malformed."""
     found = _ADDRESS.fullmatch(address)
-    if found is None or not 1 <= int(found[2]) <= 65535 or len(address) > LONGEST_ADDRESS or not address.isprintable():
+    if (
+        found is None
+        or not 1 <= int(found[2]) <= 65535
+        or len(address) > MAX_ADDRESS_LENGTH
+        or not address.isprintable()
+    ):
         raise ValueError('an address must be "host:port" with a port from 1 to 65535; put IPv6 hosts in brackets')
     return for_resolver(found[1]), int(found[2])
 

@@ -35,7 +35,7 @@ class Position(NamedTuple):
     """Length in characters, up to the end of the line."""
 
 
-class _Unskippable(Exception):
+class _UnknownSyntax(Exception):
     """The text has syntax that the scanner does not know."""
 
 
@@ -54,7 +54,7 @@ class TomlPositions:
         self._elements: dict[KeyPath, int] = {}
         try:
             self._scan()
-        except (_Unskippable, tomllib.TOMLDecodeError, RecursionError):
+        except (_UnknownSyntax, tomllib.TOMLDecodeError, RecursionError):
             self._at = len(text)
 
     def key(self, path: KeyPath) -> Position:
@@ -179,11 +179,11 @@ class TomlPositions:
     def _take(self, pattern: re.Pattern[str]) -> str:
         found = pattern.match(self._text, self._at)
         if not found:
-            raise _Unskippable
+            raise _UnknownSyntax
         self._at = found.end()
         return found.group()
 
     def _expect(self, token: str) -> None:
         if not self._text.startswith(token, self._at):
-            raise _Unskippable
+            raise _UnknownSyntax
         self._at += len(token)

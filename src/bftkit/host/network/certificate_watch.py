@@ -16,7 +16,7 @@ from bftkit.host.clock import Clock
 from bftkit.host.embedding.ticks import to_next_tick_s
 from bftkit.host.network.credentials import CredentialFiles, credential_files, server_context
 
-WARNED_DAYS: Final = 30
+EXPIRY_WARNING_DAYS: Final = 30
 """Number of days before expiry at which the node starts warning."""
 DAY_S: Final = 86_400
 LOOK_S: Final = 1.0
@@ -43,7 +43,7 @@ class CertificateWatch:
     async def warn(self, report: Callable[[datetime], None]) -> None:
         """Check the certificate daily until cancelled, and call `report` with the expiry date if it is near."""
         while True:
-            if self.days_left() < WARNED_DAYS:
+            if self.days_left() < EXPIRY_WARNING_DAYS:
                 report(self.files.expires_at)
             await anyio.sleep(DAY_S)
 

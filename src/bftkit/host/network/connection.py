@@ -30,7 +30,7 @@ SIGNAL_PAUSE_S: Final = 0.002
 """Read delay per PING, PONG or ADDRESSES frame. The owner never sees these frames, so it cannot rate-limit them."""
 SIGNAL_BYTES: Final = 2 * 1024
 """Payload size that incurs one additional `SIGNAL_PAUSE_S`; decoding the largest frame takes milliseconds."""
-LONGEST_PAUSE_S: Final = 1.0
+MAX_SIGNAL_PAUSE_S: Final = 1.0
 """Maximum delay, in seconds, that the frames of one read can incur."""
 FAREWELL_TIMEOUT_S: Final = 0.5
 """Timeout, in seconds, for sending the final frames before closing a connection."""
@@ -353,7 +353,7 @@ class FramedConnection:
         """Handle and rate-limit connection-level frames; return the remaining frames for the owner."""
         signals = [frame for frame in frames if frame.type < _FIRST_MESSAGE]
         count = sum(1 + len(frame.payload) // SIGNAL_BYTES for frame in signals)
-        self._pause_s = min(count * SIGNAL_PAUSE_S, LONGEST_PAUSE_S)
+        self._pause_s = min(count * SIGNAL_PAUSE_S, MAX_SIGNAL_PAUSE_S)
         self._stop_reading()
         # One PONG is enough for all PINGs of one read, and each ADDRESSES frame has all records of its sender.
         last = {frame.type: frame for frame in signals}

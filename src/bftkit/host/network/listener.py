@@ -106,7 +106,7 @@ class Rank(NamedTuple):
     """Whether the connection had sent data when accepted, and its address has no recent failures."""
 
 
-class Place(NamedTuple):
+class HandshakeSlot(NamedTuple):
     """A reservation for one pending handshake."""
 
     host: str
@@ -135,16 +135,16 @@ class UnauthenticatedConnections:
         self._tuning = tuning
         self._exempt = exempt
         self._clock = clock or SystemClock()
-        self._places: list[Place] = []
+        self._slots: list[HandshakeSlot] = []
         self._paid_at: OrderedDict[str, int] = OrderedDict()
         """When each address's accumulated delay elapses, ordered by most recent failure, oldest first."""
         self._rank_paid_at = Counter[Rank]()
         """When each rank's rate limit is fully replenished."""
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._slots)
 
-    def admit(self, host: str, *, is_known: bool = False, has_sent: bool = False) -> Place:
+    def admit(self, host: str, *, is_known: bool = False, has_sent: bool = False) -> HandshakeSlot:
         """Reserve a slot for a new connection; the caller must `release` it.
 
         If the pool is full, the oldest connection of the lowest rank is evicted. A connection of equal rank is evicted
@@ -158,38 +158,38 @@ class UnauthenticatedConnections:
         rank = Rank(is_known, has_sent and not self._has_failed(host))
         if self._rank_paid_at[rank] - now >= FREE_ATTEMPTS * ATTEMPT_PAUSE_MS:
             raise HandshakeRefused("too many connections recently failed to authenticate")
-        hosts = [place.host for place in self._places]
+        hosts = [slot.host for slot in self._slots]
         # All nodes and clients on one machine share a loopback address.
         if host not in self._exempt and hosts.count(host) >= self._tuning.max_unauthenticated_per_address:
             raise HandshakeRefused("too many unauthenticated connections from this address")
         turn = max(now, self._paid_at.get(host, now) - FREE_FAILURES * FAILURE_PAUSE_MS)
-        if len(self._places) >= self._tuning.max_unauthenticated:
+        if len(self._slots) >= self._tuning.max_unauthenticated:
             self._make_room(now, rank, must_wait=turn > now)
         self._rank_paid_at[rank] = max(now, self._rank_paid_at[rank]) + ATTEMPT_PAUSE_MS
-        self._places.append(place := Place(host, rank, turn, anyio.CancelScope()))
-        return place
+        self._slots.append(slot := HandshakeSlot(host, rank, turn, anyio.CancelScope()))
+        return slot
 
     def _has_failed(self, host: str) -> bool:
         return host in self._paid_at and self._clock.now_ms() < self._paid_at[host] + SUSPECT_MS
 
     def _make_room(self, now: int, rank: Rank, *, must_wait: bool) -> None:
         # The grace period starts after the delay; otherwise a flood would evict every waiting connection.
-        leaving = min(self._places, key=attrgetter("rank", "turn"))
+        leaving = min(self._slots, key=attrgetter("rank", "turn"))
         if (leaving.rank, leaving.turn) > (rank, now - self._tuning.unauthenticated_grace_ms):
-            leaving = max(self._places, key=attrgetter("turn"))
+            leaving = max(self._slots, key=attrgetter("turn"))
             if must_wait or leaving.turn <= now or leaving.rank > rank:
                 raise HandshakeRefused("too many unauthenticated connections")
         # The cancelled task will call `release` later, but its slot is needed now.
         leaving.scope.cancel()
-        self._places.remove(leaving)
+        self._slots.remove(leaving)
 
-    async def wait_for_turn(self, place: Place) -> None:
+    async def wait_for_turn(self, slot: HandshakeSlot) -> None:
         """Wait until the handshake of a connection may begin.
 
         Raises:
             HandshakeRefused: the turn would come so late that the other side might have given up.
         """
-        wait_ms, longest_ms = place.turn - self._clock.now_ms(), self._tuning.handshake_timeout_ms // 2
+        wait_ms, longest_ms = slot.turn - self._clock.now_ms(), self._tuning.handshake_timeout_ms // 2
         if wait_ms > 0:
             # Wait even before refusing, or the other side would retry immediately.
             await anyio.sleep(min(wait_ms, longest_ms) / 1_000)
@@ -203,18 +203,18 @@ class UnauthenticatedConnections:
         if len(self._paid_at) > ADDRESSES_KEPT:
             self._paid_at.popitem(last=False)
 
-    def release(self, place: Place, *, is_authenticated: bool = False) -> None:
+    def release(self, slot: HandshakeSlot, *, is_authenticated: bool = False) -> None:
         """Free the slot of a connection that is authenticated or closed."""
-        if place in self._places:
-            self._places.remove(place)
+        if slot in self._slots:
+            self._slots.remove(slot)
         if is_authenticated:
-            self._rank_paid_at[place.rank] -= ATTEMPT_PAUSE_MS
-        elif place.rank.is_promising and not self._has_failed(place.host):
+            self._rank_paid_at[slot.rank] -= ATTEMPT_PAUSE_MS
+        elif slot.rank.is_promising and not self._has_failed(slot.host):
             # The connection was reset before it was read. Unless charged, one address could exhaust its rank's limit.
-            self.charge(place.host)
+            self.charge(slot.host)
 
 
-class Entrances:
+class HandshakePools:
     """Assigns a port's connections, by claim, to three pools with separate slots and rate limits.
 
     Operators, workers and repeatedly failing workers may share an address, so operators and workers each have their own
@@ -259,8 +259,8 @@ class _Arrival(NamedTuple):
     accepted: socket.socket
     address: str
     claim: Claim | None
-    entrance: UnauthenticatedConnections
-    place: Place
+    pool: UnauthenticatedConnections
+    slot: HandshakeSlot
 
 
 class Listener:
@@ -271,13 +271,13 @@ class Listener:
     ) -> None:
         """Prepare to listen at "host:port"; with port 0 the system chooses one, host "*" means all interfaces.
 
-        Set `reads_claims` on the client port; see `Entrances`.
+        Set `reads_claims` on the client port; see `HandshakePools`.
         """
         self._reads_claims = reads_claims
         self._listen_address = listen_address
         self._endpoint = endpoint
         self._refusals = refusals
-        self._entrances = Entrances(endpoint.tuning, endpoint.clock)
+        self._pools = HandshakePools(endpoint.tuning, endpoint.clock)
         self._port = AsyncExitStack()
         self._listeners: Sequence[SocketListener] = ()
         self.address: str = listen_address
@@ -348,9 +348,9 @@ class Listener:
         with suppress(OSError):
             sent = accepted.recv(CLAIM_WITHIN_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         claim = claim_in(sent) if self._reads_claims else None
-        entrance = self._entrances.choose(host, claim)
+        pool = self._pools.choose(host, claim)
         try:
-            place = entrance.admit(host, is_known=host in self._endpoint.known_hosts, has_sent=bool(sent))
+            slot = pool.admit(host, is_known=host in self._endpoint.known_hosts, has_sent=bool(sent))
         except HandshakeRefused as refusal:
             self._refusals.note(host, str(refusal))
             if claim is not None:
@@ -360,7 +360,7 @@ class Listener:
                     accepted.send(NO_ROOM_ALERT, socket.MSG_DONTWAIT)
             accepted.close()
         else:
-            tasks.start_soon(authenticate, _Arrival(accepted, _address_text(address), claim, entrance, place))
+            tasks.start_soon(authenticate, _Arrival(accepted, _address_text(address), claim, pool, slot))
 
     async def _authenticate(
         self,
@@ -368,31 +368,31 @@ class Listener:
         on_refused: OnRefused,
         arrival: _Arrival,
     ) -> None:
-        accepted, address, claim, entrance, place = arrival
-        charge = partial(entrance.charge, place.host)
+        accepted, address, claim, pool, slot = arrival
+        charge = partial(pool.charge, slot.host)
         stream = connection = None
         try:
-            with place.scope:
-                await entrance.wait_for_turn(place)
+            with slot.scope:
+                await pool.wait_for_turn(slot)
                 stream = await stream_of(accepted)
                 connection = await self._endpoint.authenticate(stream, address, initiator=False, on_failed=charge)
             # `admit` has cancelled the scope for a newer connection, and the scope does not pass on its own
             # cancellation.
             if connection is None:
-                self._refusals.note(place.host, "evicted before authenticating, to make room for another")
+                self._refusals.note(slot.host, "evicted before authenticating, to make room for another")
         except HandshakeRefused as refusal:
-            self._refusals.note(place.host, str(refusal))
+            self._refusals.note(slot.host, str(refusal))
             if not isinstance(refusal, NoHandshake):
-                on_refused(place.host, str(refusal))
+                on_refused(slot.host, str(refusal))
                 # Without a stream, the address was refused for earlier failures, not because of this claim.
                 if stream is not None:
-                    self._entrances.on_refused(place.host, claim)
+                    self._pools.on_refused(slot.host, claim)
         finally:
-            entrance.release(place, is_authenticated=connection is not None)
+            pool.release(slot, is_authenticated=connection is not None)
             if stream is None:
                 accepted.close()
         if connection is not None:
-            self._entrances.on_authenticated(place.host, claim)
+            self._pools.on_authenticated(slot.host, claim)
             await serve(connection)
 
 

@@ -20,7 +20,7 @@ from bftkit.host.embedding.background import callback_context
 from bftkit.host.embedding.forks import close_in_children, forget
 from bftkit.host.network.tls_stream import RECEIVE_BYTES
 
-LEAST_READ_BYTES: Final = 1_024
+MIN_READ_BYTES: Final = 1_024
 """Minimum charge per read against the allowance, because a peer may send one byte at a time."""
 
 
@@ -76,7 +76,7 @@ class DirectStream:
     async def receive(self, max_bytes: int = RECEIVE_BYTES) -> bytes:
         """Wait for data and return it, at least one byte; raises `OSError` if the allowance is used up."""
         data = await self._stream.receive(max_bytes)
-        self.allowance -= max(len(data), LEAST_READ_BYTES)
+        self.allowance -= max(len(data), MIN_READ_BYTES)
         if self.allowance < 0:
             raise OSError(errno.EMSGSIZE, os.strerror(errno.EMSGSIZE))
         return data

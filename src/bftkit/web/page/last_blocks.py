@@ -16,7 +16,7 @@ from bftkit.web.documents import BlockDocuments, CommandDocument, EventDocument
 BLOCKS_SHOWN = 5
 LINES_SHOWN = 2
 """Maximum number of commands, and of events, shown per block."""
-LONGEST_LINE = 160
+MAX_LINE_LENGTH = 160
 
 
 class BlockExcerpt(msgspec.Struct, frozen=True):
@@ -93,9 +93,9 @@ def _named(values: Mapping[str, Any]) -> str:
 
 def _value(value: Any) -> str:
     if isinstance(value, bytes):
-        return repr(value[:LONGEST_LINE])
-    return msgspec.json.encode(value)[: 4 * LONGEST_LINE].decode(errors="ignore")
+        return repr(value[:MAX_LINE_LENGTH])
+    return msgspec.json.encode(value)[: 4 * MAX_LINE_LENGTH].decode(errors="ignore")
 
 
 def _line(text: str) -> str:
-    return printable(text if len(text) <= LONGEST_LINE else text[: LONGEST_LINE - 1] + "…")
+    return printable(text if len(text) <= MAX_LINE_LENGTH else text[: MAX_LINE_LENGTH - 1] + "…")

@@ -20,7 +20,7 @@ POINTS_KEPT = 600
 MARKS_KEPT = 100
 SAME_FAILURE_S = 15.0
 """Failed views within this many seconds share a mark; with rotating leaders, a down member fails every turn."""
-LONGEST_TEXT = 600
+MAX_TEXT_LENGTH = 600
 """Maximum length of a displayed string, since members can report arbitrarily long ones."""
 
 _JOINING = CATCHING_UP | {ActivityCode.LEARNING}
@@ -86,7 +86,7 @@ class ClusterOverview(msgspec.Struct, frozen=True, kw_only=True):
     marks: list[TimelineMark]
 
 
-class Chronicle:
+class TimelineRecorder:
     """Builds a bounded timeline of points and marks by comparing consecutive surveys."""
 
     def __init__(self) -> None:
@@ -224,7 +224,7 @@ def _kind_of(status: NodeStatus) -> tuple[object, ...]:
 
 
 def _cut(text: str) -> str:
-    return text if len(text) <= LONGEST_TEXT else text[: LONGEST_TEXT - 1] + "…"
+    return text if len(text) <= MAX_TEXT_LENGTH else text[: MAX_TEXT_LENGTH - 1] + "…"
 
 
 def _health(survey: Survey, diagnosis: Diagnosis) -> tuple[Literal["healthy", "degraded", "no_quorum"], str, str]:

@@ -12,7 +12,7 @@ from bftkit.client.status.group_overview import GroupRow, group_row
 from bftkit.errors import NotReady
 from bftkit.host.embedding.background import BackgroundTask
 from bftkit.web.page.last_blocks import LastBlocks
-from bftkit.web.page.overview import Chronicle, ClusterOverview
+from bftkit.web.page.overview import ClusterOverview, TimelineRecorder
 
 WATCHED_S = 0.5
 """Polling interval, in seconds, while the page has a viewer."""
@@ -35,7 +35,7 @@ class ClusterSampler:
         self.row: GroupRow | None = None
         """A summary of the latest survey; None unless the cluster is sharded."""
         self._killed = killed
-        self._chronicle = Chronicle()
+        self._chronicle = TimelineRecorder()
         self._overview: ClusterOverview | None = None
         self._task: BackgroundTask | None = None
         self._viewed_at = self._blocks_viewed_at = -math.inf

@@ -13,7 +13,7 @@ from bftkit.host.network.dialer import open_stream
 
 NEXT_ADDRESS_S: Final = 0.1
 """Seconds to wait for an address before trying the next in parallel. Stale addresses often never respond."""
-MOST_ADDRESSES: Final = 8
+MAX_ADDRESSES: Final = 8
 """Maximum number of addresses per search; a faulty member could announce new ones indefinitely."""
 
 
@@ -43,7 +43,7 @@ class MemberSearch:
             async with anyio.create_task_group() as tasks:
                 while self._found is None:
                     untried = [address for address in self._candidates() if address not in self._tried]
-                    if untried and len(self._tried) < MOST_ADDRESSES:
+                    if untried and len(self._tried) < MAX_ADDRESSES:
                         self._tried.append(untried[0])
                         tasks.start_soon(self._try, untried[0])
                     elif len(self.failures) == len(self._tried):
