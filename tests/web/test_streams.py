@@ -221,7 +221,7 @@ async def test_a_quiet_stream_gets_its_position_and_an_unused_subscription_ends(
                 pass
         await until(lambda: new.gateway._streams._ticker is None)
         assert not new.gateway._streams._shared
-        assert new.gateway._streams._places.taken == new.gateway._guard.calls.taken == 0
+        assert new.gateway._streams._limit.taken == new.gateway._guard.calls.taken == 0
 
 
 async def test_a_stream_ends_with_its_token_and_with_the_gateway(folder, client):

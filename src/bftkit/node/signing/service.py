@@ -31,7 +31,14 @@ from bftkit.host.config.signer_file import FIRST_KEY_FILE, TLS_FOLDER, load_sign
 from bftkit.host.log_lines import log_event
 from bftkit.host.network.connection import NetworkTuning
 from bftkit.host.network.credentials import read_credentials, read_private_key, server_context
-from bftkit.host.network.listener import Place, Refusals, UnauthenticatedConnections, accept_all, listening, stream_of
+from bftkit.host.network.listener import (
+    HandshakeSlot,
+    Refusals,
+    UnauthenticatedConnections,
+    accept_all,
+    listening,
+    stream_of,
+)
 from bftkit.host.storage.files import FileStorage
 from bftkit.host.storage.interface import Storage
 from bftkit.host.systemd import feed_watchdog, ignoring_sighup, notify
@@ -180,7 +187,7 @@ class SignerService:
         else:
             tasks.start_soon(self._serve, accepted, place)
 
-    async def _serve(self, accepted: socket.socket, place: Place) -> None:
+    async def _serve(self, accepted: socket.socket, place: HandshakeSlot) -> None:
         hello: SignerHello | None = None
         try:
             stream = await stream_of(accepted)
