@@ -141,7 +141,7 @@ async def test_workers_that_share_a_directory_leave_the_newest_epoch(tmp_path):
             tasks.start_soon(store.save)
     advance_chain(path, ChainFile(GENESIS, links[:1]))
     assert read_chain(path).links == links
-    with pytest.raises(ConfigurationError, match="another epoch"):
+    with pytest.raises(ConfigurationError, match="disagrees with the cluster"):
         advance_chain(path, ChainFile(GENESIS, replacing(GENESIS, 0)))
 
 

@@ -193,7 +193,7 @@ async def test_what_would_open_the_cluster_is_refused(folder, client, tmp_path):
     for listen, tls, text in [
         ("0.0.0.0:0", None, "require_token"),
         ("8080", None, "HOST:PORT"),
-        ("127.0.0.1:0", (tmp_path, tmp_path), "no certificate"),
+        ("127.0.0.1:0", (tmp_path, tmp_path), "cannot load certificate"),
     ]:
         with pytest.raises(ConfigurationError, match=text):
             await serving(app(client), listen, tls=tls).__aenter__()

@@ -1,12 +1,14 @@
 """Docstring sections become the matching OpenAPI fields."""
 
-from bftkit import Replicated, query
+from bftkit import Replicated, command, query
 from bftkit.app.typed.machine import interface_of
 from bftkit.web.description import describe
 from bftkit.web.documents import json_calls_of
 
 
 class Ledger(Replicated):
+    @command
+    def reset(self) -> None: ...
     @query
     def balance(self, account: str, cents: bool = False) -> int:
         """Look up a balance.

@@ -149,12 +149,12 @@ async def test_an_idle_websocket_is_written_to_directly_unless_it_is_full(site, 
     assert written[:4] == [True, False, True, False]
 
 
-@pytest.mark.parametrize("cause", ["lags", "stalled"])
+@pytest.mark.parametrize("cause", ["fell behind", "stalled"])
 async def test_a_slow_reader_is_dropped_with_a_reason_delays_no_other_and_can_resume(
     site, folder, client, cause, monkeypatch
 ):
     monkeypatch.setattr(streams, "TICK_S", 0.01)
-    monkeypatch.setattr(upstream, "BACKLOG_BYTES", 1_000 if cause == "lags" else 1 << 20)
+    monkeypatch.setattr(upstream, "BACKLOG_BYTES", 1_000 if cause == "fell behind" else 1 << 20)
     async with site_of(folder, client) as new, new.stream("/events") as quick:
         slow, events = Stalled(new.gateway), []
         await take(quick, 1)

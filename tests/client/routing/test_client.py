@@ -43,7 +43,7 @@ async def test_calls_watches_and_proofs_go_to_the_group_of_the_key(folder):
         with pytest.raises(Rejected, match="belongs to group 1"):
             await client.group(0).submit(encode_call(Dict.put, KEYS[1], "lost"))
         for call in (client.call(Dict.scan), client.submit(b"x"), client.newest_height(), anext(client.blocks())):
-            with pytest.raises(ConfigurationError, match="has 2 groups: select one"):
+            with pytest.raises(ConfigurationError, match="has 2 groups: name one"):
                 await call
         for number in (-1, 2):
             with pytest.raises(ConfigurationError, match="only the groups 0 to 1"):

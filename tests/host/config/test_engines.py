@@ -32,7 +32,7 @@ def test_a_schedule_loads_as_it_stands(folder):
     ("engine", "more", "key", "word", "severity"),
     [
         ("raft", "", "epochs[0].engine", "tolerates only crashes", "error"),
-        ("rafd", "", "epochs[0].engine", "stops at height 100", "warning"),
+        ("rafd", "", "epochs[0].engine", "will stop at height 100", "warning"),
         ("pbft", "engine_options = {timeout = 1}", "epochs[0].engine_options.timeout", "unknown key", "error"),
         (
             "pbft",

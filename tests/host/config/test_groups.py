@@ -62,8 +62,8 @@ def test_the_start_of_each_group_is_written_and_read(tmp_path: Path):
         ('members = ["', 'members = ["x', "there is no member"),
         ('members = ["', 'members = ["n0", "n0", "', "without duplicates"),
         ("group = 0", "group = 1", "cannot be used with"),
-        (":20008", ":20006", "4 groups need 8 ports"),
-        (":20008", ":65532", "4 groups need 8 ports"),
+        (":20008", ":20006", "4 groups need 8 dedicated ports"),
+        (":20008", ":65532", "4 groups need 8 dedicated ports"),
         ("# min_faults =", "min_faults = 2", "3 members cannot tolerate"),
     ],
 )

@@ -271,7 +271,7 @@ def test_unknown_tables_are_refused(folder):
     ("text", "message"),
     [
         ("node = 3", "[node] must be a table"),
-        ('[node]\nname = "n0"\ngenesis = ["x"]', "genesis must be a text, not an array"),
+        ('[node]\nname = "n0"\ngenesis = ["x"]', "genesis must be a string, not an array"),
         ('[node]\nname = "n0"\n[runtime]\nworkers = true', 'workers must be an integer or "auto"'),
         ('[node]\nname = "n0"\n[runtime]\nworkers = 257', 'workers must be from 0 to 256, or "auto"'),
         (
@@ -391,7 +391,7 @@ def test_a_folder_stands_for_the_files_in_it(folder):
 
 def test_an_empty_folder_is_a_problem(tmp_path):
     (problem,) = check_files([tmp_path], ENGINES)
-    assert "there is no bftkit.toml" in problem.message
+    assert "contains no bftkit.toml" in problem.message
 
 
 def test_a_mistake_in_the_genesis_is_reported_once(folder):

@@ -97,7 +97,7 @@ def test_written_files_explain_every_key_and_when_a_change_applies():
 
 def test_a_comment_names_the_range_of_its_key():
     text = render_node(NodeFile(node=NodeSection(name="n0"))).replace("\n# ", " ")
-    assert "are dropped. (at least 65536, at most 4294967296, restart)" in text
+    assert "is full. (at least 65536, at most 4294967296, restart)" in text
 
 
 def test_a_written_genesis_says_how_a_running_cluster_is_changed():

@@ -183,7 +183,7 @@ def test_tls_alerts_are_explained():
 
 def test_a_certificate_of_another_cluster_is_refused(files_of):
     server, _ = connect(files_of("node", "n0"), files_of("node", "n1"))
-    with pytest.raises(HandshakeRefused, match="of cluster 'demo'; this is cluster 'other'"):
+    with pytest.raises(HandshakeRefused, match="to cluster 'demo'; this is cluster 'other'"):
         peer_identity(server, "other")
 
 
