@@ -1,1 +1,1 @@
-"""What the site adds to the Markdown pages while it is built. All of it is text, and none of it needs Sphinx."""
+"""Text generators that expand the Markdown pages at build time, independently of Sphinx. Start with `pages.py`."""

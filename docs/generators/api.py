@@ -1,4 +1,4 @@
-"""The reference of the API: directives of autodoc for the public names of a module."""
+"""Generate the API reference as autodoc directives for the public names of a module."""
 
 import ast
 import inspect
@@ -14,13 +14,13 @@ import msgspec
 from docs.generators.source import attribute_docstrings, defined_names, origin
 
 _FOREIGN_BASES = "BaseException, Enum, Executor, Mapping, MutableMapping, Struct, dict, int, str, tuple"
-"""Classes whose members are not repeated for those that inherit them."""
+"""Classes whose members are not repeated in the documentation of their subclasses."""
 _LONGEST_DEFAULT = 40
-"""Characters of a default value in a signature; a longer one is shown as `...`."""
+"""Maximum length of a default value in a signature. Longer values are shown as `...`."""
 
 
 def chosen_names(module: str, *choices: str) -> list[str]:
-    """List public names of a module: all, or for each choice that name, or those from that part of bftkit.
+    """List a module's public names, optionally filtered by name or by defining module.
 
     Raises:
         ValueError: a choice matches no name.
@@ -39,7 +39,7 @@ def chosen_names(module: str, *choices: str) -> list[str]:
 
 
 def _place(module: str, name: str) -> tuple[str, int]:
-    """Return where a name is defined; ValueError for a constant without a docstring."""
+    """Return where a name is defined. Raise ValueError for a constant without a docstring."""
     return module, defined_names(module).index(name)
 
 
@@ -76,7 +76,7 @@ def _directive(module: str, name: str) -> str:
 
 
 def _renamed_class(module: str, name: str, value: type) -> str:
-    """Describe a class that is exported under another name, of which autodoc would say only that it is an alias."""
+    """Describe a class exported under a different name, which autodoc would list only as an alias."""
     parts = [inspect.cleandoc(value.__doc__ or "")]
     for member in dict.fromkeys(member for base in value.__mro__ for member in vars(base) if member[0] != "_"):
         kind = "property" if isinstance(getattr(value, member), property) else "method"
@@ -85,7 +85,7 @@ def _renamed_class(module: str, name: str, value: type) -> str:
 
 
 def readable_signature(signature: str) -> str:
-    """Make a signature that autodoc has put together valid Python, which Sphinx then shows with short names."""
+    """Convert an autodoc signature to valid Python so that Sphinx displays it with short names."""
     if signature == "(*args, **kwargs)":  # of a Protocol, which is never called
         return ""
     signature = re.sub(r"\*(args|kwargs): ~typing\.~(\w+)", r"*\1: \2.\1", signature)

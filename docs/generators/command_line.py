@@ -1,4 +1,4 @@
-"""The reference of the command line, from what click knows of each verb."""
+"""Generate the command-line reference from the click command definitions."""
 
 import inspect
 from collections.abc import Iterator
@@ -10,14 +10,14 @@ from docs.generators.markdown import definition, escaped
 
 
 def verbs() -> str:
-    """Describe every verb with its usage and its options, in the order of `bftkit --help`."""
+    """Describe every command with its usage and its options, in the order of `bftkit --help`."""
     contexts = list(_below(click.Context(cli, info_name="bftkit")))
     overview = [
         f"| [`{context.info_name}`](#bftkit-{context.info_name}) | {escaped(context.command.get_short_help_str(200))} |"
         for context in contexts
         if context.command_path.count(" ") == 1
     ]
-    return "\n".join(["| verb | what it does |", "|---|---|", *overview, "", *map(_verb, contexts)])
+    return "\n".join(["| command | description |", "|---|---|", *overview, "", *map(_verb, contexts)])
 
 
 def _below(parent: click.Context) -> Iterator[click.Context]:
@@ -46,6 +46,6 @@ def _verb(context: click.Context) -> str:
 
 
 def _paragraph(text: str) -> str:
-    if text.startswith("\b\n"):  # click's mark for lines that must stay as they are
+    if text.startswith("\b\n"):  # click's marker for preformatted lines
         return f"```text\n{text[2:]}\n```\n"
     return escaped(text) + "\n"

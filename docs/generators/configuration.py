@@ -1,4 +1,4 @@
-"""The reference of the configuration files, from the types that read them."""
+"""Generate the configuration reference from the types that define each file."""
 
 import re
 from collections.abc import Iterator
@@ -27,7 +27,7 @@ FILES: dict[str, type[msgspec.Struct]] = {
 
 
 def file_keys(name: str) -> str:
-    """Describe each key of a file: first those outside the tables, then table by table."""
+    """Describe each key of a file: first the top-level keys, then each table."""
     file, keys, tables = FILES[name], [], []
     for field in msgspec.structs.fields(file):
         table = _table_of(field.type)
@@ -63,7 +63,7 @@ def _table_of(annotation: Any) -> type[msgspec.Struct] | None:
 
 
 def _range_of(options: type[msgspec.Struct], field: msgspec.structs.FieldInfo) -> Iterator[str]:
-    """Yield the range of a number. An engine checks it in code, and names it when it refuses a value."""
+    """Yield the range of a numeric option, parsed from the engine's error for an out-of-range value."""
     if int in (field.type, *get_args(field.type)):
         try:
             options(**{field.name: -1})

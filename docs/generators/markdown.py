@@ -1,10 +1,10 @@
-"""Write texts of the program as Markdown."""
+"""Format help strings and descriptions as Markdown."""
 
 import re
 
 
 def escaped(text: str) -> str:
-    """Return a plain text on one line, such that Markdown shows it as it is. Backticks and options become code."""
+    """Escape plain text as a single line of Markdown. Backtick spans and options become code."""
 
     def escape(found: re.Match[str]) -> str:
         if found["option"]:

@@ -1,6 +1,6 @@
-"""Complete a page for the site. In the repository, a page is plain Markdown, with these conventions.
+"""Expand a page for the site. In the repository, a page is plain Markdown, with these conventions.
 
-* A line ``<!-- generate NAME WORD ... -->`` becomes what `GENERATORS` has under that name.
+* A line ``<!-- generate NAME WORD ... -->`` is replaced by the output of that entry in `GENERATORS`.
 * A line ``This page is [FILE](PATH).`` becomes that file, and links to the file lead to this page.
 * The pages that an `index.md` links to in its section are the table of contents, in this order.
 * A link to another file of the repository becomes a download (programs, plain text), or its text with the path.
@@ -37,7 +37,7 @@ _DOWNLOADS = {".ipynb", ".pml", ".png", ".py", ".txt"}
 
 
 def complete(page: Path, text: str, docs: Path = DOCS) -> str:
-    """Return the text of a page as Sphinx is to read it."""
+    """Return the expanded text of a page, ready for Sphinx."""
     if line := _INCLUDE.search(text):
         file = (page.parent / line[1]).resolve()
         _title, _, body = file.read_text(encoding="utf-8").partition("\n")
@@ -57,7 +57,7 @@ def _generate(line: re.Match[str]) -> str:
 
 @cache
 def _including_pages(docs: Path) -> dict[Path, Path]:
-    """Return the page of each included file."""
+    """Map each included file to the page that includes it."""
     return {
         (page.parent / path).resolve(): page
         for page in docs.rglob("*.md")
@@ -66,7 +66,7 @@ def _including_pages(docs: Path) -> dict[Path, Path]:
 
 
 def _relink(text: str, folder: Path, page: Path, docs: Path) -> str:
-    """Make the links of a text, which are relative to `folder`, work on `page`."""
+    """Rewrite links that are relative to `folder` so that they resolve on `page`."""
 
     def relink(link: re.Match[str]) -> str:
         if link["path"] is None:
@@ -86,7 +86,7 @@ def _relink(text: str, folder: Path, page: Path, docs: Path) -> str:
 
 
 def _contents(page: Path, text: str, docs: Path) -> str:
-    """Return a hidden table of contents: the sections for the first page, the pages of its folder for a section."""
+    """Return a hidden table of contents: the sections on the home page, or the pages of a section."""
     paths = dict.fromkeys(link["path"] for link in _CODE_OR_LINK.finditer(text) if link["path"])
     pattern = r"\w+/index\.md" if page.parent == docs else r"[^/]+\.md|\.\./decisions/index\.md"
     entries = [path for path in paths if re.fullmatch(pattern, path)]

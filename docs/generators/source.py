@@ -1,4 +1,4 @@
-"""What only the source text has: the docstrings of constants and fields, and where a package's names come from."""
+"""Parse source files to find the docstrings of constants and fields, and the origins of exported names."""
 
 import ast
 import inspect

@@ -1,4 +1,4 @@
-"""The tables of metrics, of alerts, of failpoints, of permissions and of the gateway's problems."""
+"""Generate the tables of metrics, alerts, failpoints, permissions and gateway errors."""
 
 from bftkit.admin.monitoring.alert_rules import duration
 from bftkit.admin.monitoring.signals import ALERTS
@@ -27,7 +27,7 @@ def alerts() -> str:
 
 def failpoints() -> str:
     """List every failpoint."""
-    lines = ["| name | what is done, and what is not |", "|---|---|"]
+    lines = ["| name | state at this point |", "|---|---|"]
     for each in registered():
         notes = " Takes `full`." * each.may_be_full + " Not in simulations." * (each.name in NOT_SIMULATED)
         lines.append(f"| `{each.name}` | {escaped(each.sentence)}{notes} |")
@@ -35,7 +35,7 @@ def failpoints() -> str:
 
 
 def http_problems() -> str:
-    """List every problem of the gateway."""
+    """List the gateway's error codes."""
     lines = [f"| {code.status} | `{code.name.lower()}` | {code.meaning} |" for code in ProblemCode]
     return "\n".join(["| status | `code` | meaning |", "|---|---|---|", *lines])
 
