@@ -72,9 +72,7 @@ def test_a_signature_becomes_readable(signature, shown):
 def test_a_key_has_default_type_range_and_when_it_applies():
     page = generated("configuration.md")
     entries = dict(re.findall(r"^(`.*)\n: ((?:.+\n)+)", page, re.MULTILINE))
-    assert (
-        "A whole number, at least 65536, at most 4294967296. Applies: restart." in entries["`outbox_bytes = 16777216`"]
-    )
+    assert "An integer, at least 65536, at most 4294967296. Applies: restart." in entries["`outbox_bytes = 16777216`"]
     assert "at least 0, at most 50. Applies: cluster change." in entries["`clock_drift_percent = 10`"]
     assert '"jolteon", "three\\_chain"' in entries['`rules = "jolteon"`']
     assert {"`public_key` (required)", "`min_faults` (optional)", "`peers = {}`"} <= set(entries)
