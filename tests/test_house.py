@@ -67,10 +67,11 @@ def test_functions_are_short():
             for node in source.nodes:
                 if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                     length = (node.end_lineno or node.lineno) - node.lineno + 1
+                    length -= len((ast.get_docstring(node, clean=False) or "").splitlines())
                     if length > LONGEST_FUNCTION:
                         yield f"{source.at(node)} {node.name}: {length} lines"
 
-    check(too_long(), f"A function has at most {LONGEST_FUNCTION} lines.")
+    check(too_long(), f"A function has at most {LONGEST_FUNCTION} lines, not counting its docstring.")
 
 
 def test_comments_and_docstrings_are_not_code_lines():
