@@ -311,10 +311,10 @@ def campaign(session: nox.Session) -> None:
     synchronize(session)
     session.notify("mutants", posargs=[])
     seeds, *options = session.posargs or [NIGHTLY]
-    folder = Path(session.create_tmp()).resolve()
+    directory = Path(session.create_tmp()).resolve()
     failed = []
     for name, words in campaign_runs(seeds, options).items():
-        with (folder / f"{name}.json").open("w") as document:
+        with (directory / f"{name}.json").open("w") as document:
             try:
                 session.run("bftkit", *words, "--json", stdout=document, stderr=sys.stderr)
             except CommandFailed:
@@ -329,7 +329,7 @@ def campaign(session: nox.Session) -> None:
         session.run("python", "-m", "tests.trust", f"{first}:{min(end, first + 500)}")
     except CommandFailed:
         failed.append("what clients accept")
-    session.log(f"the results are in {folder}")
+    session.log(f"the results are in {directory}")
     if failed:
         session.error(f"failed: {', '.join(failed)}")
 
@@ -361,10 +361,10 @@ def model(session: nox.Session) -> None:
     if shutil.which("spin") is None:
         session.run("apt-get", "update", "--quiet", external=True)
         session.run("apt-get", "install", "--quiet", "--yes", "spin", external=True)
-    folder, failed = session.create_tmp(), list[str]()
+    directory, failed = session.create_tmp(), list[str]()
     for path, sound, broken in ((MODEL, SOUND, BROKEN), (TRUST_MODEL, TRUST_SOUND, TRUST_BROKEN)):
-        shutil.copy(path, folder)
-        with session.chdir(folder):
+        shutil.copy(path, directory)
+        with session.chdir(directory):
             failed += [name for name, switches in sound.items() if not search(session, path, [*switches])]
             failed += [name for name, besides in broken.items() if search(session, path, [name, *besides])]
     if failed:

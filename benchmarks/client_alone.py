@@ -85,8 +85,8 @@ async def serve(net: Path, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_
     """Listen on the client ports of all nodes of a testnet until cancelled."""
     replicas = FakeReplicas()
     async with anyio.create_task_group() as tasks:
-        for folder in sorted(net.glob("n?")):
-            await tasks.start(node_parts(str(folder / "bftkit.toml")).port.run, replicas)
+        for directory in sorted(net.glob("n?")):
+            await tasks.start(node_parts(str(directory / "bftkit.toml")).port.run, replicas)
         sys.stdout.write(f"{READY}\n")
         sys.stdout.flush()
         task_status.started()
@@ -139,8 +139,8 @@ def main() -> None:
         die_with_parent(int(sys.argv[1]))
         anyio.run(serve, Path(sys.argv[2]), backend_options={"use_uvloop": True})
         return
-    with tempfile.TemporaryDirectory() as folder:
-        net = Path(folder) / "net"
+    with tempfile.TemporaryDirectory() as directory:
+        net = Path(directory) / "net"
         write_testnet(net, NewCluster(base_port=0))
         command = [sys.executable, "-m", "benchmarks.client_alone", str(os.getpid()), str(net)]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as replicas:

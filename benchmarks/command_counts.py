@@ -66,9 +66,9 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     """The members' calls, the most frequent first."""
     client_by_function: dict[Function, float]
 
-    def calls_in(self, *folders: str) -> float:
+    def calls_in(self, *directories: str) -> float:
         """Return the members' calls to functions whose file path contains one of the given strings."""
-        return sum(calls for (file, _), calls in self.by_function.items() if any(part in file for part in folders))
+        return sum(calls for (file, _), calls in self.by_function.items() if any(part in file for part in directories))
 
 
 class Tally:
@@ -136,8 +136,8 @@ def count_command(engine: str, members: int, *, callers: int = 1, calls: int = 1
     Each of the `callers` makes `calls` requests of `bulk` commands.
     """
     # Prefer tmpfs: a node moves slow syncs to a thread, which changes the call counts.
-    with tempfile.TemporaryDirectory(dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None) as folder:
-        net = Path(folder) / "net"
+    with tempfile.TemporaryDirectory(dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None) as directory:
+        net = Path(directory) / "net"
         write_testnet(net, NewCluster(replicas=members, engine=engine, base_port=0))
         run = _Run(net, members, callers, calls, bulk)
         with _profiled(run.of_members.hook):

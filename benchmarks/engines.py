@@ -27,7 +27,7 @@ TABLE = re.compile(r"(<!-- benchmarks.engines: (\w+) -->\n\n)(?:\|.*\n)+")
 ENGINES = {"raft": "Raft", "pbft": "PBFT", "hotstuff": "HotStuff"}
 DELAYS = {"raft": 4, "pbft": 5, "hotstuff": 8}
 """Number of message delays from a call to its result, as derived in the documentation."""
-TOLERANCES = {"median latency": 0.20, "processor time": 0.35}
+TOLERANCES = {"median latency": 0.20, "CPU time": 0.35}
 
 ALL = "--engine raft,pbft,hotstuff"
 LIGHT = "--link-ms 50 --rate 200 --envelope 10"
@@ -132,7 +132,7 @@ def tables(found: Saved) -> dict[str, str]:
             rows("regions", "longest time without a reply, ms", lambda run: measured(run.events[0].commit_gap_ms)),
         ),
         "batching": _table(
-            "real, processor time of four nodes for one command, µs",
+            "real, CPU time of four nodes for one command, µs",
             rows("alone", "one command in flight", _cpu_us),
             rows("envelopes", "640 in flight, each signed separately", _cpu_us),
             rows("loaded", "6,400 in flight, 100 signed together", _cpu_us),

@@ -56,7 +56,7 @@ class Bell(Replicated, events=[Rung]):
 
 
 class Processes(msgspec.Struct):
-    folder: Path
+    directory: Path
     members: list[int]
     gateway: int
     port: int
@@ -77,19 +77,19 @@ def processes(
             stack.callback(process.terminate)
             return process
 
-        folder = Path(temporary) / "net"
-        write_testnet(folder, NewCluster(replicas=replicas, engine=engine, base_port=0, application=application))
-        tokens = [Tokens.of_client(folder).add(f"user{number}", Right) for number in range(TOKENS)]
+        path = Path(temporary) / "net"
+        write_testnet(path, NewCluster(replicas=replicas, engine=engine, base_port=0, application=application))
+        tokens = [Tokens.of_client(path).add(f"user{number}", Right) for number in range(TOKENS)]
         node = ("bftkit.node.process", "--parent", str(os.getpid()))
-        members = [start(*node, folder / f"n{index}", stderr=subprocess.DEVNULL).pid for index in range(replicas)]
-        run(await_cluster(folder))
-        flags += ("--cluster", str(folder), "--listen", "127.0.0.1:0")
+        members = [start(*node, path / f"n{index}", stderr=subprocess.DEVNULL).pid for index in range(replicas)]
+        run(await_cluster(path))
+        flags += ("--cluster", str(path), "--listen", "127.0.0.1:0")
         gateway = start("bftkit", "gateway", *flags, stdout=subprocess.PIPE)
-        yield Processes(folder, members, gateway.pid, int(re.findall(rb":(\d+)", gateway.stdout.readline())[0]), tokens)
+        yield Processes(path, members, gateway.pid, int(re.findall(rb":(\d+)", gateway.stdout.readline())[0]), tokens)
 
 
-async def await_cluster(folder: Path) -> None:
-    async with Client.open(folder, open_timeout_s=120):
+async def await_cluster(directory: Path) -> None:
+    async with Client.open(directory, open_timeout_s=120):
         pass
 
 
@@ -250,7 +250,7 @@ async def flood(running: Processes, per_second: float, options: argparse.Namespa
 async def overload(running: Processes, options: argparse.Namespace) -> None:
     capacity = await served_per_second(running, min(5, options.seconds))
     memory, statuses, delays, failures = [resident_mib(running.gateway)], Counter[int](), [], 0
-    async with Client.open(running.folder) as other:
+    async with Client.open(running.directory) as other:
         flooding = get_running_loop().create_task(flood(running, 10 * capacity, options, statuses))
         while not flooding.done():
             began = time.monotonic()

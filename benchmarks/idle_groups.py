@@ -20,15 +20,15 @@ FEW, MANY, MEMBERS, RUNS = 2, 8, 4, 5
 
 def start(stack: ExitStack, engine: str, groups: int) -> list[Path]:
     """Start a cluster, wait until it is ready, and return the /proc directories of its processes."""
-    folder = Path(stack.enter_context(TemporaryDirectory()))
-    write_testnet(folder, NewCluster(replicas=MEMBERS, engine=engine, groups=groups, base_port=0))
-    nodes = [NodeProcess(file.parent) for file in folder.glob("*/bftkit.toml")]
+    directory = Path(stack.enter_context(TemporaryDirectory()))
+    write_testnet(directory, NewCluster(replicas=MEMBERS, engine=engine, groups=groups, base_port=0))
+    nodes = [NodeProcess(file.parent) for file in directory.glob("*/bftkit.toml")]
     stack.callback(stop_nodes, nodes)
     for node in nodes:
-        file = node.folder / "bftkit.toml"
+        file = node.directory / "bftkit.toml"
         file.write_text(file.read_text().replace('workers = "auto"', f"workers = {int(groups > 1)}"))
         node.start()
-    while not all('"event": "ready"' in (node.folder / "node.log").read_text() for node in nodes):
+    while not all('"event": "ready"' in (node.directory / "node.log").read_text() for node in nodes):
         if not all(node.is_running for node in nodes):
             raise SystemExit(f"a node of the cluster with {groups} groups exited during startup")
         time.sleep(0.2)

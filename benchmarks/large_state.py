@@ -26,7 +26,7 @@ import anyio
 
 from bftkit import Client, Replicated, Table, command, encode_call, query
 from bftkit.admin import Operator, SwapRequest
-from bftkit.admin.processes.cluster import LocalCluster, NodeProcess, node_folders
+from bftkit.admin.processes.cluster import LocalCluster, NodeProcess, node_dirs
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.client.status.node_status import NodeStatus
 from bftkit.host.platform import cpu_seconds
@@ -166,23 +166,26 @@ class Net:
         """Return and clear the recorded durations of each `TIMED` method."""
         pauses: dict[str, list[float]] = {}
         for node in self.cluster.nodes.values():
-            for name, seconds in map(str.split, (node.folder / PAUSES_FILE).read_text().splitlines()):
+            for name, seconds in map(str.split, (node.directory / PAUSES_FILE).read_text().splitlines()):
                 pauses.setdefault(name, []).append(1e3 * float(seconds))
-            os.truncate(node.folder / PAUSES_FILE, 0)
+            os.truncate(node.directory / PAUSES_FILE, 0)
         return pauses
 
 
-def member(folder: Path) -> NodeProcess:
+def member(directory: Path) -> NodeProcess:
     """Return a process that runs `main`. It is not forked, so its startup time and memory use are realistic."""
-    return NodeProcess(folder, detached=True, program=sys.modules[Bank.__module__])
+    return NodeProcess(directory, detached=True, program=sys.modules[Bank.__module__])
 
 
 @asynccontextmanager
-async def running(folder: Path, replicas: int, engine: str) -> AsyncIterator[Net]:
+async def running(directory: Path, replicas: int, engine: str) -> AsyncIterator[Net]:
     """Create a cluster and run it."""
-    write_testnet(folder, NewCluster(replicas=replicas, engine=engine, base_port=0, application=f"{__name__}:Bank"))
-    with LocalCluster(folder, [member(each) for each in node_folders(folder)]) as cluster:
-        async with Client.open(folder, open_timeout_s=60) as client, Operator.open(folder, timeout=60) as operator:
+    write_testnet(directory, NewCluster(replicas=replicas, engine=engine, base_port=0, application=f"{__name__}:Bank"))
+    with LocalCluster(directory, [member(each) for each in node_dirs(directory)]) as cluster:
+        async with (
+            Client.open(directory, open_timeout_s=60) as client,
+            Operator.open(directory, timeout=60) as operator,
+        ):
             yield Net(cluster, client, operator)
 
 
@@ -223,7 +226,7 @@ async def restart(net: Net) -> float:
 
 async def join_under_load(net: Net) -> None:
     """Add a member while a client keeps calling."""
-    folder, name, waits = net.cluster.directory, f"n{len(net.cluster.nodes)}", [0.0]
+    directory, name, waits = net.cluster.directory, f"n{len(net.cluster.nodes)}", [0.0]
 
     async def keep_calling() -> None:
         while True:
@@ -232,11 +235,11 @@ async def join_under_load(net: Net) -> None:
             waits.append(time.monotonic() - began)
             net.note_memory()
 
-    add = [sys.executable, "-m", "bftkit", "cluster", "add", name, "--cluster", str(folder)]
+    add = [sys.executable, "-m", "bftkit", "cluster", "add", name, "--cluster", str(directory)]
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(keep_calling)
         await anyio.run_process(add, stdout=subprocess.DEVNULL, stderr=None)
-        began, node = time.monotonic(), member(folder / name)
+        began, node = time.monotonic(), member(directory / name)
         node.start()
         net.cluster.nodes[name] = node
         with anyio.fail_after(TIMEOUT_S):
@@ -251,11 +254,11 @@ async def join_under_load(net: Net) -> None:
     await net.settle()
 
 
-async def measure(folder: Path, rows: int, replicas: int, engines: list[str]) -> None:
+async def measure(directory: Path, rows: int, replicas: int, engines: list[str]) -> None:
     """Print all figures."""
     async with (
-        running(folder / "small", replicas, engines[0]) as small,
-        running(folder / "large", replicas, engines[0]) as large,
+        running(directory / "small", replicas, engines[0]) as small,
+        running(directory / "large", replicas, engines[0]) as large,
     ):
         await small.grow(SMALL_ROWS)
         seconds = await large.cost(partial(large.grow, rows))
@@ -283,8 +286,8 @@ def run() -> None:
     parser.add_argument("--replicas", type=int, default=4)
     parser.add_argument("--engines", type=lambda text: text.split(","), default="raft,pbft,hotstuff")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="bftkit-large-state-") as folder:
-        anyio.run(measure, Path(folder), options.rows, options.replicas, options.engines)
+    with tempfile.TemporaryDirectory(prefix="bftkit-large-state-") as directory:
+        anyio.run(measure, Path(directory), options.rows, options.replicas, options.engines)
 
 
 if __name__ == "__main__":

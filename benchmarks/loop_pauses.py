@@ -65,7 +65,7 @@ class PauseMeter:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run a member, `[--parent PID] FOLDER member FILE`, and write its pauses to the file when it has stopped."""
+    """Run a member, `[--parent PID] DIRECTORY member FILE`, and write its pauses to the file when it has stopped."""
     meter = PauseMeter()
     code = multi_node.main(arguments[:-2], meter.start)
     Path(arguments[-1]).write_bytes(msgspec.msgpack.encode(meter.pauses))
@@ -78,19 +78,19 @@ class MeteredSetup(ClusterSetup):
     def __init__(self, results: Path) -> None:
         self._results = results
 
-    def host(self, folders: Sequence[Path]) -> NodeProcess:
-        (folder,) = folders
-        arguments = [str(folder), "member", str(self._results / folder.name)]
-        return NodeProcess(folder, program=sys.modules[__name__], arguments=arguments)
+    def host(self, directories: Sequence[Path]) -> NodeProcess:
+        (directory,) = directories
+        arguments = [str(directory), "member", str(self._results / directory.name)]
+        return NodeProcess(directory, program=sys.modules[__name__], arguments=arguments)
 
 
 def measure(plan: RunPlan) -> tuple[Run, dict[str, list[Pause]]]:
     """Run a benchmark, and return its results and each member's pauses during the measurement."""
     times: dict[str, float] = {}
-    with tempfile.TemporaryDirectory(prefix="bftkit-pauses-") as folder:
-        setup = MeteredSetup(Path(folder))
+    with tempfile.TemporaryDirectory(prefix="bftkit-pauses-") as directory:
+        setup = MeteredSetup(Path(directory))
         run = run_once(plan, lambda event: times.update({event["event"]: event["at"]}), setup=setup)
-        files = [Path(folder) / f"n{index}" for index in range(plan.replicas)]
+        files = [Path(directory) / f"n{index}" for index in range(plan.replicas)]
         found = {file.name: msgspec.msgpack.decode(file.read_bytes(), type=list[Pause]) for file in files}
     began, ended = times["measuring"], times["measured"]
     return run, {name: [each for each in found[name] if began < each.ended < ended + each.clock] for name in found}

@@ -31,20 +31,22 @@ TIMEOUT_S = 120
 OBSERVERS = ("o1", "o2", "o3")
 
 
-def measure(folder: Path, engine: str, rate: int, seconds: int) -> dict[str, Any]:
+def measure(directory: Path, engine: str, rate: int, seconds: int) -> dict[str, Any]:
     """Run a cluster and its observers in an empty directory, and return the measurements."""
-    genesis = write_testnet(folder, NewCluster(engine=engine, base_port=0, application=f"{Counter.__module__}:Counter"))
+    genesis = write_testnet(
+        directory, NewCluster(engine=engine, base_port=0, application=f"{Counter.__module__}:Counter")
+    )
     address, pids = genesis.members[-1].client_address, {}
     for name in OBSERVERS:
-        address = new_observer(folder / name, folder, [address], seeds_only=True)
+        address = new_observer(directory / name, directory, [address], seeds_only=True)
     with ExitStack() as stack:
         for name in (*(member.name for member in genesis.members), *OBSERVERS):
-            line = [sys.executable, "-m", "bftkit.node.process", "--parent", str(os.getpid()), str(folder / name)]
-            log = stack.enter_context((folder / f"{name}.log").open("w"))
+            line = [sys.executable, "-m", "bftkit.node.process", "--parent", str(os.getpid()), str(directory / name)]
+            log = stack.enter_context((directory / f"{name}.log").open("w"))
             process = stack.enter_context(subprocess.Popen(line, stderr=log))
             stack.callback(process.kill)
             pids[name] = process.pid
-        return anyio.run(_load, folder, address, pids, rate, seconds)
+        return anyio.run(_load, directory, address, pids, rate, seconds)
 
 
 def _cpu_s(pid: int) -> float:
@@ -52,7 +54,7 @@ def _cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-async def _load(folder: Path, address: str, pids: dict[str, int], rate: int, seconds: int) -> dict[str, Any]:
+async def _load(directory: Path, address: str, pids: dict[str, int], rate: int, seconds: int) -> dict[str, Any]:
     commands, steps = (
         [procedure_of(Counter.add).encode((1,), {})] * max(1, round(rate * STEP_S)),
         round(seconds / STEP_S),
@@ -70,8 +72,8 @@ async def _load(folder: Path, address: str, pids: dict[str, int], rate: int, sec
 
     # The reader's session opens through the whole chain, so all nodes run by then.
     async with (
-        Client.open(folder, observer=address, open_timeout_s=TIMEOUT_S) as reader,
-        Client.open(folder, open_timeout_s=TIMEOUT_S) as writer,
+        Client.open(directory, observer=address, open_timeout_s=TIMEOUT_S) as reader,
+        Client.open(directory, open_timeout_s=TIMEOUT_S) as writer,
         anyio.create_task_group() as tasks,
     ):
         began, before = anyio.current_time(), {name: _cpu_s(pid) for name, pid in pids.items()}
@@ -102,8 +104,8 @@ def main() -> int:
     parser.add_argument("--rate", type=int, default=5_000)
     parser.add_argument("--seconds", type=int, default=30)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder:
-        result = measure(Path(folder), options.engine, options.rate, options.seconds)
+    with tempfile.TemporaryDirectory() as directory:
+        result = measure(Path(directory), options.engine, options.rate, options.seconds)
     print(json.dumps(result))
     is_complete = result["executed_by_last_observer"] == result["commands"]
     return 0 if is_complete and result["rate"] >= 0.95 * options.rate and result["longest_lag_ms"] <= 1_000 else 1

@@ -17,18 +17,18 @@ SECONDS = 30
 QUANTILES = (0.005, 0.02, 0.1, 0.5)
 
 
-def open_file(folder: str, *, filled: bool) -> int:
+def open_file(directory: str, *, filled: bool) -> int:
     """Return the descriptor of a new durable file, either empty or filled with zeros."""
-    descriptor, _ = tempfile.mkstemp(dir=folder)
+    descriptor, _ = tempfile.mkstemp(dir=directory)
     if filled:
         os.pwrite(descriptor, bytes(SEGMENT_BYTES), 0)
     os.fsync(descriptor)
     return descriptor
 
 
-def compare(folder: str, length: int) -> dict[str, list[float]]:
+def compare(directory: str, length: int) -> dict[str, list[float]]:
     """Write and sync records of a length; return the sorted durations in microseconds for each kind of file."""
-    files = {"growing": open_file(folder, filled=False), "filled": open_file(folder, filled=True)}
+    files = {"growing": open_file(directory, filled=False), "filled": open_file(directory, filled=True)}
     took: dict[str, list[float]] = {name: [] for name in files}
     record, end = os.urandom(length), time.monotonic() + SECONDS
     for offset in range(0, SEGMENT_BYTES - length, length):
@@ -46,9 +46,9 @@ def compare(folder: str, length: int) -> dict[str, list[float]]:
 
 def main() -> None:
     """Print a line per record length and kind of file."""
-    with tempfile.TemporaryDirectory(dir=sys.argv[1] if len(sys.argv) > 1 else None) as folder:
+    with tempfile.TemporaryDirectory(dir=sys.argv[1] if len(sys.argv) > 1 else None) as directory:
         for length in RECORD_BYTES:
-            for name, times in compare(folder, length).items():
+            for name, times in compare(directory, length).items():
                 shown = ", ".join(f"p{share * 100:g} {times[int(len(times) * share)]:.0f}" for share in QUANTILES)
                 print(f"{length:>6} bytes, {name}: {shown} us, {len(times)} syncs", flush=True)
 

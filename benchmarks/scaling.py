@@ -77,8 +77,8 @@ class Metered(ClusterSetup):
         self._nodes: list[NodeProcess] = []
         self.readings: list[list[dict[str, float]]] = []
 
-    def host(self, folders: Sequence[Path]) -> NodeProcess:
-        self._nodes.append(super().host(folders))
+    def host(self, directories: Sequence[Path]) -> NodeProcess:
+        self._nodes.append(super().host(directories))
         return self._nodes[-1]
 
     def on_event(self, event: dict[str, Any]) -> None:

@@ -37,12 +37,12 @@ def main(commands: str = "500", *variants: str) -> None:
     """Print a line for each variant."""
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\nsigner    p50 ms  p99 ms")
     for variant in variants or VARIANTS:
-        with tempfile.TemporaryDirectory() as folder:
-            cluster = SignerCluster(Path(folder))
+        with tempfile.TemporaryDirectory() as directory:
+            cluster = SignerCluster(Path(directory))
             for name in cluster.names[: 0 if variant == "none" else None]:
                 cluster.add_signer(name, variant)
             with cluster:
-                cuts = quantiles(anyio.run(latencies_ms, cluster.folder, int(commands)), n=100)
+                cuts = quantiles(anyio.run(latencies_ms, cluster.directory, int(commands)), n=100)
         print(f"{variant:8}{cuts[49]:8.1f}{cuts[98]:8.1f}", flush=True)
 
 

@@ -1,6 +1,6 @@
 """Measure the write-ahead log on a disk: append groups of records, sync after each group, read all back.
 
-``uv run python -m benchmarks.storage [--dir FOLDER] [--help]``.
+``uv run python -m benchmarks.storage [--dir DIRECTORY] [--help]``.
 
 Record sizes and groups are those of a PBFT replica with commands of 128 bytes: one command at a time for the quiet
 load, 6,400 in flight for the busy one.
@@ -54,8 +54,8 @@ _IDENTITY = bytes(32)
 class _Meter:
     """Measures a write-ahead log under one load."""
 
-    def __init__(self, load: Load, folder: Path) -> None:
-        self.load, self.folder = load, folder
+    def __init__(self, load: Load, directory: Path) -> None:
+        self.load, self.directory = load, directory
         self.seconds = self.cpu_s = 0.0
         self._groups = itertools.cycle(GROUPS[load])
         self._content = random.Random(1).randbytes(max(size for group in GROUPS[load] for _, size in group))
@@ -64,7 +64,7 @@ class _Meter:
         self._records = self._bytes = 0
 
     def _open(self) -> Log:
-        return Log.open(FileStorage(self.folder), "log", _IDENTITY, indexed_kinds=(RecordKind.BODY,))
+        return Log.open(FileStorage(self.directory), "log", _IDENTITY, indexed_kinds=(RecordKind.BODY,))
 
     def run(self, seconds: float) -> None:
         """Append and sync records for the given duration."""
@@ -85,7 +85,7 @@ class _Meter:
         """Close the log, read it back, and return what was measured."""
         self._log.close()
         # `st_blocks` counts units of 512 bytes on every file system (stat(2)).
-        on_disk = sum(path.stat().st_blocks * 512 for path in self.folder.rglob("*"))
+        on_disk = sum(path.stat().st_blocks * 512 for path in self.directory.rglob("*"))
         begin = time.perf_counter()
         with self._open() as log:
             opened = time.perf_counter()
@@ -111,7 +111,7 @@ class _Meter:
             "replay_records_s": replayed / replay_s,
             "replay_bytes_s": self._bytes / replay_s,
             "measured_s": self.seconds,
-            "fsync": syncs_to_disk(self.folder),
+            "fsync": syncs_to_disk(self.directory),
         }
 
 
@@ -120,8 +120,8 @@ def measure_storage(seconds: float, directory: Path | None, log: Callable[[str],
     figures = []
     for load in GROUPS:
         log(f"{load} load: {seconds:.1f} s")
-        with tempfile.TemporaryDirectory(prefix="bftkit-storage-", dir=directory) as folder:
-            meter = _Meter(load, Path(folder))
+        with tempfile.TemporaryDirectory(prefix="bftkit-storage-", dir=directory) as scratch:
+            meter = _Meter(load, Path(scratch))
             meter.run(seconds)
             figures.append(meter.figures())
     return figures

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from bftkit.admin.processes.cluster import NodeProcess, node_folders
+from bftkit.admin.processes.cluster import NodeProcess, node_dirs
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench.load import multi_node
 from bftkit.bench.load.generator import ENVELOPE_COMMANDS
@@ -87,7 +87,7 @@ class Variant(msgspec.Struct, frozen=True, kw_only=True):
         Raises:
             ConfigurationError: If a setting does not occur exactly once in a file.
         """
-        for file in [folder / NODE_FILE for folder in node_folders(directory)]:
+        for file in [path / NODE_FILE for path in node_dirs(directory)]:
             text = file.read_text(encoding="utf-8")
             for name, value in self.settings.items():
                 text, count = re.subn(rf"^{re.escape(name)} = .*$", f"{name} = {value}", text, flags=re.MULTILINE)
@@ -188,12 +188,14 @@ class ChangedSetup(ClusterSetup):
         write_testnet(net, variant.cluster(cluster, load_engine(plan.engine), plan.payload_bytes))
         variant.write_settings(net)
 
-    def host(self, folders: Sequence[Path]) -> NodeProcess:
-        return NodeProcess(folders[0], program=sys.modules[__name__], arguments=[*map(str, folders), self._name])
+    def host(self, directories: Sequence[Path]) -> NodeProcess:
+        return NodeProcess(
+            directories[0], program=sys.modules[__name__], arguments=[*map(str, directories), self._name]
+        )
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run nodes with a variant, `[--parent PID] FOLDER... NAME`, and return the exit code."""
+    """Run nodes with a variant, `[--parent PID] DIRECTORY... NAME`, and return the exit code."""
     variant = CHANGES[arguments[-1]]
     variant.replace()
     return multi_node.main(arguments[:-1], variant.adapt)

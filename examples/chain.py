@@ -93,9 +93,9 @@ class Chain(Replicated, events=[Paid, Notice]):
         return {member.name: self.stakes.get(member.name, 0) for member in bftkit.members()}
 
 
-def explore(folder: str, after: str = "0") -> None:
+def explore(directory: str, after: str = "0") -> None:
     """Block explorer: print the events in all blocks after a height, then follow new blocks."""
-    with blocking.Client.open(folder) as client:
+    with blocking.Client.open(directory) as client:
         for block in client.blocks(after=int(after)):
             for event in [*block.emitted(Paid), *block.emitted(Notice)]:
                 print(block.height, block.hash.hex()[:8], event, flush=True)
@@ -109,8 +109,8 @@ def verify(file: str, genesis: str) -> None:
 
 if __name__ == "__main__":
     match sys.argv[1:]:
-        case ["explore", folder, *after]:
-            explore(folder, *after)
+        case ["explore", directory, *after]:
+            explore(directory, *after)
         case ["verify", file, genesis]:
             verify(file, genesis)
         case _:

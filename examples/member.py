@@ -27,8 +27,8 @@ async def stop_on_signal(node: Node) -> None:
             node.stop()
 
 
-async def main(folder: str) -> None:
-    node = Node.open(folder, Counter())
+async def main(directory: str) -> None:
+    node = Node.open(directory, Counter())
     events = node.events()  # subscribe before starting, so that no event is missed
     async with node, anyio.create_task_group() as tasks:
         tasks.start_soon(stop_on_signal, node)

@@ -16,9 +16,9 @@ from hypothesis import HealthCheck, settings
 pytest_plugins = ["bftkit.testing.pytest_plugin"]
 
 collect_ignore = [
-    folder for folder, needed in (("examples", "fastapi"), ("outside", "playwright")) if not find_spec(needed)
+    directory for directory, needed in (("examples", "fastapi"), ("outside", "playwright")) if not find_spec(needed)
 ]
-"""These folders need the dependency group of the same name, which the nox session of that name installs."""
+"""These directories need the dependency group of the same name, which the nox session of that name installs."""
 
 settings.register_profile("ci", derandomize=True, deadline=None, print_blob=True)
 settings.register_profile("explore", deadline=None, max_examples=2_000, suppress_health_check=[HealthCheck.too_slow])

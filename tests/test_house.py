@@ -109,9 +109,9 @@ def test_parts_of_a_replica_get_what_they_use():
     """Only what builds or exports a replica may name it, and no part changes the fields of another."""
 
     def offences() -> Iterator[str]:
-        folder = ROOT / "src/bftkit/replication/replica"
+        directory = ROOT / "src/bftkit/replication/replica"
         for source in product():
-            if folder not in source.path.parents:
+            if directory not in source.path.parents:
                 continue
             parts = source.path.name not in {"__init__.py", "recovery.py"}
             for node in source.nodes:
@@ -126,12 +126,12 @@ def test_parts_of_a_replica_get_what_they_use():
 
 def test_parts_of_the_simulator_get_what_they_use():
     """Only what drives a whole simulated run may name its `World`, and no part of a node its `Replica`."""
-    folders = [ROOT / "src/bftkit/testing" / name for name in ("sim", "faults", "checks", "byzantine")]
+    directories = [ROOT / "src/bftkit/testing" / name for name in ("sim", "faults", "checks", "byzantine")]
     check(
         (
             source.at(node)
             for source in product()
-            if source.path.parent in folders
+            if source.path.parent in directories
             for node in source.nodes
             if isinstance(node, ast.ImportFrom)
             if node.module == "bftkit.testing.sim.world"

@@ -65,13 +65,13 @@ def _including_pages(docs: Path) -> dict[Path, Path]:
     }
 
 
-def _relink(text: str, folder: Path, page: Path, docs: Path) -> str:
-    """Rewrite links that are relative to `folder` so that they resolve on `page`."""
+def _relink(text: str, directory: Path, page: Path, docs: Path) -> str:
+    """Rewrite links that are relative to `directory` so that they resolve on `page`."""
 
     def relink(link: re.Match[str]) -> str:
         if link["path"] is None:
             return link[0]
-        target = (folder / link["path"]).resolve()
+        target = (directory / link["path"]).resolve()
         target = _including_pages(docs).get(target, target)
         if (target / "index.md").is_file():
             target /= "index.md"

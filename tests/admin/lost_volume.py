@@ -1,4 +1,4 @@
-"""A member that has run meets an empty data folder."""
+"""A member that has run meets an empty data directory."""
 
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -13,10 +13,10 @@ from bftkit.node.safety.first_start import open_log
 
 
 def start_on_an_empty_volume() -> str | None:
-    with TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
-        write_testnet(Path(folder), NewCluster())
+    with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
+        write_testnet(Path(directory), NewCluster())
         patch.setenv("BFTKIT_NODE__HAS_RUN", "true")
-        parts = node_parts(Path(folder) / "n0")
+        parts = node_parts(Path(directory) / "n0")
         try:
             open_log(parts.storage, "log", bytes(32), parts.first_start).close()
         except ConfigurationError as error:
@@ -34,8 +34,8 @@ def bind_a_second_volume() -> str | None:
             raise TimeoutError("the identity is recorded, but the answer is lost")
         return identity == asked[0]
 
-    with TemporaryDirectory() as folder:
-        first, second = Path(folder, "first"), Path(folder, "second")
+    with TemporaryDirectory() as directory:
+        first, second = Path(directory, "first"), Path(directory, "second")
         with pytest.raises(TimeoutError):
             binding.bind_volume(first, record)
         if any(binding.bind_volume(second, record) for _ in range(2)):

@@ -91,11 +91,11 @@ def test_a_new_cluster_has_the_name_in_its_genesis(tmp_path, path, name):
 async def test_the_class_is_renamed_and_moved_one_member_at_a_time(tmp_path, epoch):
     async with loopback_net(tmp_path, "raft", 3, application="tests.machines:KeyValue") as net:
         if epoch:
-            async with Operator.open(net.folder) as operator:
+            async with Operator.open(net.directory) as operator:
                 await operator.swap(SwapRequest(engine="raft", options={"election_timeout_ms": "777"}), timeout=60)
         for number, name in enumerate(net.names, 1):
             await net.stop(name)
-            edit_genesis(net.folder / name, "application", f"{__name__}:Store")
+            edit_genesis(net.directory / name, "application", f"{__name__}:Store")
             net.machines[name] = Store
             node = await net.start(name)
             assert result((await node.submit(add(b"n", 1), timeout=60)).result).value == b"%d" % number
@@ -110,26 +110,26 @@ async def test_a_class_with_another_name_is_refused_with_the_way_out(tmp_path):
 
 async def test_without_the_key_the_class_part_counts_until_the_key_is_written(tmp_path):
     net = new_net(tmp_path / "net", application="tests.machines:KeyValue")
-    edit_genesis(net.folder / "n0", "application_name", None)
+    edit_genesis(net.directory / "n0", "application_name", None)
     async with running(net):
         await net.nodes["n0"].submit(add(b"n", 1), timeout=60)
-    edit_genesis(net.folder / "n0", "application", f"{__name__}:Store")
+    edit_genesis(net.directory / "n0", "application", f"{__name__}:Store")
     with pytest.raises(ConfigurationError, match=r'is "Store" in .* Write application_name = "KeyValue" in \[cluster'):
-        node_parts(net.folder / "n0")
-    file = net.folder / "n0/genesis.toml"
+        node_parts(net.directory / "n0")
+    file = net.directory / "n0/genesis.toml"
     file.write_text(file.read_text().replace("\n[cluster]\n", '\n[cluster]\napplication_name = "KeyValue"\n'))
-    async with Node.open(str(net.folder / "n0"), Store()) as node:
+    async with Node.open(str(net.directory / "n0"), Store()) as node:
         assert result((await node.submit(add(b"n", 1), timeout=60)).result).value == b"2"
 
 
 async def test_a_backup_is_restored_into_a_renamed_class(tmp_path):
     net = new_net(tmp_path / "net", application=f"{__name__}:Bank")
     net.machines = {"n0": Bank}
-    async with running(net), Client.open(net.folder, open_timeout_s=60) as client:
+    async with running(net), Client.open(net.directory, open_timeout_s=60) as client:
         await client.call(Bank.deposit, 5)
-        await save_backup(net.folder, tmp_path / "backup", PATIENT)
+        await save_backup(net.directory, tmp_path / "backup", PATIENT)
     with pytest.raises(ConfigurationError, match=r'holds a state of bank, .* runs Store.* declare name="bank"'):
         restored_net(tmp_path / "backup", tmp_path / "other", application="not.installed:Store")
     new = restored_net(tmp_path / "backup", tmp_path / "new", application=f"{__name__}:Vault")
-    async with Node.open(str(new.folder / "n0"), Vault()) as node:
+    async with Node.open(str(new.directory / "n0"), Vault()) as node:
         assert await node.call(Vault.deposit, 1) == 6

@@ -9,7 +9,7 @@ import pytest
 
 from bftkit import Node
 from bftkit.admin.config_check import check_cluster_files
-from bftkit.admin.testnet import AUTHORITY_FOLDER, NewCluster, write_testnet
+from bftkit.admin.testnet import AUTHORITY_DIR, NewCluster, write_testnet
 from bftkit.batteries.counter import Counter
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.chain_file import read_chain
@@ -33,13 +33,13 @@ def edit(file, old, new):
     file.write_text(file.read_text().replace(old, new, 1))
 
 
-def install(folder, credentials):
-    (folder / "keys" / "certificate.key").write_bytes(credentials.key_pem)
-    (folder / "keys" / "certificate.pem").write_bytes(credentials.certificate_pem)
-    (folder / "keys" / "authority.pem").write_bytes(credentials.authority_pem)
+def install(directory, credentials):
+    (directory / "keys" / "certificate.key").write_bytes(credentials.key_pem)
+    (directory / "keys" / "certificate.pem").write_bytes(credentials.certificate_pem)
+    (directory / "keys" / "authority.pem").write_bytes(credentials.authority_pem)
 
 
-def test_a_new_cluster_and_each_of_its_folders_is_fine(net):
+def test_a_new_cluster_and_each_of_its_directories_is_fine(net):
     for path in (net, net / "n0", net / "client", net / "client" / "client.toml"):
         assert check_cluster_files([path], load_engines()) == []
 
@@ -66,28 +66,28 @@ def test_a_setting_that_differs(net, file, old, new, message):
     assert (problem.file, message in problem.message) == (str(net / file), True)
 
 
-def test_an_error_in_the_genesis_of_a_relative_folder_is_reported_once(net, monkeypatch):
+def test_an_error_in_the_genesis_of_a_relative_directory_is_reported_once(net, monkeypatch):
     edit(net / "n0" / "genesis.toml", "weight = 1", 'weight = "one"')
     monkeypatch.chdir(net)
     assert only_problem(Path("n0")).file == str(Path("n0", "genesis.toml"))
 
 
-def test_folders_that_are_named_one_by_one_are_compared(net):
+def test_directories_that_are_named_one_by_one_are_compared(net):
     edit(net / "n1" / "genesis.toml", "checkpoint_interval = 128", "checkpoint_interval = 256")
     assert "n1 has 256, and n0 128" in only_problem(net / "n0", net / "n1").message
 
 
-@pytest.mark.parametrize(("folder", "role"), [("n0", "node"), ("n3", "node"), ("client", "client")])
-def test_another_authority(net, folder, role):
-    other = create_authority(read_authority(net / AUTHORITY_FOLDER).cluster_id)
-    install(net / folder, issue(other, role, folder))
+@pytest.mark.parametrize(("directory", "role"), [("n0", "node"), ("n3", "node"), ("client", "client")])
+def test_another_authority(net, directory, role):
+    other = create_authority(read_authority(net / AUTHORITY_DIR).cluster_id)
+    install(net / directory, issue(other, role, directory))
     problem = only_problem(net)
-    assert problem.file.startswith(str(net / folder))
+    assert problem.file.startswith(str(net / directory))
     assert problem.message.startswith("another authority")
 
 
 def test_an_expired_certificate_and_that_of_another_member(net):
-    authority = read_authority(net / AUTHORITY_FOLDER)
+    authority = read_authority(net / AUTHORITY_DIR)
     install(net / "n1", issue(authority, "node", "n1", now=datetime.now(UTC) - timedelta(days=2), valid_days=1))
     assert "expired on" in only_problem(net).message
     install(net / "n1", issue(authority, "node", "n2"))

@@ -75,7 +75,7 @@ def test_a_cluster_that_cannot_run_is_not_written(tmp_path, capsys, options, wor
         (lambda prod: new_observer(prod / "o1", prod, ["a:1"], address="prod-n0-0.prod.shop.svc:27101"), "both"),
     ],
 )
-def test_a_folder_that_fits_no_pod_changes_no_file(prod, spoil, words):
+def test_a_directory_that_fits_no_pod_changes_no_file(prod, spoil, words):
     before = {file: file.read_bytes() for file in prod.glob("kubernetes/*.yaml")}
     spoil(prod)
     with pytest.raises(ConfigurationError, match=words):

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from bftkit import Client
-from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.member_changes import join, leave, member_of, rotate, with_weight, without_member
 from bftkit.admin.operator import Operator
 from bftkit.client.admin_messages import (
@@ -60,21 +60,21 @@ async def leader_of(client: Client) -> str:
 async def test_clients_follow_a_new_member_and_the_removal_of_the_leader(tmp_path, engine):
     async with (
         loopback_net(tmp_path, engine) as net,
-        Client.open(net.folder) as client,
-        Operator.open(net.folder) as operator,
+        Client.open(net.directory) as client,
+        Operator.open(net.directory) as operator,
     ):
-        folder = ClusterFolder(net.folder)
+        directory = ClusterDirectory(net.directory)
         assert result((await client.submit(add(b"n", 1))).result).value == b"1"
         await operator.refresh()
-        new_member = folder.new_member(operator.genesis.config, "n4")
-        assert (await join(operator, folder, new_member, "", ChangeConditions(), 30)).live
+        new_member = directory.new_member(operator.genesis.config, "n4")
+        assert (await join(operator, directory, new_member, "", ChangeConditions(), 30)).live
         await net.start("n4")
         await net.stop("n4")
         await net.start("n4")
         await equal(client, 5)
         assert client.admin.names == ("n0", "n1", "n2", "n3", "n4")
         leader = await leader_of(client)
-        assert (await leave(operator, folder, leader, ChangeConditions(), 30)).live
+        assert (await leave(operator, directory, leader, ChangeConditions(), 30)).live
         with anyio.fail_after(60):
             await net._ended[leader].wait()
         del net.nodes[leader]
@@ -82,16 +82,16 @@ async def test_clients_follow_a_new_member_and_the_removal_of_the_leader(tmp_pat
             assert int(result((await client.submit(add(b"n", 1))).result).value) == number
         await equal(client, 4)
         assert set(client.admin.names) == {"n0", "n1", "n2", "n3", "n4"} - {leader}
-        async with Client.open(net.folder) as another:
+        async with Client.open(net.directory) as another:
             assert int(result(await another.query(get(b"n"))).value) == 19
 
 
 async def test_a_refused_removal_changes_nothing(tmp_path):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
-        folder = ClusterFolder(net.folder)
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
+        directory = ClusterDirectory(net.directory)
         with pytest.raises(Rejected, match="3 members cannot tolerate a byzantine fault; at least 4 are required"):
-            await leave(operator, folder, "n0", ChangeConditions(), 30)
-        assert folder.node_folder("n0") is not None
+            await leave(operator, directory, "n0", ChangeConditions(), 30)
+        assert directory.node_dir("n0") is not None
         await operator.refresh()
         assert operator.genesis == operator.first
 
@@ -99,15 +99,15 @@ async def test_a_refused_removal_changes_nothing(tmp_path):
 async def test_a_group_of_one_grows_under_load(tmp_path):
     async with (
         loopback_net(tmp_path, "raft", 1) as net,
-        Client.open(net.folder) as client,
-        Operator.open(net.folder) as operator,
+        Client.open(net.directory) as client,
+        Operator.open(net.directory) as operator,
     ):
-        folder = ClusterFolder(net.folder)
+        directory = ClusterDirectory(net.directory)
         for members, name in enumerate(("m1", "p2"), 2):
             await client.submit(add(b"n", 1))
             await operator.refresh()
             record = await join(
-                operator, folder, folder.new_member(operator.genesis.config, name), "", ChangeConditions(), 30
+                operator, directory, directory.new_member(operator.genesis.config, name), "", ChangeConditions(), 30
             )
             assert record.live
             assert int(result((await client.submit(add(b"n", 1))).result).value) == 2 * members - 2
@@ -118,44 +118,48 @@ async def test_a_group_of_one_grows_under_load(tmp_path):
 
 
 async def test_a_learner_that_was_never_started_gets_no_vote_and_can_be_removed(tmp_path):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
         await operator.refresh()
         for _ in range(2):
-            folder = ClusterFolder(net.folder)
-            member = folder.new_member(operator.genesis.config, "n4")
-            await join(operator, folder, member, "", ChangeConditions(allow_missing=True), 30)
+            directory = ClusterDirectory(net.directory)
+            member = directory.new_member(operator.genesis.config, "n4")
+            await join(operator, directory, member, "", ChangeConditions(allow_missing=True), 30)
             assert operator.genesis.config.learners == (member,)
             assert operator.genesis.config.epoch == 1
             await operator.cancel_change()
-        assert (await leave(operator, folder, "n4", ChangeConditions(), 30)).live
+        assert (await leave(operator, directory, "n4", ChangeConditions(), 30)).live
         assert operator.genesis.config.learners == ()
-        assert folder.node_folder("n4") is None
+        assert directory.node_dir("n4") is None
 
 
 @pytest.mark.parametrize("who", ["n0", "n1"])
 async def test_one_of_two_members_can_be_removed(tmp_path, who):
-    async with loopback_net(tmp_path, "raft", 2) as net, Operator.open(net.folder) as operator:
-        folder = ClusterFolder(net.folder)
+    async with loopback_net(tmp_path, "raft", 2) as net, Operator.open(net.directory) as operator:
+        directory = ClusterDirectory(net.directory)
         await operator.refresh()
-        assert (await leave(operator, folder, who, ChangeConditions(), 30)).live
+        assert (await leave(operator, directory, who, ChangeConditions(), 30)).live
         with anyio.fail_after(60):
             await net._ended[who].wait()
         del net.nodes[who]
-        async with Client.open(net.folder) as client:
+        async with Client.open(net.directory) as client:
             await client.submit(add(b"n", 1))
         with pytest.raises(Rejected, match="the only member that clients know"):
             (alone,) = net.nodes
             await join(
-                operator, folder, folder.new_member(operator.genesis.config, "n5"), alone, ChangeConditions(), 30
+                operator, directory, directory.new_member(operator.genesis.config, "n5"), alone, ChangeConditions(), 30
             )
 
 
 async def test_a_member_that_was_down_when_its_key_changed_returns_with_the_new_one(tmp_path):
-    async with loopback_net(tmp_path) as net, Client.open(net.folder) as client, Operator.open(net.folder) as operator:
+    async with (
+        loopback_net(tmp_path) as net,
+        Client.open(net.directory) as client,
+        Operator.open(net.directory) as operator,
+    ):
         await client.submit(add(b"n", 1))
         await net.stop("n2")
-        folder = ClusterFolder(net.folder)
-        assert (await rotate(operator, folder, "n2", b"", ChangeConditions(), 30)).live
+        directory = ClusterDirectory(net.directory)
+        assert (await rotate(operator, directory, "n2", b"", ChangeConditions(), 30)).live
         await client.submit(add(b"n", 1))
         await net.start("n2")
         await equal(client, 4)
@@ -163,21 +167,21 @@ async def test_a_member_that_was_down_when_its_key_changed_returns_with_the_new_
         node = await net.start("n2")
         await equal(client, 4)
         registered = member_of(operator.genesis.config, "n2").public_key
-        assert [key.public_key for key in read_rotated_keys(folder.keys_of("n2"))] == [registered]
+        assert [key.public_key for key in read_rotated_keys(directory.keys_of("n2"))] == [registered]
         assert node.runtime.settings.membership.public_key(node.runtime.settings.own) == registered
 
 
 async def test_a_node_that_lacks_its_new_key_releases_its_disk_and_starts_once_it_has_it(tmp_path):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
-        folder = ClusterFolder(net.folder)
-        assert (await rotate(operator, folder, "n2", b"", ChangeConditions(), 30)).live
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
+        directory = ClusterDirectory(net.directory)
+        assert (await rotate(operator, directory, "n2", b"", ChangeConditions(), 30)).live
         with anyio.fail_after(60):
             while net.nodes["n2"].runtime.settings.epoch == 0:
                 await anyio.sleep(0.02)
         await net.stop("n2")
-        key = folder.keys_of("n2") / "consensus-1.key"
+        key = directory.keys_of("n2") / "consensus-1.key"
         elsewhere = key.rename(tmp_path / key.name)
-        node = Node.open(str(net.folder / "n2" / "bftkit.toml"), KeyValue())
+        node = Node.open(str(net.directory / "n2" / "bftkit.toml"), KeyValue())
         with pytest.raises(ConfigurationError, match="does not have its private key"):
             await node.__aenter__()
         elsewhere.rename(key)
@@ -186,35 +190,39 @@ async def test_a_node_that_lacks_its_new_key_releases_its_disk_and_starts_once_i
 
 @pytest.mark.full
 async def test_a_new_key_stays_if_the_answers_to_its_request_come_too_late(tmp_path, monkeypatch):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
-        ask, folder = operator._replicas.ask, ClusterFolder(net.folder)
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
+        ask, directory = operator._replicas.ask, ClusterDirectory(net.directory)
 
         async def hurried(operation, *, timeout, **more):
             return await ask(operation, timeout=0 if isinstance(operation, SubmitChange) else timeout, **more)
 
         monkeypatch.setattr(operator._replicas, "ask", hurried)
         with pytest.raises(ChangePending, match="one may have"):
-            await rotate(operator, folder, "n2", b"", ChangeConditions(), 30)
+            await rotate(operator, directory, "n2", b"", ChangeConditions(), 30)
         with anyio.fail_after(60):
             while operator.genesis.config.epoch == 0:
                 await operator.refresh()
         registered = member_of(operator.genesis.config, "n2").public_key
-        assert [key.public_key for key in read_rotated_keys(folder.keys_of("n2"))] == [registered]
+        assert [key.public_key for key in read_rotated_keys(directory.keys_of("n2"))] == [registered]
 
 
 async def test_without_an_operators_key_no_new_key_is_written(tmp_path):
     async with loopback_net(tmp_path) as net:
-        (net.folder / "operator" / "signing.key").unlink()
-        async with Operator.open(net.folder) as operator:
-            folder = ClusterFolder(net.folder)
+        (net.directory / "operator" / "signing.key").unlink()
+        async with Operator.open(net.directory) as operator:
+            directory = ClusterDirectory(net.directory)
             with pytest.raises(ConfigurationError, match="no operator key"):
-                await rotate(operator, folder, "n2", b"", ChangeConditions(), 30)
-            assert read_rotated_keys(folder.keys_of("n2")) == ()
+                await rotate(operator, directory, "n2", b"", ChangeConditions(), 30)
+            assert read_rotated_keys(directory.keys_of("n2")) == ()
 
 
 async def test_a_new_key_is_not_written_before_its_request_is_sent(tmp_path, monkeypatch):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as first, Operator.open(net.folder) as second:
-        folder, tomorrow = ClusterFolder(net.folder), datetime.now(UTC) + timedelta(days=1)
+    async with (
+        loopback_net(tmp_path) as net,
+        Operator.open(net.directory) as first,
+        Operator.open(net.directory) as second,
+    ):
+        directory, tomorrow = ClusterDirectory(net.directory), datetime.now(UTC) + timedelta(days=1)
         await first.request_change(lambda config: with_weight(config, "n0", 2), ChangeConditions(at=tomorrow))
         is_changing, waits = second.is_changing, anyio.Event()
 
@@ -225,26 +233,26 @@ async def test_a_new_key_is_not_written_before_its_request_is_sent(tmp_path, mon
 
         monkeypatch.setattr(second, "is_changing", look)
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(rotate, second, folder, "n2", b"", ChangeConditions(), 30)
+            tasks.start_soon(rotate, second, directory, "n2", b"", ChangeConditions(), 30)
             await waits.wait()
-            assert read_rotated_keys(folder.keys_of("n2")) == ()
+            assert read_rotated_keys(directory.keys_of("n2")) == ()
             tasks.cancel_scope.cancel()
-        assert read_rotated_keys(folder.keys_of("n2")) == ()
+        assert read_rotated_keys(directory.keys_of("n2")) == ()
 
 
 async def test_a_new_key_is_deleted_if_its_change_is_taken_back(tmp_path):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
         await net.stop("n3")
-        folder = ClusterFolder(net.folder)
+        directory = ClusterDirectory(net.directory)
         with pytest.raises(Rejected, match="cancelled") as refusal:
-            await rotate(operator, folder, "n2", b"", ChangeConditions(), 2)
+            await rotate(operator, directory, "n2", b"", ChangeConditions(), 2)
         assert refusal.type is Rejected
-        assert read_rotated_keys(folder.keys_of("n2")) == ()
+        assert read_rotated_keys(directory.keys_of("n2")) == ()
 
 
 async def test_a_new_key_stays_if_only_a_faulty_member_reports_that_its_change_is_over(tmp_path, monkeypatch):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
-        folder, order, look = ClusterFolder(net.folder), operator._order, operator.refresh
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
+        directory, order, look = ClusterDirectory(net.directory), operator._order, operator.refresh
         held_back: list[OperatorsCommand] = []
         looks = 0
 
@@ -266,14 +274,14 @@ async def test_a_new_key_stays_if_only_a_faulty_member_reports_that_its_change_i
 
         monkeypatch.setattr(operator, "_order", hold_back)
         monkeypatch.setattr(operator, "refresh", refresh_with_a_false_report)
-        assert (await rotate(operator, folder, "n2", b"", ChangeConditions(), 30)).live
+        assert (await rotate(operator, directory, "n2", b"", ChangeConditions(), 30)).live
         registered = member_of(operator.genesis.config, "n2").public_key
-        assert [key.public_key for key in read_rotated_keys(folder.keys_of("n2"))] == [registered]
+        assert [key.public_key for key in read_rotated_keys(directory.keys_of("n2"))] == [registered]
 
 
 async def test_a_new_key_stays_if_only_one_member_was_reached_and_refused_it(tmp_path, monkeypatch):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
-        ask, folder = operator._replicas.ask, ClusterFolder(net.folder)
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
+        ask, directory = operator._replicas.ask, ClusterDirectory(net.directory)
 
         async def lied_to(operation: AdminOperation, *, timeout: float, **more) -> dict[str, AdminResponse]:
             if isinstance(operation, SubmitChange):
@@ -287,46 +295,50 @@ async def test_a_new_key_stays_if_only_one_member_was_reached_and_refused_it(tmp
             while operator._replicas.connected_names() != {"n0"}:
                 await anyio.sleep(0.01)
         with pytest.raises(ChangePending, match="one may have"):
-            await rotate(operator, folder, "n2", b"", ChangeConditions(), 30)
-        assert len(read_rotated_keys(folder.keys_of("n2"))) == 1, "a Byzantine member may have it ordered later"
+            await rotate(operator, directory, "n2", b"", ChangeConditions(), 30)
+        assert len(read_rotated_keys(directory.keys_of("n2"))) == 1, "a Byzantine member may have it ordered later"
 
 
 async def test_a_refused_key_is_deleted_although_one_member_is_down(tmp_path, monkeypatch):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as first, Operator.open(net.folder) as second:
+    async with (
+        loopback_net(tmp_path) as net,
+        Operator.open(net.directory) as first,
+        Operator.open(net.directory) as second,
+    ):
         await net.stop("n3")
-        folder, tomorrow = ClusterFolder(net.folder), datetime.now(UTC) + timedelta(days=1)
+        directory, tomorrow = ClusterDirectory(net.directory), datetime.now(UTC) + timedelta(days=1)
 
         async def is_overtaken(timeout) -> None:
             await first.request_change(lambda config: with_weight(config, "n0", 2), ChangeConditions(at=tomorrow))
 
         monkeypatch.setattr(second, "wait_until_idle", is_overtaken)
         with pytest.raises(Rejected, match="is in progress") as refusal:
-            await rotate(second, folder, "n2", b"", ChangeConditions(), 30)
+            await rotate(second, directory, "n2", b"", ChangeConditions(), 30)
         assert refusal.type is Rejected, "who was not reached has taken nothing"
-        assert read_rotated_keys(folder.keys_of("n2")) == ()
+        assert read_rotated_keys(directory.keys_of("n2")) == ()
 
 
-async def test_clients_start_from_the_chain_in_their_folder_after_all_keys_were_rotated(tmp_path):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
-        folder = ClusterFolder(net.folder)
+async def test_clients_start_from_the_chain_in_their_directory_after_all_keys_were_rotated(tmp_path):
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
+        directory = ClusterDirectory(net.directory)
         for epoch, name in enumerate(net.names, 1):
-            assert (await rotate(operator, folder, name, b"", ChangeConditions(), 30)).epoch == epoch
+            assert (await rotate(operator, directory, name, b"", ChangeConditions(), 30)).epoch == epoch
             with anyio.fail_after(60):
                 while {one.epoch for one in await status_of_all(operator)} != {epoch}:
                     await anyio.sleep(0.02)
-        async with Client.open(net.folder) as client:
+        async with Client.open(net.directory) as client:
             await client.submit(add(b"n", 1))
-        (net.folder / "client" / "chain.json").unlink()
+        (net.directory / "client" / "chain.json").unlink()
         with pytest.raises(NotReady, match="the key of 'n0' is not the registered one"):
-            async with Client.open(net.folder, sessions=0, open_timeout_s=60):
+            async with Client.open(net.directory, sessions=0, open_timeout_s=60):
                 pass
 
 
 async def test_all_members_refuse_a_removed_one_that_starts_again(tmp_path):
     async with (
         loopback_net(tmp_path, replicas=5) as net,
-        Operator.open(net.folder) as operator,
-        Client.open(net.folder) as client,
+        Operator.open(net.directory) as operator,
+        Client.open(net.directory) as client,
     ):
         await client.submit(add(b"n", 1))
         await operator.refresh()
@@ -346,23 +358,23 @@ async def test_all_members_refuse_a_removed_one_that_starts_again(tmp_path):
 async def test_a_member_that_was_down_while_all_others_were_replaced_returns_with_the_chain(tmp_path):
     async with (
         loopback_net(tmp_path, "raft", 3) as net,
-        Client.open(net.folder) as client,
-        Operator.open(net.folder) as operator,
+        Client.open(net.directory) as client,
+        Operator.open(net.directory) as operator,
     ):
         await client.submit(add(b"n", 1))
         await net.stop("n2")
-        folder, terms = ClusterFolder(net.folder), ChangeConditions(allow_missing=True)
+        directory, terms = ClusterDirectory(net.directory), ChangeConditions(allow_missing=True)
         for old, new in (("n0", "n3"), ("n1", "n4")):
             await operator.refresh()
-            await join(operator, folder, folder.new_member(operator.genesis.config, new), old, terms, 30)
+            await join(operator, directory, directory.new_member(operator.genesis.config, new), old, terms, 30)
             await net.start(new)
             with anyio.fail_after(60):
                 await net._ended[old].wait()
             del net.nodes[old]
             await client.submit(add(b"n", 1))
         await operator.refresh()
-        folder.update(operator)
-        file = net.folder / "n2" / "bftkit.toml"
+        directory.update(operator)
+        file = net.directory / "n2" / "bftkit.toml"
         file.write_text(file.read_text("utf-8").replace('chain = ""', 'chain = "../client/chain.json"'), "utf-8")
         for _ in range(2):
             node = await net.start("n2")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from bftkit.admin.cluster_folder import ClusterFolder, check_addresses
+from bftkit.admin.cluster_dir import ClusterDirectory, check_addresses
 from bftkit.admin.member_changes import with_key, with_learner, with_member, with_member_for, without_member
-from bftkit.admin.node_folder import write_node
+from bftkit.admin.node_dir import write_node
 from bftkit.admin.retirement import retire
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.core.membership import Member
@@ -65,50 +65,54 @@ def test_a_member_has_two_addresses_of_its_own():
 
 
 @pytest.fixture
-def folder(tmp_path) -> ClusterFolder:
+def directory(tmp_path) -> ClusterDirectory:
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
-    return ClusterFolder(tmp_path / "net")
+    return ClusterDirectory(tmp_path / "net")
 
 
-def test_a_new_member_has_one_key_however_often_it_is_prepared(folder):
-    member = folder.new_member(CONFIG, "n4")
-    assert not (folder.where / "n4").exists()
-    folder.prepare("n4")
-    assert folder.node_folder("n4") is None, "it cannot start before the group knows it"
-    again = ClusterFolder(folder.where)
+def test_a_new_member_has_one_key_however_often_it_is_prepared(directory):
+    member = directory.new_member(CONFIG, "n4")
+    assert not (directory.where / "n4").exists()
+    directory.prepare("n4")
+    assert directory.node_dir("n4") is None, "it cannot start before the group knows it"
+    again = ClusterDirectory(directory.where)
     assert again.new_member(CONFIG, "n4").public_key == member.public_key
     again.prepare("n4")
     joined = with_member(CONFIG, member)
     assert again.new_member(joined, "n4") == member, "what was cut short is completed"
 
 
-def test_a_learner_with_a_folder_keeps_its_addresses(folder):
-    learning = with_learner(CONFIG, folder.new_member(CONFIG, "n4", "wrong:1"))
-    assert folder.planned["n4"] == ("wrong:1", "wrong:2")
-    folder.prepare("n4")
-    (folder.where / "n4" / "chain.json").touch()
+def test_a_learner_with_a_directory_keeps_its_addresses(directory):
+    learning = with_learner(CONFIG, directory.new_member(CONFIG, "n4", "wrong:1"))
+    assert directory.planned["n4"] == ("wrong:1", "wrong:2")
+    directory.prepare("n4")
+    (directory.where / "n4" / "chain.json").touch()
     write_node(
-        folder.where / "n4", "n4", (folder.where / "genesis.toml").read_text(), chain="chain.json", address="wrong:1"
+        directory.where / "n4",
+        "n4",
+        (directory.where / "genesis.toml").read_text(),
+        chain="chain.json",
+        address="wrong:1",
     )
-    folder.new_member(learning, "n4", "wrong:1")
+    directory.new_member(learning, "n4", "wrong:1")
     with pytest.raises(Rejected, match=r"n4 is at wrong:1, .*change `address` in"):
-        folder.new_member(learning, "n4", "right:1")
+        directory.new_member(learning, "n4", "right:1")
     with pytest.raises(Rejected, match="another member has the address wrong:2"):
-        folder.new_member(learning, "n5", "wrong:2")
+        directory.new_member(learning, "n5", "wrong:2")
 
 
-def test_a_folder_that_has_run_is_not_given_to_a_new_member(folder):
+def test_a_directory_that_has_run_is_not_given_to_a_new_member(directory):
     with pytest.raises(ConfigurationError, match="belongs to another node"):
-        folder.prepare("n1")
-    retire(folder.where / "n1")
-    (folder.where / "n1" / "data" / "started").touch()
+        directory.prepare("n1")
+    retire(directory.where / "n1")
+    (directory.where / "n1" / "data" / "started").touch()
     with pytest.raises(ConfigurationError, match="has run before"):
-        folder.prepare("n1")
+        directory.prepare("n1")
 
 
-def test_without_the_authority_a_new_member_needs_a_public_key(folder):
-    (folder.where / "authority" / "authority.key").unlink()
+def test_without_the_authority_a_new_member_needs_a_public_key(directory):
+    (directory.where / "authority" / "authority.key").unlink()
     with pytest.raises(ConfigurationError, match="--public-key"):
-        folder.prepare("n4")
-    member = folder.new_member(CONFIG, "n4", "h:1", "h:2", b"k" * 32)
-    assert (member.public_key, folder.has_key_of(member)) == (b"k" * 32, False)
+        directory.prepare("n4")
+    member = directory.new_member(CONFIG, "n4", "h:1", "h:2", b"k" * 32)
+    assert (member.public_key, directory.has_key_of(member)) == (b"k" * 32, False)

@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 from bftkit import Client
-from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.member_changes import join, leave, rotate
 from bftkit.admin.operator import Operator
 from bftkit.client.reconfigure import ChangeConditions
@@ -38,27 +38,27 @@ class Turnover:
     async def step(self) -> None:
         kinds = ["restart", "rotate", "replace", "add" if len(self.members) < 6 else "remove"]
         kind, who = self.random.choice(kinds), self.random.choice(sorted(self.members))
-        folder = ClusterFolder(self.net.folder)
+        directory = ClusterDirectory(self.net.directory)
         if kind == "restart":
             await self.net.stop(who)
             await self.net.start(who)
         elif kind == "rotate":
-            await rotate(self.operator, folder, who, b"", ChangeConditions(), PATIENCE_S)
+            await rotate(self.operator, directory, who, b"", ChangeConditions(), PATIENCE_S)
         elif kind == "remove":
-            await leave(self.operator, folder, who, ChangeConditions(), PATIENCE_S)
+            await leave(self.operator, directory, who, ChangeConditions(), PATIENCE_S)
         else:
-            await self._join(folder, who if kind == "replace" else "")
+            await self._join(directory, who if kind == "replace" else "")
         if kind in ("remove", "replace"):
             self.members.remove(who)
             await self.net._ended[who].wait()
             del self.net.nodes[who]
 
-    async def _join(self, folder: ClusterFolder, old: str) -> None:
+    async def _join(self, directory: ClusterDirectory, old: str) -> None:
         self.came += 1
         name = f"{self.random.choice('mnz')}{self.came}x"
         await self.operator.refresh()
-        new_member = folder.new_member(self.operator.genesis.config, name)
-        await join(self.operator, folder, new_member, old, ChangeConditions(), PATIENCE_S)
+        new_member = directory.new_member(self.operator.genesis.config, name)
+        await join(self.operator, directory, new_member, old, ChangeConditions(), PATIENCE_S)
         await self.net.start(name)
         self.members.add(name)
 
@@ -78,8 +78,8 @@ class Turnover:
 async def test_nothing_is_lost_or_done_twice_while_members_come_and_go(tmp_path, engine, seed):
     async with (
         loopback_net(tmp_path, engine) as net,
-        Operator.open(net.folder) as operator,
-        Client.open(net.folder) as client,
+        Operator.open(net.directory) as operator,
+        Client.open(net.directory) as client,
     ):
         turnover, is_over = Turnover(net, operator, Random(seed)), False
 

@@ -9,7 +9,7 @@ from bftkit.node.monitoring.metrics import METRICS
 
 
 def test_the_files_name_only_metrics_that_exist_and_are_not_replaced_by_accident(tmp_path, capsys):
-    command = ["config", "monitoring", str(tmp_path / "new" / "folder"), "--json"]
+    command = ["config", "monitoring", str(tmp_path / "new" / "directory"), "--json"]
     assert run(command) == FINE
     paths = {name: Path(path) for name, path in json.loads(capsys.readouterr().out).items()}
     exported = {metric.name + "_bucket" * (metric.kind == "histogram") for metric in METRICS}

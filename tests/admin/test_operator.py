@@ -62,7 +62,7 @@ def wait_once_ordered(operator: Operator, net: LoopbackNet, monkeypatch: pytest.
 
 async def test_a_swap_is_live_and_every_epoch_is_proved(tmp_path):
     async with loopback_net(tmp_path) as net:
-        async with Operator.open(net.folder) as operator:
+        async with Operator.open(net.directory) as operator:
             report = await operator.with_pause(await operator.swap(SwapRequest(engine="hotstuff")))
             assert (report.epoch, report.engine, report.live) == (1, "hotstuff", True)
             assert report.pause_ms is not None
@@ -75,7 +75,7 @@ async def test_a_swap_is_live_and_every_epoch_is_proved(tmp_path):
                 await operator.swap(SwapRequest(engine="pbft", options={"view_timeout_ms": "soon"}))
             tuned = await operator.swap(SwapRequest(engine="hotstuff", options={"view_timeout_ms": "1234"}))
             assert (tuned.epoch, tuned.engine) == (2, "hotstuff")
-        async with Operator.open(net.folder) as another:
+        async with Operator.open(net.directory) as another:
             await another.refresh()
             assert [record.engine for record in another.history()] == ["pbft", "hotstuff", "hotstuff"]
             assert [record.sealed_at for record in another.history()] == [0, report.sealed_at, tuned.sealed_at]
@@ -87,7 +87,11 @@ async def test_no_task_socket_or_file_is_left_of_engines_that_were_changed(tmp_p
     def held() -> tuple[int, int]:
         return len(asyncio.all_tasks()), sum(1 for _ in Path("/dev/fd").iterdir())
 
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator, Client.open(net.folder) as client:
+    async with (
+        loopback_net(tmp_path) as net,
+        Operator.open(net.directory) as operator,
+        Client.open(net.directory) as client,
+    ):
         await operator.swap(SwapRequest(engine="hotstuff"))
         await client.submit(put(b"k", b"v"))
         before = held()
@@ -100,11 +104,11 @@ async def test_no_task_socket_or_file_is_left_of_engines_that_were_changed(tmp_p
 
 
 async def test_a_change_can_wait_for_a_height(tmp_path):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
         report = await operator.swap(SwapRequest(engine="hotstuff", after=20))
         assert not report.live
         assert (await operator.with_pause(report)) == report
-        async with Client.open(net.folder) as client:
+        async with Client.open(net.directory) as client:
             while (await client.submit(put(b"k", b"v"))).height <= report.sealed_at:
                 pass
         await operator.refresh()
@@ -113,7 +117,7 @@ async def test_a_change_can_wait_for_a_height(tmp_path):
 
 async def test_a_change_can_wait_for_a_time_and_be_taken_back_until_then(tmp_path, monkeypatch):
     noon = datetime.now(UTC) + timedelta(days=1)
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
         report = await operator.swap(SwapRequest(engine="hotstuff", at=noon))
         assert (report.live, report.sealed_at, report.epoch) == (False, 0, 1)
         assert report.from_time is not None
@@ -129,9 +133,9 @@ async def test_a_change_can_wait_for_a_time_and_be_taken_back_until_then(tmp_pat
 
 
 async def test_a_request_that_came_too_late_is_refused(tmp_path):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
         short = await signed_request(operator, engine="hotstuff", lasts=1)
-        async with Client.open(net.folder) as client:
+        async with Client.open(net.directory) as client:
             await client.submit(put(b"k", b"v"))
         with pytest.raises(Rejected, match=f"expired at height {short.request.change.expires}"):
             await operator.carry_out(short)
@@ -145,7 +149,7 @@ async def test_a_request_that_came_too_late_is_refused(tmp_path):
 
 
 async def test_another_operators_change_can_be_taken_back(tmp_path):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
         with pytest.raises(Rejected, match="no change is in progress"):
             await operator.cancel_change()
         await net.stop("n3")
@@ -162,7 +166,7 @@ async def test_another_operators_change_can_be_taken_back(tmp_path):
 
 
 async def test_a_change_that_has_not_begun_is_taken_back_once_the_log_rules_it_out(tmp_path):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
         change = (await signed_request(operator, engine="hotstuff")).request.change.digest()
         await operator.cancel_change(cancel(operator.genesis, change, operator._signing_keys()))
         assert any(node.runtime.replica.changes.is_closed(change) for node in net.nodes.values())
@@ -179,7 +183,7 @@ async def test_a_change_to_an_engine_that_a_member_lacks_is_taken_back(tmp_path)
         await net.stop("n2")
         net.adapt = lambda parts: msgspec.structs.replace(parts, find_engine=find)
         await net.start("n2")
-        async with Operator.open(net.folder) as operator:
+        async with Operator.open(net.directory) as operator:
             request = SwapRequest(engine="hotstuff")
             results = await operator.dry_run(await operator.plan(next_engine(request), request))
             problems = {name: answer["problem"] for name, answer in results.items()}
@@ -193,7 +197,7 @@ async def test_a_change_to_an_engine_that_a_member_lacks_is_taken_back(tmp_path)
 async def test_a_change_waits_for_members_that_are_down_unless_they_may_be_missing(tmp_path, monkeypatch):
     async with loopback_net(tmp_path) as net:
         await net.stop("n3")
-        async with Operator.open(net.folder) as operator:
+        async with Operator.open(net.directory) as operator:
             with monkeypatch.context() as patient:
                 wait_once_ordered(operator, net, patient)
                 with pytest.raises(Rejected, match=r"n3 does not answer.*`--allow-missing`.*was cancelled"):
@@ -202,7 +206,7 @@ async def test_a_change_waits_for_members_that_are_down_unless_they_may_be_missi
                     await operator.raise_limits({"max_key_bytes": 8_192}, timeout=0.5)
             assert (await operator.swap(SwapRequest(engine="hotstuff", allow_missing=True))).epoch == 1
         returned = await net.start("n3")
-        async with Client.open(net.folder) as client:
+        async with Client.open(net.directory) as client:
             while returned.runtime.settings.epoch < 1:
                 await client.submit(put(b"k", b"v"))
 
@@ -284,18 +288,22 @@ async def test_phases_of_another_epoch_do_not_hide_that_a_change_is_over(operato
 
 async def test_without_a_key_or_a_cluster_there_is_no_request(tmp_path):
     async with loopback_net(tmp_path) as net:
-        shutil.rmtree(net.folder / "operator")
-        async with Operator.open(net.folder) as operator:
+        shutil.rmtree(net.directory / "operator")
+        async with Operator.open(net.directory) as operator:
             with pytest.raises(ConfigurationError, match="no operator key"):
                 await operator.swap(SwapRequest(engine="hotstuff"))
     with pytest.raises(NotReady):
-        async with Operator.open(net.folder, timeout=1) as operator:
+        async with Operator.open(net.directory, timeout=1) as operator:
             await operator.refresh()
 
 
 @pytest.mark.full
 async def test_no_request_is_sent_while_another_change_is_pending(tmp_path, monkeypatch):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as first, Operator.open(net.folder) as second:
+    async with (
+        loopback_net(tmp_path) as net,
+        Operator.open(net.directory) as first,
+        Operator.open(net.directory) as second,
+    ):
         command = await signed_request(second, engine="hotstuff")
         tomorrow = datetime.now(UTC) + timedelta(days=1)
         assert not (await first.swap(SwapRequest(engine="raft", at=tomorrow, allow_downgrade=True))).live
@@ -315,7 +323,11 @@ async def test_no_request_is_sent_while_another_change_is_pending(tmp_path, monk
 @pytest.mark.full
 async def test_a_request_that_another_one_overtakes_is_refused_for_good(tmp_path, monkeypatch):
     monkeypatch.setattr(operator_module, "SCHEDULED_S", 0.05)
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as first, Operator.open(net.folder) as second:
+    async with (
+        loopback_net(tmp_path) as net,
+        Operator.open(net.directory) as first,
+        Operator.open(net.directory) as second,
+    ):
         command = await signed_request(second, engine="hotstuff")
         node, order = net.nodes["n0"], second._order
         tomorrow = datetime.now(UTC) + timedelta(days=1)
@@ -345,7 +357,11 @@ async def test_a_request_that_another_one_overtakes_is_refused_for_good(tmp_path
 async def test_a_request_without_waiting_is_refused_if_another_change_comes_first(
     tmp_path, monkeypatch, overtaken_before, reason
 ):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as first, Operator.open(net.folder) as second:
+    async with (
+        loopback_net(tmp_path) as net,
+        Operator.open(net.directory) as first,
+        Operator.open(net.directory) as second,
+    ):
         go_on, tomorrow = (
             getattr(second, overtaken_before),
             ChangeConditions(at=datetime.now(UTC) + timedelta(days=1)),
@@ -362,7 +378,11 @@ async def test_a_request_without_waiting_is_refused_if_another_change_comes_firs
 
 
 async def test_two_operators_that_request_the_same_at_once_both_succeed(tmp_path):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as first, Operator.open(net.folder) as second:
+    async with (
+        loopback_net(tmp_path) as net,
+        Operator.open(net.directory) as first,
+        Operator.open(net.directory) as second,
+    ):
         commands = [
             await signed_request(operator, engine="hotstuff", lasts=lasts)
             for operator, lasts in ((first, 1_000), (second, 2_000))

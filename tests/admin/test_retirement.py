@@ -1,9 +1,9 @@
-"""Which folders belong to members that have left."""
+"""Which directories belong to members that have left."""
 
 import msgspec
 import pytest
 
-from bftkit.admin.retirement import removed_folders
+from bftkit.admin.retirement import removed_dirs
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.core.membership import Member
 from bftkit.host.config.loader import epoch_config
@@ -23,8 +23,8 @@ from bftkit.protocol.wire.auth import SigningKey
         (["absent", "same"], []),
     ],
 )
-def test_a_folder_is_judged_by_its_name_and_key(tmp_path, later, removed):
+def test_a_directory_is_judged_by_its_name_and_key(tmp_path, later, removed):
     first = epoch_config(write_testnet(tmp_path / "net", NewCluster(base_port=30_000)), load_engine("pbft"), 0)
     n3 = {"same": first.members[3:], "other key": (Member("n3", SigningKey.generate().public_key),), "absent": ()}
     epochs = [first, *(msgspec.structs.replace(first, members=first.members[:3] + n3[each]) for each in later)]
-    assert [folder.name for folder in removed_folders(tmp_path / "net", epochs)] == removed
+    assert [directory.name for directory in removed_dirs(tmp_path / "net", epochs)] == removed

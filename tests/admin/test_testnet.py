@@ -48,13 +48,13 @@ def test_private_files_are_private(net):
     assert stat.S_IMODE(net.stat().st_mode) == 0o700
 
 
-def test_a_client_can_be_opened_from_the_folder(net):
+def test_a_client_can_be_opened_from_the_directory(net):
     assert (
         Client.open(net).admin.names == Client.open(net / "client", sessions=2).admin.names == ("n0", "n1", "n2", "n3")
     )
 
 
-def test_a_folder_in_use_is_left_alone(net):
+def test_a_directory_in_use_is_left_alone(net):
     with pytest.raises(ConfigurationError, match="not empty"):
         write_testnet(net, NewCluster())
 
@@ -125,7 +125,7 @@ def test_more_ports_than_exist_are_refused():
         choose_ports(0, 20_000)
 
 
-def test_a_folder_without_a_client_is_refused(tmp_path):
+def test_a_directory_without_a_client_is_refused(tmp_path):
     with pytest.raises(ConfigurationError, match=r"client\.toml"):
         find_client_file(tmp_path)
     path = tmp_path / "client.toml"

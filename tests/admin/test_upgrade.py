@@ -35,13 +35,13 @@ async def versions(net: LoopbackNet) -> set[int]:
 async def run_old_program(net: LoopbackNet, name: str) -> None:
     """Run a node with the program of version 1 until it stops by itself."""
     with anyio.fail_after(60):
-        async with Node.open(str(net.folder / name / "bftkit.toml"), KeyValue()) as node:
+        async with Node.open(str(net.directory / name / "bftkit.toml"), KeyValue()) as node:
             await node.run_until_stopped()
 
 
 async def test_a_version_begins_once_every_member_can_run_it(tmp_path):
     async with loopback_net(tmp_path, machines=dict.fromkeys(["n0", "n1", "n2"], Newer)) as net:
-        async with Operator.open(net.folder) as operator, Client.open(net.folder) as client:
+        async with Operator.open(net.directory) as operator, Client.open(net.directory) as client:
             await client.submit(put(b"k", b"1"))
             with pytest.raises(Rejected, match=r"n3 runs version 1 of KeyValue, not 2.*; the change was cancelled"):
                 await operator.upgrade(2)
@@ -66,7 +66,7 @@ async def test_a_version_begins_once_every_member_can_run_it(tmp_path):
 async def test_a_member_that_was_left_behind_stops_before_the_version_that_it_cannot_run(tmp_path):
     async with loopback_net(tmp_path, machines=dict.fromkeys(["n0", "n1", "n2"], Newer)) as net:
         await net.stop("n3")
-        async with Operator.open(net.folder) as operator:
+        async with Operator.open(net.directory) as operator:
             await operator.change(
                 lambda config: with_application_version(config, 2), ChangeConditions(allow_missing=True)
             )
@@ -82,5 +82,5 @@ async def test_a_node_refuses_another_application_than_that_of_its_cluster(tmp_p
     async with loopback_net(tmp_path, application="tests.machines:KeyValue") as net:
         await net.stop("n0")
         with pytest.raises(ConfigurationError, match="this cluster runs KeyValue, not Counter"):
-            async with Node.open(str(net.folder / "n0" / "bftkit.toml"), Counter()):
+            async with Node.open(str(net.directory / "n0" / "bftkit.toml"), Counter()):
                 pass

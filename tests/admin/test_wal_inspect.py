@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from bftkit.admin.wal_inspect import find_log_directory, inspect_folder, inspect_log
+from bftkit.admin.wal_inspect import find_log_directory, inspect_dir, inspect_log
 from bftkit.errors import ConfigurationError, CorruptLog, StorageError, UnsupportedFormat
 from bftkit.host.storage.file_header import encode_preamble
 from bftkit.host.storage.files import FileStorage
@@ -116,7 +116,7 @@ def test_an_inspection_agrees_with_a_start():
     assert 10 < refused < 70
 
 
-def test_a_folder_without_a_log_is_refused(tmp_path):
+def test_a_directory_without_a_log_is_refused(tmp_path):
     with pytest.raises(ConfigurationError, match="there is no log"):
         find_log_directory(tmp_path)
     (tmp_path / "log").mkdir()
@@ -131,6 +131,6 @@ def test_the_log_of_a_node_is_read_while_it_is_written(tmp_path):
         for number in range(3):
             log.append(BODY, 0, b"%d" % number)
             log.flush_and_sync()
-            assert sum(count.records for count in inspect_folder(tmp_path).records) == number + 1
-    report = inspect_folder(tmp_path)
-    assert (report.ok, report.durable_index, str(tmp_path) in report.folder) == (True, 3, True)
+            assert sum(count.records for count in inspect_dir(tmp_path).records) == number + 1
+    report = inspect_dir(tmp_path)
+    assert (report.ok, report.durable_index, str(tmp_path) in report.directory) == (True, 3, True)

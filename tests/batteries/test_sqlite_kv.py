@@ -10,7 +10,7 @@ from bftkit.batteries.sqlite_kv import SqliteKeyValue
 @pytest.fixture
 def store(tmp_path):
     """A store with one commit."""
-    store = SqliteKeyValue.in_folder(tmp_path)
+    store = SqliteKeyValue.in_dir(tmp_path)
     assert isinstance(store, DurableStateMachine)
     assert store.last_commit() == {}
     assert [store.apply(b"a 5"), store.apply(b"a -7"), store.apply(b"b 1")] == [b"5", b"-2", b"1"]
@@ -25,7 +25,7 @@ def test_a_restart_returns_to_the_last_commit(store, tmp_path):
     state = store.snapshot()
     store.apply(b"b 1")
     store.database.close()
-    again = SqliteKeyValue.in_folder(tmp_path)
+    again = SqliteKeyValue.in_dir(tmp_path)
     assert again.last_commit() == {"two": b"z"}
     assert again.snapshot() == state
     assert [again.query(key) for key in (b"a", b"b", b"c")] == [b"-2", b"2", b"0"]
@@ -71,7 +71,7 @@ def test_a_full_disk_leaves_the_last_commit(store, tmp_path, fail):
     assert raised.value.errno, "an error without a number would be the result of a command"
     with pytest.raises(OSError, match="closed"):
         store.commit(2, {"one": b"later"})
-    again = SqliteKeyValue.in_folder(tmp_path)
+    again = SqliteKeyValue.in_dir(tmp_path)
     assert again.last_commit() == {"one": b"x", "two": b"y"}
     assert again.query(b"a") == b"-2"
     again.database.close()

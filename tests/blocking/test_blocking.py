@@ -53,9 +53,9 @@ class Sum:
 
 @pytest.fixture(scope="module")
 def net(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("blocking") / "net"
-    write_testnet(folder, NewCluster(replicas=1, engine="raft", base_port=0))
-    return folder
+    directory = tmp_path_factory.mktemp("blocking") / "net"
+    write_testnet(directory, NewCluster(replicas=1, engine="raft", base_port=0))
+    return directory
 
 
 @pytest.fixture

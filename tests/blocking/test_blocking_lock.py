@@ -22,9 +22,9 @@ LONG_S = 3_600
 
 @pytest.fixture(scope="module")
 def net(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("lock") / "net"
-    write_testnet(folder, NewCluster(replicas=1, engine="raft", base_port=0))
-    return folder
+    directory = tmp_path_factory.mktemp("lock") / "net"
+    write_testnet(directory, NewCluster(replicas=1, engine="raft", base_port=0))
+    return directory
 
 
 @pytest.fixture(scope="module")

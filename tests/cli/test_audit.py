@@ -14,12 +14,12 @@ from tests.client.epoch_chain import chain_of
 from tests.node.audit.audit_logs import lines_of
 
 
-def write_log(folder: Path, lines: list[bytes], *, per_file: int = 3) -> Path:
+def write_log(directory: Path, lines: list[bytes], *, per_file: int = 3) -> Path:
     """Write a log as a node does, so many lines to a file."""
-    folder.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     for begin in range(0, len(lines), per_file):
-        (folder / f"{begin + 1:012d}.jsonl").write_bytes(b"".join(lines[begin : begin + per_file]))
-    return folder
+        (directory / f"{begin + 1:012d}.jsonl").write_bytes(b"".join(lines[begin : begin + per_file]))
+    return directory
 
 
 def verified(capsys, *arguments: object) -> tuple[int, dict]:
@@ -27,7 +27,7 @@ def verified(capsys, *arguments: object) -> tuple[int, dict]:
     return code, json.loads(capsys.readouterr().out)
 
 
-def test_a_valid_log_is_found_from_any_of_its_folders(tmp_path, capsys):
+def test_a_valid_log_is_found_from_any_of_its_directories(tmp_path, capsys):
     node = tmp_path / "net" / "n0"
     log = write_log(node / "data" / "audit", lines_of(7))
     for place in (log, node / "data", node, tmp_path / "net"):

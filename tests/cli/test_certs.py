@@ -30,13 +30,13 @@ def renew(capsys, *arguments: str) -> list[tuple[str, str, bool]]:
     assert run(["certs", "renew", *arguments, "--json"]) == FINE
     renewed = json.loads(capsys.readouterr().out)["renewed"]
     for one in renewed:
-        files = read_credentials(Path(one["folder"]))
+        files = read_credentials(Path(one["directory"]))
         client_context(files)
         assert (files.role, files.name) == (one["role"], one["name"])
     return [(one["role"], one["name"], one["in_place"]) for one in renewed]
 
 
-def test_all_are_renewed_also_a_member_whose_folder_has_left(net, capsys):
+def test_all_are_renewed_also_a_member_whose_directory_has_left(net, capsys):
     shutil.rmtree(net / "n1")
     before = digests(net)
     for _ in range(2):
@@ -52,7 +52,7 @@ def test_names_choose_and_out_changes_no_file_in_use(net, capsys):
     assert changed(net, before) == ["n2"]
 
 
-def test_a_read_only_key_folder_is_left_alone(net, capsys, monkeypatch):
+def test_a_read_only_key_directory_is_left_alone(net, capsys, monkeypatch):
     monkeypatch.setattr("os.access", lambda path, mode, **options: "n1" not in Path(path).parts)  # for root as well
     assert renew(capsys, "n0", "n1") == [("node", "n0", True), ("node", "n1", False)]
 

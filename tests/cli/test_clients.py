@@ -34,7 +34,7 @@ def anyio_backend():
 
 
 @pytest.fixture(autouse=True)
-def _in_own_folder(tmp_path, monkeypatch):
+def _in_own_dir(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
@@ -72,9 +72,9 @@ def test_a_new_client_has_its_own_key_and_certificate_and_bad_names_leave_nothin
     write_testnet(Path("net"), NewCluster(base_port=0))
     assert run(["clients", "add", "web", "--json"]) == FINE
     added = json.loads(capsys.readouterr().out)
-    files = read_credentials(Path(added["folder"], "keys"))
+    files = read_credentials(Path(added["directory"], "keys"))
     assert (files.role, files.name, files.digest.hex()) == ("client", "web", added["certificate"])
-    assert Client.open(added["folder"]).public_key.hex() == added["public_key"]
+    assert Client.open(added["directory"]).public_key.hex() == added["public_key"]
     assert added["public_key"] != read_signing_key(Path("net/client/keys/signing.key")).public_key.hex()
     before = sorted(Path().rglob("*"))
     for arguments in (["../n0"], ["a b"], ["other", "--out", "net/n0"], ["other", "--out", "net/genesis.toml/x"]):
@@ -99,12 +99,12 @@ async def test_a_revocation_ends_connections_and_sessions_and_binds_a_member_tha
     bftkit, engine, replicas, insecure
 ):
     write_testnet(Path("net"), NewCluster(base_port=0, engine=engine, replicas=replicas, insecure=insecure))
-    folder = (await bftkit("clients add web"))["folder"]
-    shutil.copytree(folder, "before-renewal")
+    directory = (await bftkit("clients add web"))["directory"]
+    shutil.copytree(directory, "before-renewal")
     async with AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(Node.open(f"net/n{index}", Dict())) for index in range(replicas)]
         await bftkit("certs renew web")
-        web = await stack.enter_async_context(Client.open(folder, open_timeout_s=PATIENCE_S))
+        web = await stack.enter_async_context(Client.open(directory, open_timeout_s=PATIENCE_S))
         other = await stack.enter_async_context(Client.open("net", open_timeout_s=PATIENCE_S))
         await until(lambda: holders(nodes[-1]) == [b"client", b"web"])
         await nodes.pop().close()
@@ -130,39 +130,39 @@ async def test_a_revocation_ends_connections_and_sessions_and_binds_a_member_tha
             lambda: returned.runtime.settings.epoch and all(holders(n) == [b"client"] for n in (*nodes, returned))
         )
         with pytest.raises(NotReady, match="revoked"):
-            await Client.open(folder, address=returned.runtime._parts.port.address, open_timeout_s=3)
+            await Client.open(directory, address=returned.runtime._parts.port.address, open_timeout_s=3)
         if not insecure:
             await bftkit("clients add web --out again")
             async with Client.open("again", open_timeout_s=PATIENCE_S) as again:
                 assert await again.within(PATIENCE_S).call(Dict.get, "a") == "c"
 
 
-async def refusal_by(node: Node, folder: str) -> str:
-    """Return why one node refuses the certificate in a client's folder."""
-    files, key = read_credentials(Path(folder, "keys")), read_signing_key(Path(folder, "keys/signing.key"))
+async def refusal_by(node: Node, directory: str) -> str:
+    """Return why one node refuses the certificate in a client's directory."""
+    files, key = read_credentials(Path(directory, "keys")), read_signing_key(Path(directory, "keys/signing.key"))
     identity = LocalIdentity(cluster=files.cluster_id, role="client", name=files.name, key=key, nonce=b"")
     with pytest.raises(HandshakeRefused) as refusal:
         await connect_client(node.runtime._parts.port.address, lambda: identity, {}, credentials=files)
     return refusal.value.reason
 
 
-async def start_all(stack: AsyncExitStack, folder: str, count: int) -> list[Node]:
-    return [await stack.enter_async_context(Node.open(f"{folder}/n{index}", Dict())) for index in range(count)]
+async def start_all(stack: AsyncExitStack, directory: str, count: int) -> list[Node]:
+    return [await stack.enter_async_context(Node.open(f"{directory}/n{index}", Dict())) for index in range(count)]
 
 
 @pytest.mark.full
 @pytest.mark.anyio
 async def test_a_revocation_binds_a_member_that_joins_later(bftkit):
     write_testnet(Path("net"), NewCluster(base_port=0, engine="raft", replicas=3))
-    folder = (await bftkit("clients add web"))["folder"]
+    directory = (await bftkit("clients add web"))["directory"]
     async with AsyncExitStack() as stack:
         await start_all(stack, "net", 3)
-        await stack.enter_async_context(Client.open(folder, open_timeout_s=PATIENCE_S))
+        await stack.enter_async_context(Client.open(directory, open_timeout_s=PATIENCE_S))
         await bftkit(f"clients revoke web --timeout {PATIENCE_S}")
         await bftkit(f"cluster add n3 --timeout {PATIENCE_S}")
         joined = await stack.enter_async_context(Node.open("net/n3", Dict()))
         await until(lambda: joined.runtime.settings.has_vote)
-        assert "revoked the certificate of 'web' in epoch 1" in await refusal_by(joined, folder)
+        assert "revoked the certificate of 'web' in epoch 1" in await refusal_by(joined, directory)
         assert holders(joined) == []
 
 
@@ -172,10 +172,10 @@ async def test_a_revocation_binds_a_member_that_catches_up_by_snapshot_also_afte
     limits = LimitsSection(checkpoint_interval=8)
     write_testnet(Path("net"), NewCluster(base_port=0, engine="raft", replicas=3, limits=limits))
     monkeypatch.setattr("bftkit.node.from_files.ReplicaTuning", partial(ReplicaTuning, snapshot_positions=8))
-    folder = (await bftkit("clients add web"))["folder"]
+    directory = (await bftkit("clients add web"))["directory"]
     async with AsyncExitStack() as stack:
         nodes = await start_all(stack, "net", 3)
-        await stack.enter_async_context(Client.open(folder, open_timeout_s=PATIENCE_S))
+        await stack.enter_async_context(Client.open(directory, open_timeout_s=PATIENCE_S))
         await until(lambda: holders(nodes[2]) == [b"web"])
         await nodes[2].close()
         await bftkit(f"clients revoke web --timeout {PATIENCE_S}")
@@ -190,7 +190,7 @@ async def test_a_revocation_binds_a_member_that_catches_up_by_snapshot_also_afte
             async with Node.open("net/n2", Dict()) as returned:
                 await until(lambda node=returned: node.runtime.settings.epoch == 2 and holders(node) == [b"client"])
                 assert installed
-                assert "revoked the certificate of 'web' in epoch 1" in await refusal_by(returned, folder)
+                assert "revoked the certificate of 'web' in epoch 1" in await refusal_by(returned, directory)
 
 
 @pytest.mark.full
@@ -199,18 +199,18 @@ async def test_a_revocation_binds_a_member_that_catches_up_by_snapshot_also_afte
 async def test_a_restored_cluster_refuses_a_revoked_client_whatever_the_age_of_the_backup(bftkit, backup):
     for name in ("net", "clone"):
         write_testnet(Path(name), NewCluster(base_port=0, engine="raft", replicas=1))
-    folder = (await bftkit("clients add web"))["folder"]
-    async with Node.open("net/n0", Dict()), Client.open(folder, open_timeout_s=PATIENCE_S) as web:
+    directory = (await bftkit("clients add web"))["directory"]
+    async with Node.open("net/n0", Dict()), Client.open(directory, open_timeout_s=PATIENCE_S) as web:
         await web.within(PATIENCE_S).call(Dict.put, "a", "b")
         await bftkit("snapshot save before --cluster net")
         await bftkit(f"clients revoke web --cluster net --timeout {PATIENCE_S}")
         await bftkit("snapshot save after --cluster net")
     await bftkit(f"snapshot restore {backup} clone")
     # The certificate of an authority is public, so the client can trust the new one.
-    shutil.copy("clone/authority/authority.pem", Path(folder, "keys"))
+    shutil.copy("clone/authority/authority.pem", Path(directory, "keys"))
     async with Node.open("clone/n0", Dict()) as node, Client.open("clone", open_timeout_s=PATIENCE_S) as client:
         assert await client.within(PATIENCE_S).call(Dict.get, "a") == "b"
-        await refusal_by(node, folder)
+        await refusal_by(node, directory)
         await until(node.runtime._parts.port.refusals.latest)
         assert "another authority" in node.runtime._parts.port.refusals.latest()[0].reason
 
@@ -218,7 +218,7 @@ async def test_a_restored_cluster_refuses_a_revoked_client_whatever_the_age_of_t
 @pytest.mark.anyio
 async def test_a_lagging_member_lets_a_revoked_client_change_nothing_and_closes_its_connections(bftkit, monkeypatch):
     write_testnet(Path("net"), NewCluster(base_port=0))
-    folder = (await bftkit("clients add web"))["folder"]
+    directory = (await bftkit("clients add web"))["directory"]
     # A thief does not give up because other members refuse the certificate.
     monkeypatch.setattr("bftkit.client.connector.Reachability.revocations", lambda self: [])
 
@@ -228,7 +228,7 @@ async def test_a_lagging_member_lets_a_revoked_client_change_nothing_and_closes_
 
     async with AsyncExitStack() as stack:
         nodes = await start_all(stack, "net", 4)
-        web = await stack.enter_async_context(Client.open(folder, open_timeout_s=PATIENCE_S))
+        web = await stack.enter_async_context(Client.open(directory, open_timeout_s=PATIENCE_S))
         other = await stack.enter_async_context(Client.open("net", open_timeout_s=PATIENCE_S))
         await until(lambda: holders(nodes[3]) == [b"client", b"web"])
         lagging = nodes[3].runtime
@@ -239,7 +239,7 @@ async def test_a_lagging_member_lets_a_revoked_client_change_nothing_and_closes_
                 await bftkit(f"clients revoke web --timeout {PATIENCE_S}")
                 # One request in the session from before, and one for a new session.
                 tasks.start_soon(put, web)
-                tasks.start_soon(Client.open(folder, open_timeout_s=PATIENCE_S).__aenter__)
+                tasks.start_soon(Client.open(directory, open_timeout_s=PATIENCE_S).__aenter__)
                 await until(lambda: mempool.known_requests >= 2)
                 await until(lambda: sum(each.name == "web" for each in port.connections) >= 2)
                 assert lagging.settings.epoch == 0

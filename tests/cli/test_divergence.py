@@ -45,7 +45,7 @@ def test_a_machine_with_another_result_gets_an_explanation(outcome, words):
     assert words in " ".join(said(StateComparison(outcome=outcome, first_height=1, last_height=8)))
 
 
-def test_other_folders_are_rejected_as_bundles(tmp_path, capsys):
+def test_other_directories_are_rejected_as_bundles(tmp_path, capsys):
     assert run(["divergence", "compare", str(tmp_path / "nothing")]) == USAGE
     assert run(["divergence", "compare", str(tmp_path)]) == USAGE
     assert "not a complete divergence bundle" in capsys.readouterr().err

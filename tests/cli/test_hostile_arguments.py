@@ -24,7 +24,7 @@ from bftkit.errors import NotReady
 from bftkit.testing.sim.world import World
 
 HUGE = str(10**30)
-FILES = ("missing/file", "folder", "empty", "garbage", "list.json", "broken", "x" * 300, "")
+FILES = ("missing/file", "directory", "empty", "garbage", "list.json", "broken", "x" * 300, "")
 NUMBERS = ("-1", "nan", "inf", HUGE)
 TEXTS = ("", "-1", "0", HUGE, f"0:{HUGE}", f"{HUGE}:{HUGE[:-1]}1", "a=b", "é\n\"'", "\udcff")
 APPLICATIONS = ("os", ":", ".x:y", "os:nothing", "os:sep", "os:getcwd", "raises:A", "exits:A", "syntax:A", "odd:Exits")
@@ -36,7 +36,6 @@ MODULES = {
 }
 VALID = {
     "directory": "net",
-    "folder": "net/n0",
     "paths": "net",
     "engine": "raft",
     "name": "n3",
@@ -54,6 +53,7 @@ VALID = {
 }
 """For required arguments, by name; the others get an existing file."""
 VALID_FOR = {
+    **{verb: {"directory": "net/n0"} for verb in VERBS if verb.startswith(("doctor", "keys", "node", "signer", "wal"))},
     "testnet new": {"directory": "new", "base_port": "0"},
     "cluster new": {"directory": "new", "members": "n0=127.0.0.1", "engine": "raft"},
     "engine new": {"name": "fresh"},
@@ -84,17 +84,17 @@ def files(tmp_path_factory):
     for module in pkgutil.walk_packages(bftkit.__path__, "bftkit."):
         if not module.name.endswith("__main__"):
             import_module(module.name)
-    folder = tmp_path_factory.mktemp("hostile")
+    directory = tmp_path_factory.mktemp("hostile")
     garbage = bytes(range(255, 0, -1))
-    write_testnet(folder / "net", NewCluster(base_port=0))
-    for file in shutil.copytree(folder / "net", folder / "broken").rglob("*.*"):
+    write_testnet(directory / "net", NewCluster(base_port=0))
+    for file in shutil.copytree(directory / "net", directory / "broken").rglob("*.*"):
         file.write_bytes(garbage)
-    (folder / "folder").mkdir()
+    (directory / "directory").mkdir()
     for name, content in {"empty": b"", "garbage": garbage, "list.json": b"[1]"}.items():
-        (folder / name).write_bytes(content)
+        (directory / name).write_bytes(content)
     for name, text in MODULES.items():
-        (folder / f"{name}.py").write_text(text)
-    return folder
+        (directory / f"{name}.py").write_text(text)
+    return directory
 
 
 @pytest.fixture
@@ -142,7 +142,7 @@ def hostile_values(parameter: click.Parameter) -> tuple[str, ...]:
         return FILES
     if parameter.name in ("cluster", "client"):
         return (*FILES, "[:1", "127.0.0.1:1")
-    return (*TEXTS, *APPLICATIONS) if parameter.name == "application" else (*TEXTS, "garbage", "folder")
+    return (*TEXTS, *APPLICATIONS) if parameter.name == "application" else (*TEXTS, "garbage", "directory")
 
 
 def command_line(verb: str, changed: click.Parameter, value: str) -> list[str]:

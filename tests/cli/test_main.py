@@ -136,7 +136,7 @@ def test_engines_are_listed(capsys):
 
 
 @pytest.mark.parametrize("verb", [["submit"], ["query"], ["cluster", "status"]])
-def test_help_explains_that_a_cluster_is_a_folder_or_an_address(capsys, verb):
+def test_help_explains_that_a_cluster_is_a_directory_or_an_address(capsys, verb):
     assert run([*verb, "--help"]) == 0
     assert "DIR|ADDRESS" in " ".join(capsys.readouterr().out.replace("│", " ").split())
 

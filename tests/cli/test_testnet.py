@@ -27,8 +27,10 @@ def test_a_new_cluster_is_in_order(net, capsys):
 
 
 def test_a_cluster_gets_the_usual_ports_unless_one_of_them_is_in_use(tmp_path, capsys, monkeypatch):
-    def client_address(folder: str) -> str:
-        assert run(["testnet", "new", str(tmp_path / folder), "--replicas", "1", "--engine", "raft", "--json"]) == FINE
+    def client_address(directory: str) -> str:
+        assert (
+            run(["testnet", "new", str(tmp_path / directory), "--replicas", "1", "--engine", "raft", "--json"]) == FINE
+        )
         return json.loads(capsys.readouterr().out)["replicas"][0]["client_address"]
 
     first, second = testnet.choose_ports(0, 2)
@@ -53,7 +55,7 @@ def test_impossible_clusters_are_rejected(arguments, tmp_path, capsys):
     assert not (tmp_path / "net").exists()
 
 
-def test_a_folder_that_was_there_before_a_refusal_stays_and_is_empty(tmp_path, capsys):
+def test_a_directory_that_was_there_before_a_refusal_stays_and_is_empty(tmp_path, capsys):
     assert run(["testnet", "new", str(tmp_path), "--application", "no-such"]) == USAGE
     assert list(tmp_path.iterdir()) == []
 

@@ -100,9 +100,9 @@ def test_a_first_genesis_with_an_unsigned_past_proves_nothing(tmp_path, capsys, 
         assert verify_command_proof(forged, verify) == 0
     with pytest.raises(NotProved, match="does not begin with the first epoch"):
         verify_command_proof(forged, verify)
-    for folder in (tmp_path / "net", tmp_path):
-        write_proof(folder / "proof.json", forged)
-        assert run(["verify", str(folder / "proof.json")]) == CHECK_FAILED
+    for directory in (tmp_path / "net", tmp_path):
+        write_proof(directory / "proof.json", forged)
+        assert run(["verify", str(directory / "proof.json")]) == CHECK_FAILED
         assert "does not begin with the first epoch of a new cluster" in capsys.readouterr().out
 
 

@@ -15,18 +15,18 @@ from bftkit.replication.replica.records import RecordKind
 
 @pytest.fixture
 def member(tmp_path):
-    """A member's folder whose log has two records."""
+    """A member's directory whose log has two records."""
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
-    folder = tmp_path / "net" / "n0"
-    with Log.open(FileStorage(folder / "data"), "log", bytes(32)) as log:
+    directory = tmp_path / "net" / "n0"
+    with Log.open(FileStorage(directory / "data"), "log", bytes(32)) as log:
         log.append(RecordKind.BODY, 0, b"the body")
         log.append(RecordKind.STEP, 0, b"the step")
-    return folder
+    return directory
 
 
-def test_a_log_is_found_from_any_of_its_folders(member, capsys):
-    for folder in (member, member / "data", member / "data" / "log"):
-        assert run(["wal", "inspect", str(folder), "--json"]) == FINE
+def test_a_log_is_found_from_any_of_its_directories(member, capsys):
+    for directory in (member, member / "data", member / "data" / "log"):
+        assert run(["wal", "inspect", str(directory), "--json"]) == FINE
         document = json.loads(capsys.readouterr().out)
         assert document["records"] == [{"epoch": 0, "kind": kind, "records": 1} for kind in ("step", "body")]
         assert (document["ok"], document["starts"], document["durable_index"]) == (True, True, 2)
@@ -50,6 +50,6 @@ def test_damage_is_explained_and_fails_the_check(member, capsys):
         assert says in shown
 
 
-def test_a_folder_without_a_log_is_a_matter_of_usage(tmp_path, capsys):
+def test_a_directory_without_a_log_is_a_matter_of_usage(tmp_path, capsys):
     assert run(["wal", "inspect", str(tmp_path)]) == USAGE
     assert "there is no log" in capsys.readouterr().err

@@ -49,13 +49,13 @@ class Ledger:
 
 
 async def swap(net: LoopbackNet, engine: str) -> None:
-    async with Operator.open(net.folder) as operator:
+    async with Operator.open(net.directory) as operator:
         assert (await operator.swap(SwapRequest(engine=engine, allow_downgrade=True))).live
 
 
 @pytest.mark.parametrize("engines", one_in(2, [("raft", "pbft", "raft"), ("hotstuff", "raft", "pbft")]))
 async def test_clients_continue_through_changes_of_the_fault_model(tmp_path, engines):
-    async with loopback_net(tmp_path, engines[0]) as net, Client.open(net.folder) as client:
+    async with loopback_net(tmp_path, engines[0]) as net, Client.open(net.directory) as client:
         ledger = Ledger(client)
         with anyio.fail_after(60):
             async with anyio.create_task_group() as tasks:
@@ -68,14 +68,14 @@ async def test_clients_continue_through_changes_of_the_fault_model(tmp_path, eng
                     await ledger.progress()
                 ledger.over = True
             assert client._runtime._epochs.quorum.weak == (1 if engines[-1] == "raft" else 2)
-            async with Client.open(net.folder) as second:
+            async with Client.open(net.directory) as second:
                 for writer, written in enumerate(ledger.written):
                     assert int(result(await second.query(get(b"writer%d" % writer))).value) == written
                 assert second._runtime._epochs.quorum == client._runtime._epochs.quorum
 
 
 async def test_a_single_reply_suffices_only_in_a_crash_tolerant_epoch(tmp_path):
-    async with loopback_net(tmp_path, "raft") as net, Client.open(net.folder) as client:
+    async with loopback_net(tmp_path, "raft") as net, Client.open(net.directory) as client:
         epochs = client._runtime._epochs
         for engine, is_one_enough in (("", True), ("hotstuff", False), ("raft", True)):
             if engine:

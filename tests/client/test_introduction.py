@@ -26,7 +26,7 @@ async def test_epochs_that_do_not_follow_the_genesis_are_refused(tmp_path, monke
         address = (await net.nodes["n0"].status()).client_address
         claim(monkeypatch, FOREIGN)
         with pytest.raises(NotReady, match=f"{address}: .*does not follow"):
-            await Client.open(net.folder, address=address, open_timeout_s=60)
+            await Client.open(net.directory, address=address, open_timeout_s=60)
 
 
 async def test_an_endless_history_does_not_keep_the_client_from_its_members(tmp_path, monkeypatch):
@@ -34,5 +34,5 @@ async def test_an_endless_history_does_not_keep_the_client_from_its_members(tmp_
     async with loopback_net(tmp_path, "raft", 1) as net:
         address = (await net.nodes["n0"].status()).client_address
         claim(monkeypatch, FOREIGN[1:])  # not the next epoch, so the client asks again
-        async with Client.open(net.folder, address=address, sessions=0, open_timeout_s=60) as client:
+        async with Client.open(net.directory, address=address, sessions=0, open_timeout_s=60) as client:
             assert [(each.id, each.epoch) for each in await client.admin.status(timeout=60)] == [("n0", 0)]

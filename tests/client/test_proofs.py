@@ -44,12 +44,12 @@ def anyio_backend():
 OFTEN = LimitsSection(checkpoint_interval=4)
 
 
-def net_of(folder, *engine: str) -> Any:
-    return loopback_net(folder, *engine, limits=OFTEN)
+def net_of(directory, *engine: str) -> Any:
+    return loopback_net(directory, *engine, limits=OFTEN)
 
 
 async def swap(net: LoopbackNet, engine: str) -> None:
-    async with Operator.open(net.folder) as operator:
+    async with Operator.open(net.directory) as operator:
         assert (await operator.swap(SwapRequest(engine=engine, allow_downgrade=True))).live
 
 
@@ -59,7 +59,7 @@ async def fill(client: Client, count: int = 8) -> None:
 
 
 async def test_a_command_can_be_proved_in_its_own_epoch_and_in_later_ones(tmp_path):
-    async with net_of(tmp_path) as net, Client.open(net.folder) as client:
+    async with net_of(tmp_path) as net, Client.open(net.directory) as client:
         # Opening the session takes a varying number of positions. The commands must stand just behind a checkpoint.
         await fill(client)
         while max(node.runtime.replica.commits.position for node in net.nodes.values()) % OFTEN.checkpoint_interval:
@@ -83,7 +83,7 @@ async def test_a_command_can_be_proved_in_its_own_epoch_and_in_later_ones(tmp_pa
                 assert verify_command_proof(await client.admin.prove(last), verify) == 0
         assert len(proof.links) == 2
         write_proof(tmp_path / "proof.json", proof)
-        found = judge_proof(read_proof(tmp_path / "proof.json"), net.folder / "genesis.toml")
+        found = judge_proof(read_proof(tmp_path / "proof.json"), net.directory / "genesis.toml")
         assert (found.ok, found.anchored, found.place, found.weakest_link) == (True, True, 1, "crash")
         forged = msgspec.structs.replace(proof, links=proof.links[1:])
         assert (
@@ -93,7 +93,7 @@ async def test_a_command_can_be_proved_in_its_own_epoch_and_in_later_ones(tmp_pa
 
 
 async def test_commands_that_are_missing_or_of_another_client_have_no_proof(tmp_path):
-    async with net_of(tmp_path) as net, Client.open(net.folder) as client:
+    async with net_of(tmp_path) as net, Client.open(net.directory) as client:
         command = msgspec.msgpack.encode(("put", "a", "1"))
         receipt = await client.submit(command)
         await fill(client)
@@ -101,7 +101,7 @@ async def test_commands_that_are_missing_or_of_another_client_have_no_proof(tmp_
             await client.admin.prove((receipt.height, put(b"a", b"2")))
         assert (await client.admin.prove((receipt.height, command))).command.sequence == receipt.command_id[1]
         words = ["prove", str(receipt.height), "put", "a", "1", "--out", str(tmp_path / "a.json")]
-        assert await anyio.to_thread.run_sync(run, [*words, "--cluster", str(net.folder)]) == FINE
+        assert await anyio.to_thread.run_sync(run, [*words, "--cluster", str(net.directory)]) == FINE
         assert judge_proof(read_proof(tmp_path / "a.json"), None).place == 0
         with pytest.raises(Rejected, match="height must be at least 1"):
             await client.admin.prove((0, b"x"))
@@ -113,7 +113,7 @@ async def test_commands_that_are_missing_or_of_another_client_have_no_proof(tmp_
 
 @pytest.mark.full
 async def test_forged_proofs_are_skipped(tmp_path):
-    async with net_of(tmp_path) as net, Client.open(net.folder) as client:
+    async with net_of(tmp_path) as net, Client.open(net.directory) as client:
         receipt = await client.submit(put(b"a", b"1"))
         await fill(client)
         honest = net.nodes["n0"].runtime.prover.prove

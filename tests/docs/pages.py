@@ -1,4 +1,4 @@
-"""Run a page of the documentation from its own text, as a reader would: in one shell, in an empty folder.
+"""Run a page of the documentation from its own text, as a reader would: in one shell, in an empty directory.
 
 ``console``             ``$ `` begins a command, and ``\\`` continues it. It must exit with 0, or as ``# exits with 3``
                         at its end says. The other lines must occur in its output, in this order.
@@ -110,10 +110,10 @@ def is_shown(expected: tuple[str, ...], output: str) -> bool:
     return True
 
 
-def _make_environment(folder: Path) -> None:
+def _make_environment(directory: Path) -> None:
     """Make a virtual environment with the packages and programs of this one, into which a page may install more."""
-    venv.create(folder, symlinks=True)
-    (packages,) = folder.glob("lib/*/site-packages")
+    venv.create(directory, symlinks=True)
+    (packages,) = directory.glob("lib/*/site-packages")
     (packages / "outer.pth").write_text(
         "".join(f"import site; site.addsitedir({path!r})\n" for path in site.getsitepackages())
     )
@@ -121,8 +121,8 @@ def _make_environment(folder: Path) -> None:
         with program.open("rb") as file:
             is_script = file.read(2) == b"#!"
         if is_script:
-            own = folder / "bin" / program.name
-            own.write_text(f'#!/bin/sh\nexec {shlex.join([str(folder / "bin" / "python"), str(program)])} "$@"\n')
+            own = directory / "bin" / program.name
+            own.write_text(f'#!/bin/sh\nexec {shlex.join([str(directory / "bin" / "python"), str(program)])} "$@"\n')
             own.chmod(0o755)
 
 
@@ -131,14 +131,14 @@ class Page:
 
     def __init__(self, page: str, temporary: Path) -> None:
         self.text = text_of(page)
-        self.folder = temporary / "reader"
+        self.directory = temporary / "reader"
         """Where the reader begins."""
         self.replacements: dict[str, str] = {}
         """What to replace in later commands: a shorter measurement, or a value that only the run knows."""
         self.steps = deque(steps_of(self.text))
         self._temporary, self._commands = temporary, 0
         self._written: set[Path] = set()
-        self.folder.mkdir()
+        self.directory.mkdir()
         _make_environment(temporary / "venv")
         environment = {name: value for name, value in os.environ.items() if not name.startswith(("BFTKIT_", "PYTEST_"))}
         environment |= {
@@ -152,7 +152,7 @@ class Page:
             "PIP_NO_BUILD_ISOLATION": "0",
         }
         self._shell = subprocess.Popen(
-            ["bash", "-o", "pipefail"], cwd=self.folder, env=environment, text=True, start_new_session=True,
+            ["bash", "-o", "pipefail"], cwd=self.directory, env=environment, text=True, start_new_session=True,
             stdin=subprocess.PIPE, stdout=subprocess.PIPE,
         )  # fmt: skip
 
@@ -206,7 +206,7 @@ class Page:
 
     def close(self) -> None:
         """End the shell, its jobs, and the nodes that the page has left running."""
-        for record in list(self.folder.rglob("node.pid")):
+        for record in list(self.directory.rglob("node.pid")):
             with suppress(ConfigurationError):  # no node runs there any more
                 stop_recorded(record.parent.parent)
         with suppress(ProcessLookupError):

@@ -18,10 +18,10 @@ def test_the_page_about_backups(page: Page) -> None:
         return json.loads(page.shell(f"bftkit {line} --json 2>/dev/null"))
 
     page.run()
-    record = json.loads((page.folder / "net" / "last-backup.json").read_text(encoding="utf-8"))
+    record = json.loads((page.directory / "net" / "last-backup.json").read_text(encoding="utf-8"))
     assert datetime.fromisoformat(record["at"]).tzinfo is not None
     assert Path(record["file"]).name == "newest.backup"
-    assert document("snapshot save disk.backup --from-folder net/n0")["checked_by"] == "root"
+    assert document("snapshot save disk.backup --from-dir net/n0")["checked_by"] == "root"
 
     page.shell("export BFTKIT_CLUSTER=rescue; bftkit up rescue --detach")
     assert document("submit put size large")["height"] > record["height"]
@@ -32,6 +32,6 @@ def test_the_page_about_backups(page: Page) -> None:
     page.shell("bftkit engine history --export rescue/chain.json")
     assert document("verify rescue/chain.json")["anchored"]
     page.shell("bftkit cluster remove n1")
-    assert not (page.folder / "rescue" / "n1" / "bftkit.toml").exists()
+    assert not (page.directory / "rescue" / "n1" / "bftkit.toml").exists()
     page.shell("bftkit down rescue")
-    assert document("snapshot save late.backup --from-folder rescue/n4 --replay")["epoch"] >= 1
+    assert document("snapshot save late.backup --from-dir rescue/n4 --replay")["epoch"] >= 1

@@ -54,9 +54,9 @@ def by_the_page(state: int, max_log_bytes: int, audit: int) -> int:
     return int(states) * state + int(logs) * max_log_bytes + audit
 
 
-def sizes(folder: Path) -> list[int]:
+def sizes(directory: Path) -> list[int]:
     found = []
-    for path in folder.rglob("*"):
+    for path in directory.rglob("*"):
         with suppress(FileNotFoundError):
             found.append(path.stat().st_size)
     return found
@@ -72,16 +72,16 @@ def write(net: Path, engine: str, members: int, setting: str) -> list[Path]:
     return sorted(net.glob("n*"))
 
 
-async def load(nodes: list[Node], folders: list[Path], mib: int) -> tuple[int, int]:
-    """Submit commands of 16 KiB from 256 tasks; return the greatest size of a log, and of a data folder."""
+async def load(nodes: list[Node], directories: list[Path], mib: int) -> tuple[int, int]:
+    """Submit commands of 16 KiB from 256 tasks; return the greatest size of a log, and of a data directory."""
     numbers, peaks = iter(range(64 * mib)), [0, 0]
 
     async def submit(node: Node) -> None:
         for number in numbers:
             await node.submit(b"%16384d" % number, timeout=120)
             if number % 32 == 0:
-                peaks[0] = max(peaks[0], *(sum(sizes(folder / "data/log")) for folder in folders))
-                peaks[1] = max(peaks[1], *(sum(sizes(folder / "data")) for folder in folders))
+                peaks[0] = max(peaks[0], *(sum(sizes(directory / "data/log")) for directory in directories))
+                peaks[1] = max(peaks[1], *(sum(sizes(directory / "data")) for directory in directories))
 
     async with anyio.create_task_group() as tasks:
         for number in range(min(256, 96 * len(nodes))):
@@ -100,26 +100,26 @@ def test_the_formula_and_its_examples_are_those_of_the_code():
     ("engine", "members"),
     [("raft", 1), *(pytest.param(engine, 4, marks=pytest.mark.slow) for engine in ("raft", "pbft", "hotstuff"))],
 )
-async def test_log_and_data_folder_stay_within_what_the_page_says(tmp_path, engine, members):
-    folders = write(tmp_path / "net", engine, members, SETTING.splitlines()[1])
+async def test_log_and_data_directory_stay_within_what_the_page_says(tmp_path, engine, members):
+    directories = write(tmp_path / "net", engine, members, SETTING.splitlines()[1])
     for allowed in (LIMIT, 2 * LIMIT):  # the second round follows a restart
         async with AsyncExitStack() as stack:
-            nodes = [await stack.enter_async_context(Node.open(folder, Tail())) for folder in folders]
-            log, data = await load(nodes, folders, 28)
+            nodes = [await stack.enter_async_context(Node.open(directory, Tail())) for directory in directories]
+            log, data = await load(nodes, directories, 28)
         assert LIMIT // 4 < log <= allowed + MEANWHILE
-        state, audit = max(sizes(folders[0] / "data/snapshots")), sum(sizes(folders[0] / "data/audit"))
+        state, audit = max(sizes(directories[0] / "data/snapshots")), sum(sizes(directories[0] / "data/audit"))
         assert data <= by_the_page(state, LIMIT, audit) + MEANWHILE
 
 
 async def test_a_node_on_a_small_disk_says_so_and_keeps_within_it(tmp_path):
-    (folder,) = write(tmp_path / "net", "raft", 1, 'max_log_bytes = "auto"')
+    (directory,) = write(tmp_path / "net", "raft", 1, 'max_log_bytes = "auto"')
     disk = [1 << 40]
-    parts = node_parts(folder)
-    parts.free_bytes = lambda: disk[0] - sum(sizes(folder / "data"))
+    parts = node_parts(directory)
+    parts.free_bytes = lambda: disk[0] - sum(sizes(directory / "data"))
     async with Node(parts, Tail()) as node:
         events = node.events()
         disk[0] = 24 * MIB
         with anyio.fail_after(60):
             scarce = await anext(event async for event in events if isinstance(event, DiskScarce))
         assert scarce.missing_bytes >> 20 == 1024 - 24
-        assert (await load([node], [folder], 40))[1] < disk[0]
+        assert (await load([node], [directory], 40))[1] < disk[0]

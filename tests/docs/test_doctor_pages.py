@@ -38,7 +38,7 @@ def net(tmp_path, monkeypatch):
 def test_the_table_has_every_check_with_the_thresholds_of_the_code():
     assert list(ROWS) == [check.code for check in CHECKS]
     thresholds = {
-        "open-files": (machine.TARGET_OPEN_FILES, machine.LEAST_OPEN_FILES),
+        "open-files": (machine.TARGET_OPEN_FILES, machine.MIN_OPEN_FILES),
         "certificate": (findings.EXPIRY_WARNING_DAYS, findings.URGENT_DAYS),
         "disk-sync": (disk.SLOW_SYNC_MS, disk.UNUSABLE_SYNC_MS),
         "lag": (members.LAG_HEIGHTS, 1),
@@ -68,10 +68,10 @@ def test_before_the_first_start_nothing_fails_and_no_file_changes(net, capsys):
 @pytest.mark.anyio
 @pytest.mark.network
 async def test_beside_running_nodes_the_commands_pass_and_leave_no_trace(net, capsys):
-    for folder in net.glob("n[01]"):
-        edit(folder / "bftkit.toml", 'failure_domain = ""', 'failure_domain = "rack-1"')
+    for directory in net.glob("n[01]"):
+        edit(directory / "bftkit.toml", 'failure_domain = ""', 'failure_domain = "rack-1"')
     async with AsyncExitStack() as stack:
-        nodes = [await stack.enter_async_context(Node.open(folder, Sum())) for folder in sorted(net.glob("n?"))]
+        nodes = [await stack.enter_async_context(Node.open(directory, Sum())) for directory in sorted(net.glob("n?"))]
         for node in nodes:
             await node.submit(b"1", timeout=60)
         before = [(await node.status()).audit.sequence for node in nodes]
@@ -93,7 +93,7 @@ async def test_beside_running_nodes_the_commands_pass_and_leave_no_trace(net, ca
 @pytest.mark.page("docs/operate/doctor.md")
 @pytest.mark.slow
 def test_the_page_for_operators_runs_however_slow_the_disk_is(page):
-    (page.folder / "patient.py").write_text(
+    (page.directory / "patient.py").write_text(
         "import sys\n"
         "from bftkit.admin.doctor import disk\n"
         "from bftkit.cli.main import run\n"

@@ -17,7 +17,7 @@ def test_by_a_command_and_then_by_an_edit(page: Page) -> None:
     assert json.loads(page.shell("bftkit verify chain.json --json"))["weakest_link"] == "crash"
 
     def wait_for(words: str) -> None:
-        wait_until(lambda: words in (page.folder / "up.log").read_text(encoding="utf-8"), words)
+        wait_until(lambda: words in (page.directory / "up.log").read_text(encoding="utf-8"), words)
 
     page.shell("touch up.log; bftkit up net >up.log 2>&1 &")
     wait_for("4 of 4 nodes are ready")
@@ -32,7 +32,7 @@ def test_by_a_command_and_then_by_an_edit(page: Page) -> None:
 @pytest.mark.page("docs/operate/schedule-a-change.md")
 def test_by_a_schedule(page: Page) -> None:
     key, schedule = blocks_of(page.text, "toml")
-    node = page.folder / "net" / "n0"
+    node = page.directory / "net" / "n0"
     page.run(before="config check")
     set_keys(node / "bftkit.toml", key)
     with (node / "genesis.toml").open("a", encoding="utf-8") as genesis:

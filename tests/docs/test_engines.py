@@ -64,7 +64,7 @@ def test_the_contract_has_every_input_and_output_with_its_fields():
 @pytest.mark.slow
 def test_a_scenario_gets_its_trace(page: Page):
     page.run()
-    assert re.search(r"COMMITS \d \[b\]", (page.folder / "crash.txt").read_text(encoding="utf-8"))
+    assert re.search(r"COMMITS \d \[b\]", (page.directory / "crash.txt").read_text(encoding="utf-8"))
 
 
 @pytest.mark.slow
@@ -99,7 +99,7 @@ def test_the_invariant_of_the_page_is_checked(page: Page):
 @pytest.mark.page("docs/engines/certificates.md")
 @pytest.mark.slow
 def test_certificates_have_one_signature_however_many_have_voted(page: Page):
-    shutil.copy(ROOT / "docs/engines/bls_hotstuff.py", page.folder)
+    shutil.copy(ROOT / "docs/engines/bls_hotstuff.py", page.directory)
     page.run()
-    (page.folder / "look.py").write_text(ONE_SIGNATURE, encoding="utf-8")
+    (page.directory / "look.py").write_text(ONE_SIGNATURE, encoding="utf-8")
     page.shell("python look.py")

@@ -19,7 +19,7 @@ def test_the_pages_name_every_action():
 @pytest.mark.slow
 def test_the_audit_log_is_verified_with_and_without_bftkit(page):
     page.run()
-    line = min((page.folder / "net/n0/data/audit").iterdir()).read_bytes().splitlines()[0]
+    line = min((page.directory / "net/n0/data/audit").iterdir()).read_bytes().splitlines()[0]
     assert sha256(re.sub(rb',"digest":"\w+"(?=}$)', b"", line)).hexdigest() == json.loads(line)["digest"]
 
 

@@ -33,14 +33,14 @@ def put_everywhere(page: Page, colour: str) -> None:
     """Submit a command, and wait until the last member has executed it with the same effect."""
     height = int(page.shell(f"bftkit submit --timeout 60 put colour {colour}").split()[-1].rstrip(")"))
     wait_until(
-        page.folder / "net",
+        page.directory / "net",
         lambda good, odd: not odd.frozen and odd.applied >= height and odd.state_root == good.state_root,
     )
 
 
 def roll_back_and_undo(page: Page) -> None:
-    """Start n3 from an old copy of its data folder, and then from the newest one."""
-    data, copy, newest = page.folder / "net/n3/data", page.folder / "backup", page.folder / "newest"
+    """Start n3 from an old copy of its data directory, and then from the newest one."""
+    data, copy, newest = page.directory / "net/n3/data", page.directory / "backup", page.directory / "newest"
     page.shell("bftkit down net/n3")
     shutil.copytree(data, copy)
     page.shell("bftkit up net/n3 --detach")
@@ -66,8 +66,8 @@ def roll_back_and_undo(page: Page) -> None:
 @pytest.mark.slow
 @pytest.mark.page("docs/operate/frozen-node.md")
 def test_a_frozen_node_returns_to_service_or_is_replaced(page):
-    net = page.folder / "net"
-    (page.folder / "colours.py").write_text(STORE, encoding="utf-8")
+    net = page.directory / "net"
+    (page.directory / "colours.py").write_text(STORE, encoding="utf-8")
     limits = LimitsSection(checkpoint_interval=1)
     write_testnet(net, NewCluster(base_port=0, application="colours:Store", limits=limits))
     page.shell("bftkit up net --detach && bftkit submit --timeout 60 put colour blue")
@@ -76,7 +76,7 @@ def test_a_frozen_node_returns_to_service_or_is_replaced(page):
     assert f"divergence/{bundle.name}" in page.shell("bftkit cluster explain")
     page.replacements["divergence/128"] = f"divergence/{bundle.name}"
     page.run(before="bftkit down")
-    (page.folder / "colours.py").write_text(CORRECTED, encoding="utf-8")
+    (page.directory / "colours.py").write_text(CORRECTED, encoding="utf-8")
     page.run(before="cluster replace")
     put_everywhere(page, "white")
     roll_back_and_undo(page)
@@ -91,7 +91,7 @@ def test_a_frozen_node_returns_to_service_or_is_replaced(page):
 @pytest.mark.page("docs/operate/frozen-node.md")
 def test_members_with_different_states_agree_once_they_accept_other_results(page):
     page.steps.clear()  # this repair is a list on the page, and its blocks are for the other cases
-    net, program = page.folder / "net", page.folder / "colours.py"
+    net, program = page.directory / "net", page.directory / "colours.py"
     program.write_text(STORE.replace('endswith("n3")', 'endswith(("n2", "n3"))'), encoding="utf-8")
     limits = LimitsSection(checkpoint_interval=1)
     write_testnet(net, NewCluster(base_port=0, application="colours:Store", limits=limits))

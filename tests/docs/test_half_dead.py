@@ -43,22 +43,22 @@ process.main(sys.argv[1:])
 """
 
 
-def bftkit(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
+def bftkit(directory: Path, *words: str) -> subprocess.CompletedProcess[str]:
     command = [str(Path(sys.executable).with_name("bftkit")), *words, "--cluster", "net"]
-    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120, check=False)
+    return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=120, check=False)
 
 
-def explained(folder: Path, beginning: str) -> subprocess.CompletedProcess[str]:
+def explained(directory: Path, beginning: str) -> subprocess.CompletedProcess[str]:
     """Wait until `explain` begins with a text."""
     deadline = time.monotonic() + 120
-    while not (done := bftkit(folder, "cluster", "explain")).stdout.startswith(beginning):
+    while not (done := bftkit(directory, "cluster", "explain")).stdout.startswith(beginning):
         assert time.monotonic() < deadline, done.stdout + done.stderr
     return done
 
 
 class WithHangingDisk(ProcessCluster):
     def command(self, name: str) -> list[str]:
-        return [sys.executable, "-c", HANGING_DISK, str(self.folder / name)]
+        return [sys.executable, "-c", HANGING_DISK, str(self.directory / name)]
 
 
 @pytest.mark.slow
@@ -67,7 +67,7 @@ def test_a_node_says_that_its_disk_hangs_although_its_event_loop_is_blocked(tmp_
         assert bftkit(tmp_path, "submit", "--timeout", "60", "put", "a", "1").returncode == 0
         replicas = json.loads(bftkit(tmp_path, "cluster", "status", "--json").stdout)["replicas"]
         leader = next(replica["leader"] for replica in replicas if replica["leader"])
-        (hangs := cluster.folder / f"{leader}.hangs").touch()
+        (hangs := cluster.directory / f"{leader}.hangs").touch()
         assert bftkit(tmp_path, "submit", "--timeout", "60", "put", "a", "2").returncode == 0
         explained(tmp_path, f"{leader} is stalled (its disk hangs")
         assert "stalled: its disk hangs" in cluster.log(leader)
@@ -90,7 +90,7 @@ def test_explain_names_a_command_that_never_returns_and_the_way_out_works(tmp_pa
         assert (done.returncode, f'add "{place}" to skip' in done.stdout) == (3, True)
         cluster.kill_all()
         for name in cluster.names:
-            file = cluster.folder / name / "bftkit.toml"
+            file = cluster.directory / name / "bftkit.toml"
             file.write_text(file.read_text().replace('skip = ""', SKIP.splitlines()[1].replace("17/0", place)))
             cluster.start(name)
         assert bftkit(tmp_path, "call", "--timeout", "60", "work", "false").returncode == 0

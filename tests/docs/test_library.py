@@ -36,10 +36,10 @@ def test_the_chinese_quick_start_has_the_blocks_and_links_of_the_english_one() -
 @pytest.mark.page("docs/library/use-a-cluster.md")
 def test_the_retry_of_the_page_returns_the_result_of_the_first_attempt(page: Page, monkeypatch) -> None:
     page.run(before="bftkit down")
-    monkeypatch.chdir(page.folder)
+    monkeypatch.chdir(page.directory)
     names: dict[str, Any] = {"blocking": blocking, "Dict": Dict}
     exec(blocks_of(page.text, "python")[-1], names)
-    node = read_record(page.folder / "net" / "n0")
+    node = read_record(page.directory / "net" / "n0")
     with blocking.Client.open("net") as client:
         client.call(Dict.get, "a")  # reads the schema
         node.signal(signal.SIGSTOP)
@@ -60,7 +60,7 @@ def test_the_page_about_events_names_each_event_with_its_package() -> None:
 @pytest.mark.page("docs/library/own-database.md")
 def test_the_database_holds_the_sum(page: Page) -> None:
     page.run()
-    with closing(sqlite3.connect(page.folder / "net" / "n0" / "data" / "state.sqlite")) as database:
+    with closing(sqlite3.connect(page.directory / "net" / "n0" / "data" / "state.sqlite")) as database:
         assert database.execute("SELECT * FROM entries").fetchall() == [("alice", 12)]
 
 
@@ -70,7 +70,7 @@ def test_the_database_holds_the_sum(page: Page) -> None:
 @pytest.mark.page("docs/library/upgrade-an-application.md")
 def test_an_upgrade_can_be_rolled_back_only_until_it_is_activated(page: Page) -> None:
     page.replacements["bftkit call "] = "bftkit call --timeout 60 "
-    program, net = page.folder / "hotel.py", page.folder / "net"
+    program, net = page.directory / "hotel.py", page.directory / "net"
 
     def restart(member: str, text: str, *, exits_with: int = 0) -> str:
         program.write_text(text, encoding="utf-8")
@@ -101,4 +101,6 @@ def test_an_upgrade_can_be_rolled_back_only_until_it_is_activated(page: Page) ->
 def test_a_node_without_its_database_gets_the_state_again(page: Page) -> None:
     page.replacements["bftkit submit "] = "bftkit submit --timeout 60 "
     page.run()
-    wait_until(page.folder / "net", lambda good, repaired: repaired.applied and repaired.state_root == good.state_root)
+    wait_until(
+        page.directory / "net", lambda good, repaired: repaired.applied and repaired.state_root == good.state_root
+    )

@@ -22,5 +22,5 @@ def test_the_page_runs(page):
     page.run(before="bench compare")
     compared = page.run(before="bench saturation")
     assert max(map(len, compared.splitlines())) <= 80
-    assert (page.folder / "difference.html").is_file()
+    assert (page.directory / "difference.html").is_file()
     page.run()

@@ -1,4 +1,4 @@
-"""How the commands name a refused member, and how `up` treats retired folders, with real processes."""
+"""How the commands name a refused member, and how `up` treats retired directories, with real processes."""
 
 import json
 import shutil
@@ -28,7 +28,7 @@ def test_members_are_compared_before_their_first_start(net):
     assert run(["config", "check", "net"]) == run(["config", "check", "net/n0", "net/n1"]) == FINE
 
 
-def test_a_folder_that_stands_alone_is_checked_and_says_how_to_start_it(net, capsys):
+def test_a_directory_that_stands_alone_is_checked_and_says_how_to_start_it(net, capsys):
     alone = Path(shutil.copytree(net / "n0", net.parent / "machine" / "n0"))
     assert run(["config", "check", str(alone)]) == run(["down", str(alone)]) == FINE
     assert run(["up", str(alone)]) == USAGE
@@ -57,7 +57,7 @@ def test_a_refused_member_is_named_everywhere(net, capsys):
 
 
 @pytest.mark.slow
-def test_up_retires_a_member_that_was_replaced_from_another_copy_of_the_folder(net, capsys):
+def test_up_retires_a_member_that_was_replaced_from_another_copy_of_the_directory(net, capsys):
     shutil.copytree(net, "copy")
     assert run(["up", "net", "--detach"]) == FINE
     try:

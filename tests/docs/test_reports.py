@@ -11,4 +11,4 @@ import pytest
 def test_the_page_runs(page):
     page.run()
     for name in ("report.html", "result.csv", "figures/timeline.pdf", "figures/latency-throughput.svg"):
-        assert (page.folder / name).is_file()
+        assert (page.directory / name).is_file()

@@ -22,7 +22,7 @@ from tests.machines import KeyValue
 
 
 def mount(keys: Path, version: str, *sources: Path) -> None:
-    """Publish files as Kubernetes does: each is a link through `..data`, which is swapped to a new folder."""
+    """Publish files as Kubernetes does: each is a link through `..data`, which is swapped to a new directory."""
     keys.mkdir(exist_ok=True)
     for source in sources:
         shutil.copytree(source, keys / version, dirs_exist_ok=True)
@@ -85,7 +85,7 @@ def test_how_many_members_a_first_start_needs():
 
 
 @pytest.mark.processes
-def test_a_read_only_folder_has_its_log_and_process_record_in_the_data_folder(net, monkeypatch):
+def test_a_read_only_directory_has_its_log_and_process_record_in_the_data_directory(net, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr("os.access", lambda path, mode, **options: False)  # permissions would not bind root
         node = NodeProcess(net / "n0", detached=True)

@@ -60,7 +60,7 @@ async def wait_until_all_are_connected(net: Path) -> None:
 def test_a_collector_receives_one_trace_with_spans_from_all_members(page, collector):
     page.replacements = {"localhost:4318": f"127.0.0.1:{collector.server_port} OTEL_BSP_SCHEDULE_DELAY=100"}
     page.run(before="python shop.py")
-    anyio.run(wait_until_all_are_connected, page.folder / "net")
+    anyio.run(wait_until_all_are_connected, page.directory / "net")
     page.run(before="kill")
     deadline = time.monotonic() + PATIENCE_S
     while sum(span.name == "bftkit.member" for _, span in collector.spans) < 4 and time.monotonic() < deadline:

@@ -1,4 +1,4 @@
-"""The programs in `examples/`, run as their first lines say, each in a folder of its own."""
+"""The programs in `examples/`, run as their first lines say, each in a directory of its own."""
 
 import ast
 import json
@@ -40,9 +40,9 @@ HANGS_S = 60
 UNAVAILABLE = {503, 504}
 
 
-def example(name: str, folder: Path) -> Path:
-    """Copy an example into a folder. A test looks for the calls of this function."""
-    return Path(shutil.copy(EXAMPLES / name, folder))
+def example(name: str, directory: Path) -> Path:
+    """Copy an example into a directory. A test looks for the calls of this function."""
+    return Path(shutil.copy(EXAMPLES / name, directory))
 
 
 def program(name: str) -> str:
@@ -50,19 +50,19 @@ def program(name: str) -> str:
     return str(Path(sys.executable).with_name(name))
 
 
-def run(folder: Path, name: str, *arguments: str) -> str:
+def run(directory: Path, name: str, *arguments: str) -> str:
     done = subprocess.run(
-        [program(name), *arguments], cwd=folder, capture_output=True, text=True, timeout=3 * HANGS_S, check=False
+        [program(name), *arguments], cwd=directory, capture_output=True, text=True, timeout=3 * HANGS_S, check=False
     )
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
     return done.stdout
 
 
 @contextmanager
-def web_server(folder: Path, *command: str) -> Iterator[str]:
+def web_server(directory: Path, *command: str) -> Iterator[str]:
     """Run a web server on a free port; yield its address."""
     arguments = [program(command[0]), *command[1:], "--port", "0"]
-    with subprocess.Popen(arguments, cwd=folder, stderr=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(arguments, cwd=directory, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
         try:
             lines: list[str] = []
@@ -109,15 +109,15 @@ def test_every_example_is_run_listed_and_short() -> None:
 @pytest.mark.timeout(5 * HANGS_S)
 @pytest.mark.page("docs/start/chain.md")
 def test_the_chain_admits_a_validator_slashes_another_and_proves_a_balance(page: Page) -> None:
-    example("chain.py", page.folder)
+    example("chain.py", page.directory)
     page.replacements["bftkit call "] = f"bftkit call --timeout {HANGS_S} "
     page.run(before="prove --row")
 
     page.shell("bftkit down net/n1")
     page.shell(f"python {shlex.quote(equivocator.__file__)} net/n1 &")
-    log = page.folder / "explorer.log"
-    with blocking.Client.open(page.folder / "net", open_timeout_s=HANGS_S) as stranger:
-        vote = encode_call(runpy.run_path(str(page.folder / "chain.py"))["Chain"].vote, "n0")
+    log = page.directory / "explorer.log"
+    with blocking.Client.open(page.directory / "net", open_timeout_s=HANGS_S) as stranger:
+        vote = encode_call(runpy.run_path(str(page.directory / "chain.py"))["Chain"].vote, "n0")
         while "validators: n0 n2 n3 n4 n5" not in log.read_text("utf-8"):
             with pytest.raises(Rejected, match="only founders vote"):  # it is ordered, so n1 votes on it
                 stranger.submit(vote, timeout=HANGS_S)
@@ -133,22 +133,24 @@ def test_the_chain_admits_a_validator_slashes_another_and_proves_a_balance(page:
 
 @pytest.mark.page("docs/start/scheduler.md")
 def test_the_scheduler_loses_no_job_with_its_leader(page: Page) -> None:
-    example("scheduler.py", page.folder)
+    example("scheduler.py", page.directory)
     page.replacements["bftkit call "] = f"bftkit call --timeout {HANGS_S} "
     page.run(before="kill $bob")
     assert "no longer the leader" in page.shell("bftkit call finish 1 1  # exits with 1")
-    with blocking.Client.open(page.folder / "net") as client:
+    with blocking.Client.open(page.directory / "net") as client:
         assert 0 in client.watch(Queue.unfinished)
         pushed = client.within(HANGS_S).call(Queue.push, "other", "") - 1
     page.run()
-    ann, bob = ((page.folder / f"{name}.log").read_text("utf-8") for name in ("ann", "bob"))
+    ann, bob = ((page.directory / f"{name}.log").read_text("utf-8") for name in ("ann", "bob"))
     assert {int(number) for number in re.findall(r"job (\d+): backup", ann + bob)} == set(range(1, pushed + 1))
 
 
 @pytest.mark.page("docs/start/fastapi-service.md")
 def test_the_tutorial_builds_the_shop_which_survives_a_killed_process(page: Page, tmp_path: Path) -> None:
     page.run(before="testnet new")
-    written, kept = (ast.parse(path.read_bytes()) for path in (page.folder / "shop.py", example("shop.py", tmp_path)))
+    written, kept = (
+        ast.parse(path.read_bytes()) for path in (page.directory / "shop.py", example("shop.py", tmp_path))
+    )
     del kept.body[0]  # its docstring
     assert ast.unparse(written) == ast.unparse(kept)
     page.run(before="uvicorn")

@@ -49,7 +49,7 @@ from tests.hostile.application import Target
 from tests.hostile.corpus import Corpus
 from tests.hostile.moves import Move
 from tests.hostile.record import Record
-from tests.node.signing.parts import ANSWERS, HostileNode, running, short_folder, votes
+from tests.node.signing.parts import ANSWERS, HostileNode, running, short_dir, votes
 from tests.ports import base_port
 
 TIMEOUT_S = 120
@@ -203,7 +203,7 @@ class Attack:
 
     async def _ask_signer(self, moves: Sequence[Move]) -> None:
         """Send each message on a new connection. The signer must then still serve, and stop without an error."""
-        with short_folder() as directory:
+        with short_dir() as directory:
             node = HostileNode(directory)
             self.corpus.add((SignerHello("n0", 0, bytes(32)), node.request(votes([1], b"a"), 1)))
             async with running(node.signer):

@@ -50,7 +50,7 @@ class Source:
 
     @property
     def package(self) -> str:
-        """The dotted folder inside its import root: `bftkit.core`, `bftkit_pbft`; elsewhere the folder's name."""
+        """The dotted directory inside its import root: `bftkit.core`, `bftkit_pbft`; elsewhere the directory's name."""
         parts = self.path.relative_to(ROOT).parts
         return ".".join(parts[1:-1]) if parts[0] in PRODUCT else parts[0]
 

@@ -1,8 +1,8 @@
 """A client that offers more than a cluster can take, at a pace of its own, and counts what it is told.
 
-``python -m tests.integration.client_flood --parent PID FOLDER RATE`` offers so many commands each second, in envelopes
-that are due at even distances whether or not earlier ones were answered, until SIGUSR1. Then it looks whether the state
-holds everything that was acknowledged, leaves no trace there, and prints one JSON object:
+``python -m tests.integration.client_flood --parent PID DIRECTORY RATE`` offers so many commands each second, in
+envelopes that are due at even distances whether or not earlier ones were answered, until SIGUSR1. Then it looks whether
+the state holds everything that was acknowledged, leaves no trace there, and prints one JSON object:
 
 ``offered``, ``executed``, ``refused``, ``unknown``  envelopes by what became of them
 ``meanwhile``             commands that were executed until SIGUSR1
@@ -111,17 +111,17 @@ class Flood:
         }
 
 
-async def flood(folder: str, rate: float) -> dict[str, Any]:
-    """Offer so many commands a second to the cluster of a client's folder."""
-    async with Client.open(folder, sessions=SESSIONS, open_timeout_s=SETTLE_S) as client:
+async def flood(directory: str, rate: float) -> dict[str, Any]:
+    """Offer so many commands a second to the cluster of a client's directory."""
+    async with Client.open(directory, sessions=SESSIONS, open_timeout_s=SETTLE_S) as client:
         return await Flood(client, rate).run()
 
 
 def main(arguments: list[str]) -> int:
     """Run the command."""
-    _, parent, folder, rate = arguments
+    _, parent, directory, rate = arguments
     die_with_parent(int(parent))
-    report = anyio.run(flood, folder, float(rate), backend_options={"use_uvloop": find_spec("uvloop") is not None})
+    report = anyio.run(flood, directory, float(rate), backend_options={"use_uvloop": find_spec("uvloop") is not None})
     sys.stdout.write(json.dumps(report) + "\n")
     return 0
 

@@ -133,14 +133,14 @@ def summary(times: list[float]) -> str:
 
 async def measure(cluster: ProcessCluster, kind: str, seconds: float, rate: int) -> str:
     engines = load_engines()
-    victim, config = (load_node_config(cluster.folder / name / "bftkit.toml", engines) for name in ("n0", "n1"))
+    victim, config = (load_node_config(cluster.directory / name / "bftkit.toml", engines) for name in ("n0", "n1"))
     first = first_genesis(config.genesis, engines["pbft"])
     members = {member.name: member.public_key for member in first.config.membership().members}
     keys = Path(config.keys.consensus)
     # Members in different epochs do not compare their programs, so this one needs no application.
     hello = msgspec.structs.replace(hello_of(config, first, read_signing_key(keys))(), epoch=1)
     member = Authenticator(lambda: hello, members, credentials=read_credentials(keys.parent))
-    files = read_credentials(find_client_file(cluster.folder).parent / "keys")
+    files = read_credentials(find_client_file(cluster.directory).parent / "keys")
     identity = LocalIdentity(first.config.cluster, "client", files.name, SigningKey.generate(), b"")
     client = Authenticator(lambda: identity, members, credentials=files)
     own = own_addresses(victim.node, victim.genesis)
@@ -187,8 +187,8 @@ def main() -> None:
     parser.add_argument("--rate", type=int, default=2_000, help="connections a second, to each port")
     options = parser.parse_args()
     for kind in options.floods or FLOODS:
-        with tempfile.TemporaryDirectory() as folder:
-            cluster = ProcessCluster(Path(folder))
+        with tempfile.TemporaryDirectory() as directory:
+            cluster = ProcessCluster(Path(directory))
             cluster.start("n0")
             try:
                 sys.stdout.write(anyio.run(measure, cluster, kind, options.seconds, options.rate) + "\n")

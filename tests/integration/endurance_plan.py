@@ -91,7 +91,7 @@ def join(stage: Stage) -> list[str]:
     """Add a member, as an operator does from the command line."""
     name = f"n{len(stage.cluster.names)}"
     bftkit = str(Path(sys.executable).with_name("bftkit"))
-    command = [bftkit, "cluster", "add", name, "--cluster", str(stage.cluster.folder)]
+    command = [bftkit, "cluster", "add", name, "--cluster", str(stage.cluster.directory)]
     adding = subprocess.Popen(command, stdout=subprocess.DEVNULL)
     stage.until(lambda: adding.poll() is not None, f"{name} is known to the group")
     if adding.returncode:
@@ -111,7 +111,7 @@ STORIES: dict[str, Callable[[Stage], list[str]]] = {
 }
 
 
-# --- One story, from an empty folder to its report -------------------------------------------------------------------
+# --- One story, from an empty directory to its report ----------------------------------------------------------------
 
 
 class EndurancePlan(StagePlan, frozen=True, kw_only=True):
@@ -147,7 +147,7 @@ class EndurancePlan(StagePlan, frozen=True, kw_only=True):
             cluster.small_disk(cluster.names[-1])
         with run.running(cluster):
             if self.state_mib:
-                anyio.run(fill, cluster.folder, self.state_mib)
+                anyio.run(fill, cluster.directory, self.state_mib)
             with Stage(cluster, self) as stage:
                 run.figures |= self._measure(stage)
                 run.check_load(load_outcome(stage.load.events, cluster))
@@ -188,10 +188,10 @@ class EndurancePlan(StagePlan, frozen=True, kw_only=True):
         )
 
 
-async def fill(folder: Path, mib: int) -> None:
+async def fill(directory: Path, mib: int) -> None:
     """Put so much into the state."""
     count = mib * MIB // VALUE_BYTES + 1
-    async with Client.open(folder, open_timeout_s=60.0) as client:
+    async with Client.open(directory, open_timeout_s=60.0) as client:
         for first in range(0, count, VALUES_AT_ONCE):
             numbers = range(first, min(count, first + VALUES_AT_ONCE))
             await client.submit_many(

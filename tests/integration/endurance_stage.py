@@ -60,13 +60,13 @@ class Memory(msgspec.Struct):
 class EnduringCluster(ProxiedCluster):
     """Gives members small disks that are to have one."""
 
-    def __init__(self, folder: Path, **how: object) -> None:
-        super().__init__(folder, **how)
+    def __init__(self, directory: Path, **how: object) -> None:
+        super().__init__(directory, **how)
         self.disks: dict[str, SmallDisk] = {}
 
     def small_disk(self, name: str) -> None:
         """Give a member a small disk, before it is started for the first time."""
-        self.disks[name] = SmallDisk(self.folder / name / "data")
+        self.disks[name] = SmallDisk(self.directory / name / "data")
 
     def command(self, name: str) -> list[str]:
         """Return the command that runs a member."""
@@ -91,7 +91,7 @@ class Stage:
     def __enter__(self) -> Self:
         plan = self.plan
         config = LoadConfig(
-            client=str(self.cluster.folder),
+            client=str(self.cluster.directory),
             payload_bytes=plan.payload_bytes,
             outstanding=plan.outstanding,
             rate=plan.rate or None,

@@ -1,6 +1,6 @@
 """A member that works correctly until it is told to attack: the real node with its real key, and another transport.
 
-``python -m tests.integration.hostile_member --parent PID FOLDER ATTACK BYTES`` runs the node of a folder. SIGUSR1
+``python -m tests.integration.hostile_member --parent PID DIRECTORY ATTACK BYTES`` runs the node of a directory. SIGUSR1
 begins the attack, SIGUSR2 ends it. `hostile_run` explains the attacks. A flood is sent at BYTES a second to each other
 member; at its end the member opens new connections, so that no more of it arrives.
 
@@ -277,7 +277,7 @@ class _Reader:
 
 def main(arguments: list[str]) -> int:
     """Run the member; return its exit code."""
-    _, parent, folder, attack, rate = arguments
+    _, parent, directory, attack, rate = arguments
     die_with_parent(int(parent))
 
     def adapt(parts: NodeComponents) -> NodeComponents:
@@ -285,7 +285,7 @@ def main(arguments: list[str]) -> int:
 
     with log_to_stderr(JsonLines()):
         try:
-            return run_node(folder, adapt=adapt)
+            return run_node(directory, adapt=adapt)
         except Exception as error:
             return log_refusal(error)
 

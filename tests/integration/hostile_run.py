@@ -77,8 +77,8 @@ GROWN_MIB = 64
 class HostileCluster(EnduringCluster):
     """A cluster with one hostile member: the last one, or the first one, which PBFT lets lead first."""
 
-    def __init__(self, folder: Path, attack: str, rate: int, *, as_primary: bool, **how: object) -> None:
-        super().__init__(folder, **how)
+    def __init__(self, directory: Path, attack: str, rate: int, *, as_primary: bool, **how: object) -> None:
+        super().__init__(directory, **how)
         self._attack, self._rate = attack, rate
         self.hostile = self.names[0 if as_primary else -1] if attack in MEMBER_ATTACKS else ""
 
@@ -101,7 +101,7 @@ class HostileCluster(EnduringCluster):
         if name != self.hostile:
             return super().command(name)
         module = [sys.executable, "-m", hostile_member.__name__, "--parent", str(os.getpid())]
-        return [*module, str(self.folder / name), self._attack, str(self._rate)]
+        return [*module, str(self.directory / name), self._attack, str(self._rate)]
 
     @property
     def honest(self) -> list[str]:
@@ -143,16 +143,16 @@ class ClientAttack(Attack):
         super().__init__(cluster)
         self._times = times
         self._process: subprocess.Popen[bytes] | None = None
-        self._folder = cluster.folder.parent / "flood"
-        shutil.copytree(cluster.folder / "client", self._folder)
-        key = self._folder / "keys" / "signing.key"
+        self._directory = cluster.directory.parent / "flood"
+        shutil.copytree(cluster.directory / "client", self._directory)
+        key = self._directory / "keys" / "signing.key"
         key.unlink()
         write_signing_key(key, SigningKey.generate())
 
     def begin(self, throughput: float) -> None:
         """Start a client that submits a multiple of the throughput, and wait until it does."""
         module = [sys.executable, "-m", client_flood.__name__, "--parent", str(os.getpid())]
-        command = [*module, str(self._folder), str(throughput * self._times)]
+        command = [*module, str(self._directory), str(throughput * self._times)]
         self._process = subprocess.Popen(command, stdout=subprocess.PIPE)
         assert self._process.stdout is not None and self._process.stdout.readline(), "the client has not begun"
 
@@ -188,13 +188,15 @@ class HostilePlan(StagePlan, frozen=True, kw_only=True):
     """What a hostile client submits, as a multiple of the throughput without it."""
 
 
-def measure(folder: Path, name: str, plan: HostilePlan) -> dict[str, Any]:
+def measure(directory: Path, name: str, plan: HostilePlan) -> dict[str, Any]:
     """Attack a new cluster and return the report.
 
     NotReady where the cluster does not come up, or the load generator gives up.
     """
     rate = int(plan.mib_per_s * 1_048_576)
-    cluster = HostileCluster(folder, name, rate, as_primary=plan.as_primary, engine=plan.engine, replicas=plan.replicas)
+    cluster = HostileCluster(
+        directory, name, rate, as_primary=plan.as_primary, engine=plan.engine, replicas=plan.replicas
+    )
     with cluster, Stage(cluster, plan) as stage:
         attack = ClientAttack(cluster, plan.times) if name == CLIENT_ATTACK else Attack(cluster)
         stage.until(lambda: "measured" in stage.load.events, "the load has gone on for a while")
@@ -256,10 +258,10 @@ def is_harmless(report: dict[str, Any]) -> bool:
     )
 
 
-def _run(folder: Path | None, name: str, plan: HostilePlan) -> dict[str, Any]:
-    """Measure below a folder, or else below a temporary one."""
+def _run(directory: Path | None, name: str, plan: HostilePlan) -> dict[str, Any]:
+    """Measure below a directory, or else below a temporary one."""
     with tempfile.TemporaryDirectory() as temporary:
-        where = (folder or Path(temporary)) / name
+        where = (directory or Path(temporary)) / name
         where.mkdir(parents=True)
         return measure(where, name, plan)
 
@@ -281,16 +283,16 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--mib-per-s", type=float, default=usual.mib_per_s, help="a flooding member's, to each other")
     parser.add_argument("--as-primary", action="store_true", help="the first primary of PBFT floods, not a backup")
     parser.add_argument("--times", type=float, default=usual.times, help="what a hostile client submits")
-    parser.add_argument("--folder", type=Path, help="where to keep logs and data; a temporary folder by default")
+    parser.add_argument("--directory", type=Path, help="where to keep logs and data; a temporary directory by default")
     given = vars(parser.parse_args(arguments))
-    asked, folder = given.pop("attack"), given.pop("folder")
+    asked, directory = given.pop("attack"), given.pop("directory")
     plan = msgspec.convert({**given, "rate": given["rate"] or None}, HostilePlan)
     attacks = [name for name in (ATTACKS if "all" in asked else asked) if is_possible(name, plan.engine)]
     if "all" not in asked and len(attacks) < len(asked):
         parser.error(f"{', '.join(name for name in asked if name not in attacks)}: not with {plan.engine}, see --help")
     reports = []
     for name in attacks:
-        report = _run(folder, name, plan)
+        report = _run(directory, name, plan)
         reports.append(report)
         sys.stderr.write(f"{'ok  ' if is_harmless(report) else 'FAIL'} {plan.engine} {name}\n")
     sys.stdout.write(json.dumps(reports, indent=1) + "\n")

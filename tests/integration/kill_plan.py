@@ -159,7 +159,7 @@ class Killer:
     async def _change_engine(self, engine: str) -> None:
         wish = SwapRequest(engine=engine, allow_downgrade=True, allow_missing=True)
         try:
-            async with Operator.open(self._cluster.folder, timeout=SWAP_S) as operator:
+            async with Operator.open(self._cluster.directory, timeout=SWAP_S) as operator:
                 await operator.refresh()
                 if operator.genesis.config.engine != engine:  # else an earlier wish was fulfilled late
                     await operator.swap(wish, timeout=SWAP_S)
@@ -187,7 +187,7 @@ class KillPlan(Plan, frozen=True, kw_only=True):
     def execute(self, run: Run) -> None:
         cluster = ProxiedCluster(run.directory, engine=ROUND[0], replicas=self.replicas, application=self.application)
         config = LoadConfig(
-            client=str(cluster.folder), outstanding=400, rate=RATE, seconds=2.0, settle_s=END_S / 2, hold_s=LONGEST_S
+            client=str(cluster.directory), outstanding=400, rate=RATE, seconds=2.0, settle_s=END_S / 2, hold_s=LONGEST_S
         )
         with run.running(cluster), LoadProcess(config) as load:
             anyio.run(self._execute, run, cluster, load)

@@ -17,11 +17,11 @@ STORE = "tests.machines:KeyValue"
 
 
 class ProcessCluster:
-    """Writes a test network into a folder and runs its nodes; leaves no process behind."""
+    """Writes a test network into a directory and runs its nodes; leaves no process behind."""
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         *,
         replicas: int = 4,
         engine: str = "pbft",
@@ -29,12 +29,12 @@ class ProcessCluster:
         groups: int = 1,
         **options: object,
     ) -> None:
-        self.folder = folder / "net"
+        self.directory = directory / "net"
         cluster = NewCluster(
             replicas=replicas, engine=engine, base_port=0, application=application, groups=groups, options=dict(options)
         )
-        write_testnet(self.folder, cluster)
-        self.names = sorted(path.parent.name for path in self.folder.glob("*/bftkit.toml"))
+        write_testnet(self.directory, cluster)
+        self.names = sorted(path.parent.name for path in self.directory.glob("*/bftkit.toml"))
         self._running: dict[str, subprocess.Popen[bytes]] = {}
 
     def __enter__(self) -> "ProcessCluster":
@@ -48,7 +48,7 @@ class ProcessCluster:
 
     def start(self, name: str) -> None:
         """Start a node; it comes up on its own time."""
-        with (self.folder / f"{name}.log").open("ab") as log:
+        with (self.directory / f"{name}.log").open("ab") as log:
             self._running[name] = subprocess.Popen(
                 self.command(name),
                 stdout=log,
@@ -58,7 +58,7 @@ class ProcessCluster:
 
     def command(self, name: str) -> list[str]:
         """Return the command that runs a node."""
-        return [*COMMAND, str(self.folder / name)]
+        return [*COMMAND, str(self.directory / name)]
 
     def environment(self, name: str) -> dict[str, str]:
         """Return what a node finds in its environment besides."""
@@ -94,4 +94,4 @@ class ProcessCluster:
 
     def log(self, name: str) -> str:
         """Return what a node has printed."""
-        return (self.folder / f"{name}.log").read_text(errors="replace")
+        return (self.directory / f"{name}.log").read_text(errors="replace")

@@ -201,8 +201,8 @@ class ProcessNemesis:
         """
         name = self._one()
         ran = self._cluster.kill(name)
-        folder = self._cluster.folder / name / "data"
-        files = [path for path in sorted(folder.rglob("*")) if path.suffix in (".log", ".snapshot")]
+        directory = self._cluster.directory / name / "data"
+        files = [path for path in sorted(directory.rglob("*")) if path.suffix in (".log", ".snapshot")]
         files = [path for path in files if path.stat().st_size >= LEAST_DAMAGED_BYTES]
         if not files:
             self._cluster.start(name)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import anyio.abc
 
-from bftkit.client.config import CLIENT_FOLDER
+from bftkit.client.config import CLIENT_DIR
 from tests.integration.link_proxy import LinkProxy
 from tests.integration.process_cluster import ProcessCluster
 
@@ -31,8 +31,8 @@ class ProxiedCluster(ProcessCluster):
     So does the clients' copy.
     """
 
-    def __init__(self, folder: Path, **how: object) -> None:
-        super().__init__(folder, **how)  # type: ignore[arg-type]  # handed on as they are
+    def __init__(self, directory: Path, **how: object) -> None:
+        super().__init__(directory, **how)  # type: ignore[arg-type]  # handed on as they are
         self.links: dict[tuple[str, str], LinkProxy] = {}
         """By who dials and who is dialled."""
         self.client_links: dict[str, LinkProxy] = {}
@@ -60,29 +60,29 @@ class ProxiedCluster(ProcessCluster):
             self._hide(name, peers[name], doors[name])
             await self._redirect(name, PEER_ADDRESS, between, tasks)
         self.client_links = {name: LinkProxy(doors[name]) for name in self.names}
-        await self._redirect(CLIENT_FOLDER, CLIENT_ADDRESS, self.client_links, tasks)
+        await self._redirect(CLIENT_DIR, CLIENT_ADDRESS, self.client_links, tasks)
 
     def _hide(self, name: str, listen: str, client_listen: str) -> None:
         """Let a member announce closed ports, so that members and clients cannot bypass the proxies."""
-        path = self.folder / name / "bftkit.toml"
+        path = self.directory / name / "bftkit.toml"
         text = path.read_text()
         for key, value in (("address", "127.0.0.1:1"), ("listen", listen), ("client_listen", client_listen)):
             text = re.sub(f'^{key} = ".*"', f'{key} = "{value}"', text, count=1, flags=re.MULTILINE)
         path.write_text(text)
 
-    def _genesis(self, folder: str) -> Path:
-        return self.folder / folder / "genesis.toml"
+    def _genesis(self, directory: str) -> Path:
+        return self.directory / directory / "genesis.toml"
 
-    def _addresses(self, folder: str, kind: re.Pattern[str]) -> dict[str, str]:
-        found = [match["address"] for match in kind.finditer(self._genesis(folder).read_text())]
+    def _addresses(self, directory: str, kind: re.Pattern[str]) -> dict[str, str]:
+        found = [match["address"] for match in kind.finditer(self._genesis(directory).read_text())]
         return dict(zip(self.names, found, strict=True))
 
     async def _redirect(
-        self, folder: str, kind: re.Pattern[str], links: dict[str, LinkProxy], tasks: anyio.abc.TaskGroup
+        self, directory: str, kind: re.Pattern[str], links: dict[str, LinkProxy], tasks: anyio.abc.TaskGroup
     ) -> None:
         """Write the addresses of some proxies where a copy of the genesis says those of members, and serve them."""
         proxies = {}
-        for name, address in self._addresses(folder, kind).items():
+        for name, address in self._addresses(directory, kind).items():
             if name in links:
                 proxies[address] = await links[name].listen()
                 tasks.start_soon(links[name].serve)
@@ -90,7 +90,7 @@ class ProxiedCluster(ProcessCluster):
         def other(match: re.Match[str]) -> str:
             return f'{match["key"]}"{proxies.get(match["address"], match["address"])}"'
 
-        path = self._genesis(folder)
+        path = self._genesis(directory)
         path.write_text(kind.sub(other, path.read_text()))
 
     def environment(self, name: str) -> dict[str, str]:
@@ -143,7 +143,7 @@ class ProxiedCluster(ProcessCluster):
         super().start(name)
 
     def _times_ready(self, name: str) -> int:
-        log = self.folder / f"{name}.log"
+        log = self.directory / f"{name}.log"
         return log.read_bytes().count(b'"event": "listening"') if log.exists() else 0
 
     def is_ready(self, name: str) -> bool:
@@ -205,7 +205,7 @@ class ProxiedCluster(ProcessCluster):
     def longest_file(self, name: str) -> int:
         """Return the length of a member's longest file."""
         return max(
-            (path.stat().st_size for path in (self.folder / name / "data").rglob("*") if path.is_file()), default=0
+            (path.stat().st_size for path in (self.directory / name / "data").rglob("*") if path.is_file()), default=0
         )
 
     def open_files(self, name: str) -> int:

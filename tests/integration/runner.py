@@ -76,7 +76,7 @@ class Run:
     ) -> AsyncIterator[None]:
         """Keep callers reading and writing shared keys, and record their history."""
         over = anyio.Event()
-        async with Client.open(cluster.folder, sessions=sessions) as client, anyio.create_task_group() as tasks:
+        async with Client.open(cluster.directory, sessions=sessions) as client, anyio.create_task_group() as tasks:
             self.history.last_answer = time.monotonic()
             for number, group in enumerate(groups * per_group):
                 worker = Worker(number, group, self.history, random.Random(f"{seed}/{number}"))
@@ -86,7 +86,7 @@ class Run:
 
     async def check_final_state(self, cluster: ProxiedCluster, groups: list[Group]) -> None:
         """Check that the members converge, and read every key so that the history reveals lost writes."""
-        async with Client.open(cluster.folder, sessions=8, open_timeout_s=HEAL_S) as client:
+        async with Client.open(cluster.directory, sessions=8, open_timeout_s=HEAL_S) as client:
             self.fail_if(equal_state=not await equal_states(client) and "the members have different states")
             await read_back(client, self.history, groups)
 
@@ -126,7 +126,7 @@ def load_outcome(events: dict[str, dict[str, Any]], cluster: ProxiedCluster) -> 
         "unknown": verdict["unknown"],
         "equal_state": verdict["equal_state"],
         "tls": all_use_tls(done["status"]),
-        "fsync": syncs_to_disk(cluster.folder) and all_synced(before, after),
+        "fsync": syncs_to_disk(cluster.directory) and all_synced(before, after),
     }
 
 

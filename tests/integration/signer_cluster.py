@@ -13,12 +13,12 @@ from tests.outside.softhsm import Token, new_token
 BFTKIT = (sys.executable, "-m", "bftkit")
 
 
-def write_signer(folder: Path, node: Path, variant: str = "socket") -> None:
+def write_signer(directory: Path, node: Path, variant: str = "socket") -> None:
     """Move a node's key to a signer: behind a "socket", behind "tls", or behind a socket and in "softhsm"."""
-    new_signer(folder, node, f"127.0.0.1:{choose_ports(0, 1)[0]}" if variant == "tls" else "unix:s")
+    new_signer(directory, node, f"127.0.0.1:{choose_ports(0, 1)[0]}" if variant == "tls" else "unix:s")
     if variant == "softhsm":
-        token = new_token(folder / "token")
-        command = [*BFTKIT, "keys", "to-token", str(folder / "keys/consensus.key"), token.uri("member")]
+        token = new_token(directory / "token")
+        command = [*BFTKIT, "keys", "to-token", str(directory / "keys/consensus.key"), token.uri("member")]
         subprocess.run(command, env=os.environ | token.environment, check=True, capture_output=True)
 
 
@@ -27,10 +27,10 @@ class SignerCluster(ProcessCluster):
 
     def add_signer(self, member: str, variant: str = "socket") -> None:
         self.names.append(member.replace("n", "s"))
-        write_signer(self.folder / self.names[-1], self.folder / member, variant)
+        write_signer(self.directory / self.names[-1], self.directory / member, variant)
 
     def command(self, name: str) -> list[str]:
-        return [*BFTKIT, "signer", "run", str(self.folder / name)] if name[0] == "s" else super().command(name)
+        return [*BFTKIT, "signer", "run", str(self.directory / name)] if name[0] == "s" else super().command(name)
 
     def environment(self, name: str) -> dict[str, str]:
-        return Token(self.folder / name / "token").environment
+        return Token(self.directory / name / "token").environment

@@ -19,25 +19,25 @@ IN_NAMESPACE = ("unshare", "--user", "--map-root-user", "--mount")
 
 
 class SmallDisk:
-    """The disk that a node finds at a folder."""
+    """The disk that a node finds at a directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
 
     def command(self, command: Sequence[str]) -> list[str]:
         """Return the command that runs another one with this disk, empty at first."""
-        self._folder.mkdir(mode=0o700, exist_ok=True)
+        self._directory.mkdir(mode=0o700, exist_ok=True)
         mount = f'mount -t tmpfs -o size={SIZE},mode=700 none "$0" && exec "$@"'
-        return [*IN_NAMESPACE, "sh", "-c", mount, str(self._folder), *command]
+        return [*IN_NAMESPACE, "sh", "-c", mount, str(self._directory), *command]
 
     def _seen_by(self, pid: int) -> Path:
-        return Path(f"/proc/{pid}/root{self._folder}")
+        return Path(f"/proc/{pid}/root{self._directory}")
 
     def fill(self, pid: int) -> None:
         """Take whatever space there is at the moment; `pid` is the node's process."""
-        folder = self._seen_by(pid)
+        directory = self._seen_by(pid)
         piece = SIZE
-        with (folder / FILLER).open("ab") as file:
+        with (directory / FILLER).open("ab") as file:
             while piece >= PAGE:
                 try:
                     os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, piece)

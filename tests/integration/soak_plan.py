@@ -90,7 +90,7 @@ def measure(cluster: ProxiedCluster, name: str) -> dict[str, float]:
     status = dict(line.split(":", 1) for line in Path(f"/proc/{cluster.pid(name)}/status").read_text().splitlines())
     sizes = dict.fromkeys(("state_mib", *BOUNDS), 0.0)
     sizes["memory_mib"] = sum(int(status[key].split()[0]) for key in ("RssAnon", "VmSwap")) / 1024
-    for path in (cluster.folder / name / "data").rglob("*"):
+    for path in (cluster.directory / name / "data").rglob("*"):
         kind = {LOG_DIRECTORY: "log_mib", store.DIRECTORY: "history_mib"}.get(path.parent.name, "state_mib")
         with suppress(FileNotFoundError):  # the node has just deleted it
             sizes[kind] += path.stat().st_size / MIB
@@ -122,12 +122,12 @@ async def until(happened: Callable[[], bool]) -> None:
 
 
 class Soak:
-    """One run in an empty folder."""
+    """One run in an empty directory."""
 
     def __init__(self, run: Run, plan: SoakPlan) -> None:
         self.run, self.plan, self.chance = run, plan, random.Random(plan.seed)
         self.cluster = ProxiedCluster(run.directory, engine=ROUND[0], application=f"{Store.__module__}:Store")
-        net = self.cluster.folder
+        net = self.cluster.directory
         seeds = [cluster_of(net).members[0].client_address]
         self.observers = {name: new_observer(net / name, net, seeds) for name in OBSERVERS}
         self.cluster.names += OBSERVERS
@@ -149,7 +149,7 @@ class Soak:
             stack.enter_context(self.run.running(self.cluster))
             clients = {}
             for name, address in {"members": "", **self.observers}.items():
-                client = Client.open(self.cluster.folder, observer=address, open_timeout_s=PATIENCE_S)
+                client = Client.open(self.cluster.directory, observer=address, open_timeout_s=PATIENCE_S)
                 clients[name] = await stack.enter_async_context(client)
             await self._fill(clients)
             after = await clients["members"].newest_height(timeout=PATIENCE_S)
@@ -264,7 +264,7 @@ class Soak:
         last = books.events["events at members"][-1]
         for name, client in clients.items():
             proof = await client.prove(Store.rows, row_of(last, self.plan.rows), timeout=PATIENCE_S)
-            assert proof.verify(self.cluster.folder) == value_of(last), f"the last write is missing at {name}"
+            assert proof.verify(self.cluster.directory) == value_of(last), f"the last write is missing at {name}"
         assert await equal_states(members), "the members have different states"
 
     def report(self) -> None:

@@ -29,16 +29,18 @@ class BankNet(LoopbackNet):
     """A cluster whose members all run one program, unless `machines` says otherwise."""
 
     def __init__(
-        self, folder: Path, engine: str = "raft", replicas: int = 1, program: type[Replicated] = Bank, **more: Any
+        self, directory: Path, engine: str = "raft", replicas: int = 1, program: type[Replicated] = Bank, **more: Any
     ) -> None:
         settings = {"application": APPLICATION, "limits": LimitsSection(checkpoint_interval=INTERVAL), **more}
-        super().__init__(folder, NewCluster(replicas=replicas, engine=engine, base_port=0, insecure=True, **settings))
+        super().__init__(
+            directory, NewCluster(replicas=replicas, engine=engine, base_port=0, insecure=True, **settings)
+        )
         self.machines = dict.fromkeys([*self.names, "n4"], program)
         self.adapt = tuned
 
     def client(self) -> Client:
         """Return a patient client."""
-        return Client.open(self.folder, open_timeout_s=PATIENCE_S)
+        return Client.open(self.directory, open_timeout_s=PATIENCE_S)
 
     async def until_equal(self) -> None:
         """Wait until all running members have the same state."""

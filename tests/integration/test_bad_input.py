@@ -68,8 +68,8 @@ def anyio_backend(request: pytest.FixtureRequest) -> str:
 class Net:
     """Three running nodes of four; the fourth member's files are the attacker's."""
 
-    def __init__(self, folder: Path, genesis: GenesisConfig) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, genesis: GenesisConfig) -> None:
+        self.directory = directory
         self.genesis = genesis
         self.nodes: dict[str, Node] = {}
 
@@ -99,11 +99,11 @@ class Net:
 
 
 @asynccontextmanager
-async def _net(folder: Path) -> AsyncIterator[Net]:
-    net = Net(folder / "net", write_testnet(folder / "net", NewCluster(base_port=0)))
+async def _net(directory: Path) -> AsyncIterator[Net]:
+    net = Net(directory / "net", write_testnet(directory / "net", NewCluster(base_port=0)))
     async with AsyncExitStack() as stack:
         for name in ("n0", "n1", "n2"):
-            path = str(net.folder / name / "bftkit.toml")
+            path = str(net.directory / name / "bftkit.toml")
             net.nodes[name] = await stack.enter_async_context(Node.open(path, KeyValue()))
         await net.still_commits()
         yield net
@@ -114,7 +114,7 @@ async def _raw(net: Net, data: bytes, *, tls: bool) -> bytes:
     host, port = net.address("n0")
     context = None
     if tls:
-        files = read_credentials(net.folder / "n3" / "keys")
+        files = read_credentials(net.directory / "n3" / "keys")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.load_cert_chain(files.certificate, files.key)
@@ -152,7 +152,7 @@ async def test_random_bytes(tmp_path: Path, tls: bool) -> None:
 
 async def _as_peer(net: Net, attack: Callable[[Node], Awaitable[None]]) -> None:
     """Run the fourth member, whose application never matters, and let it do its worst."""
-    parts = node_parts(str(net.folder / "n3" / "bftkit.toml"))
+    parts = node_parts(str(net.directory / "n3" / "bftkit.toml"))
     async with Node(parts, KeyValue()) as liar:
         with anyio.fail_after(60):
             while len((await liar.status()).peers) < 3:
@@ -162,10 +162,10 @@ async def _as_peer(net: Net, attack: Callable[[Node], Awaitable[None]]) -> None:
 
 async def test_a_valid_certificate_with_another_nodes_id(tmp_path: Path) -> None:
     async with _net(tmp_path) as net:
-        keys = net.folder / "n3" / "keys"
+        keys = net.directory / "n3" / "keys"
         for file in ("certificate.pem", "certificate.key", "authority.pem"):
             (keys / file).unlink()
-        authority = read_authority(net.folder / "authority")
+        authority = read_authority(net.directory / "authority")
         write_credentials(issue(authority, "node", "n1"), keys)
         parts = node_parts_unchecked(net, "n3")
         async with Node(parts, KeyValue()):
@@ -178,9 +178,9 @@ def node_parts_unchecked(net: Net, name: str):
     from bftkit.node import from_files as node_files
 
     honest = node_files._credentials
-    node_files._credentials = lambda config, clock: read_credentials(net.folder / name / "keys")
+    node_files._credentials = lambda config, clock: read_credentials(net.directory / name / "keys")
     try:
-        return node_parts(str(net.folder / name / "bftkit.toml"))
+        return node_parts(str(net.directory / name / "bftkit.toml"))
     finally:
         node_files._credentials = honest
 
@@ -209,30 +209,30 @@ def _addresses(genesis: GenesisConfig) -> list[str]:
 async def test_a_member_that_is_none(tmp_path: Path) -> None:
     async with _net(tmp_path) as net:
         keys = tmp_path / "outsider"
-        write_credentials(issue(read_authority(net.folder / "authority"), "node", "n9"), keys)
-        text = (net.folder / "genesis.toml").read_text()
+        write_credentials(issue(read_authority(net.directory / "authority"), "node", "n9"), keys)
+        text = (net.directory / "genesis.toml").read_text()
         key = SigningKey.generate()
         member = next(member for member in net.genesis.members if member.name == "n3")
-        folder = net.folder / "n3"
+        directory = net.directory / "n3"
         # The outsider believes in a genesis that has it as a member in the place of n3.
         forged = text.replace('name = "n3"', 'name = "n9"').replace(member.public_key, key.public_key.hex())
-        (folder / "genesis.toml").write_text(forged)
-        (folder / "bftkit.toml").write_text(
+        (directory / "genesis.toml").write_text(forged)
+        (directory / "bftkit.toml").write_text(
             '[node]\nname = "n9"\ngenesis = "genesis.toml"\n[keys]\nconsensus = "keys/outsider.key"\n'
         )
-        (folder / "keys" / "outsider.key").write_text(f"ed25519:{key.seed().hex()}\n")
-        (folder / "keys" / "outsider.key").chmod(0o600)
+        (directory / "keys" / "outsider.key").write_text(f"ed25519:{key.seed().hex()}\n")
+        (directory / "keys" / "outsider.key").chmod(0o600)
         for file in ("certificate.pem", "certificate.key", "authority.pem"):
-            (folder / "keys" / file).unlink()
-            (keys / file).rename(folder / "keys" / file)
-        async with Node.open(str(folder / "bftkit.toml"), KeyValue()):
+            (directory / "keys" / file).unlink()
+            (keys / file).rename(directory / "keys" / file)
+        async with Node.open(str(directory / "bftkit.toml"), KeyValue()):
             await net.refused("n0", "genesis")
             await net.still_commits()
 
 
 def _identity(net: Net, name: str) -> LocalIdentity:
     """Return what an honest member says of itself: the right cluster, genesis and settings."""
-    return node_parts(str(net.folder / name / "bftkit.toml")).transport._endpoint.hello()
+    return node_parts(str(net.directory / name / "bftkit.toml")).transport._endpoint.hello()
 
 
 class _SaysAnything(Authenticator):
@@ -246,11 +246,11 @@ class _SaysAnything(Authenticator):
         )
 
 
-async def _dial_as(net: Net, identity: LocalIdentity, credentials: Credentials, folder: Path) -> str:
+async def _dial_as(net: Net, identity: LocalIdentity, credentials: Credentials, directory: Path) -> str:
     """Shake hands with n0 as somebody else; return why n0 does not want to."""
-    write_credentials(credentials, folder)
+    write_credentials(credentials, directory)
     members = {member.name: bytes.fromhex(member.public_key) for member in net.genesis.members}
-    endpoint = _SaysAnything(lambda: identity, members, credentials=read_credentials(folder))
+    endpoint = _SaysAnything(lambda: identity, members, credentials=read_credentials(directory))
     endpoint.true_cluster = net.genesis.cluster.id
     host, port = net.address("n0")
     with pytest.raises(HandshakeRefused) as refused:
@@ -261,7 +261,7 @@ async def _dial_as(net: Net, identity: LocalIdentity, credentials: Credentials, 
 async def test_a_stranger_who_knows_everything_but_is_no_member(tmp_path: Path) -> None:
     async with _net(tmp_path) as net:
         identity = structs.replace(_identity(net, "n3"), name="n9", key=SigningKey.generate())
-        certificate = issue(read_authority(net.folder / "authority"), "node", "n9")
+        certificate = issue(read_authority(net.directory / "authority"), "node", "n9")
         assert "'n9' is not a member of epoch 0" in await _dial_as(net, identity, certificate, tmp_path / "n9")
         await net.refused("n0", "'n9' is not a member of epoch 0")
         await net.still_commits()
@@ -270,7 +270,7 @@ async def test_a_stranger_who_knows_everything_but_is_no_member(tmp_path: Path) 
 async def test_a_member_with_another_key(tmp_path: Path) -> None:
     async with _net(tmp_path) as net:
         identity = structs.replace(_identity(net, "n3"), key=SigningKey.generate())
-        certificate = issue(read_authority(net.folder / "authority"), "node", "n3")
+        certificate = issue(read_authority(net.directory / "authority"), "node", "n3")
         assert "the key of 'n3' is not the registered one" in await _dial_as(
             net, identity, certificate, tmp_path / "n3"
         )
@@ -281,7 +281,7 @@ async def test_a_member_with_another_key(tmp_path: Path) -> None:
 async def test_a_member_that_names_another_cluster(tmp_path: Path) -> None:
     async with _net(tmp_path) as net:
         identity = structs.replace(_identity(net, "n3"), cluster="elsewhere")
-        certificate = issue(read_authority(net.folder / "authority"), "node", "n3")
+        certificate = issue(read_authority(net.directory / "authority"), "node", "n3")
         words = f"cluster 'elsewhere'; this is cluster '{net.genesis.cluster.id}'"
         assert words in await _dial_as(net, identity, certificate, tmp_path / "n3")
         await net.refused("n0", words)
@@ -290,7 +290,7 @@ async def test_a_member_that_names_another_cluster(tmp_path: Path) -> None:
 
 async def test_a_certificate_of_the_right_authority_for_another_cluster(tmp_path: Path) -> None:
     async with _net(tmp_path) as net:
-        authority = read_authority(net.folder / "authority")
+        authority = read_authority(net.directory / "authority")
         certificate = issue(Authority("elsewhere", authority.certificate, authority.key), "node", "n3")
         words = "the certificate belongs to cluster 'elsewhere'"
         assert words in await _dial_as(net, _identity(net, "n3"), certificate, tmp_path / "n3")
@@ -372,7 +372,7 @@ async def test_an_oversized_command(tmp_path: Path) -> None:
         limit = net.genesis.limits.max_command_bytes
         with pytest.raises(Rejected, match=f"{limit:,}"):
             await net.nodes["n0"].submit(bytes(limit + 1))
-        async with Client.open(net.folder) as client:
+        async with Client.open(net.directory) as client:
             with pytest.raises(Rejected, match=f"{limit:,}"):
                 await client.submit(bytes(limit + 1))
             await client.submit(put(b"large", bytes(limit - 16)), timeout=20)
@@ -394,7 +394,7 @@ async def test_an_oversized_command_past_the_clients_own_check(tmp_path: Path) -
         # One command too long refuses the whole run; the same sequences are still free for a good one.
         refusal = await raw.ask(raw.envelope(session, 1, [put(b"a", b"1"), bytes(limit + 1)]))
         assert isinstance(refusal, Busy)
-        async with Client.open(net.folder) as other:
+        async with Client.open(net.directory) as other:
             await other.submit(put(b"other", b"goes on"), timeout=20)
             assert result(await other.query(get(b"a"))).value is None
         reply = await raw.ask(raw.envelope(session, 1, [put(b"a", b"2")]))
@@ -414,7 +414,7 @@ class RawClient:
 
     @classmethod
     async def connect(cls, net: Net) -> "RawClient":
-        keys = net.folder / "client" / "keys"
+        keys = net.directory / "client" / "keys"
         # A key of its own: answers go to every connection of a key.
         key, files = SigningKey.generate(), read_credentials(keys)
         cluster = net.genesis.cluster.id
@@ -422,7 +422,7 @@ class RawClient:
         members = {member.name: bytes.fromhex(member.public_key) for member in net.genesis.members}
         address = next(member.client_address for member in net.genesis.members if member.name == "n0")
         connection = await connect_client(address, lambda: identity, members, expected_name="n0", credentials=files)
-        return cls(connection, key, client_parts(net.folder)["domain"])
+        return cls(connection, key, client_parts(net.directory)["domain"])
 
     async def open_session(self) -> tuple[int, int]:
         public_key, nonce = self._key.public_key, bytes(range(16))
@@ -449,7 +449,7 @@ class RawClient:
 # The refusal is as slow as the opening of a client may be; once is enough.
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_a_command_while_the_node_is_stopping(tmp_path: Path) -> None:
-    async with _net(tmp_path) as net, Node.open(str(net.folder / "n3" / "bftkit.toml"), KeyValue()):
+    async with _net(tmp_path) as net, Node.open(str(net.directory / "n3" / "bftkit.toml"), KeyValue()):
         net.nodes["n2"].stop()
         with pytest.raises((NotReady, Rejected), match=r"stopping|not running"):
             await net.nodes["n2"].submit(put(b"k", b"w"))

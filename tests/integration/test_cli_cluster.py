@@ -55,9 +55,9 @@ def children_of(pid):
     return found
 
 
-def running(folder):
+def running(directory):
     """Return the process of a node that runs."""
-    record = read_record(folder)
+    record = read_record(directory)
     assert record is not None
     return record
 

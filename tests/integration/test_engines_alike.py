@@ -158,13 +158,13 @@ async def executions(net: LoopbackNet, client: Client, engine: str) -> None:
 
 
 @asynccontextmanager
-async def shop(folder: Path, engine: str) -> AsyncIterator[tuple[LoopbackNet, Client]]:
+async def shop(directory: Path, engine: str) -> AsyncIterator[tuple[LoopbackNet, Client]]:
     machines: dict[str, Any] = dict.fromkeys(("n0", "n1", "n2", "n3"), Shop)
-    async with loopback_net(folder, engine, machines=machines) as net:
+    async with loopback_net(directory, engine, machines=machines) as net:
         with anyio.fail_after(PATIENT_S):
             for node in net.nodes.values():
                 await node.ready()
-        async with Client.open(net.folder, open_timeout_s=PATIENT_S) as client:
+        async with Client.open(net.directory, open_timeout_s=PATIENT_S) as client:
             yield net, client
 
 
@@ -184,7 +184,7 @@ async def observe(net: LoopbackNet, client: Client, engine: str) -> None:
 async def test_a_program_observes_the_same_before_and_after_a_swap(tmp_path, engines):
     async with shop(tmp_path, engines[0]) as (net, client):
         await observe(net, client, engines[0])
-        async with Operator.open(net.folder) as operator:
+        async with Operator.open(net.directory) as operator:
             assert (await operator.swap(SwapRequest(engine=engines[1], allow_downgrade=True))).live
         await until(lambda: all(node.runtime.settings.epoch for node in net.nodes.values()))
         await observe(net, client, engines[1])
@@ -213,12 +213,12 @@ async def test_a_row_of_a_cluster_without_any_height_can_be_proved(tmp_path):
     machines: dict[str, Any] = {"n0": Shop}
     async with (
         loopback_net(tmp_path, "raft", 1, machines=machines) as net,
-        Client.open(net.folder, sessions=0) as client,
+        Client.open(net.directory, sessions=0) as client,
     ):
         proof = await client.prove(Shop.stock, "a", timeout=PATIENT_S)
-        assert proof.verify(net.folder / "genesis.toml") is None
+        assert proof.verify(net.directory / "genesis.toml") is None
 
 
 async def test_a_cluster_without_any_height_can_be_saved(tmp_path):
     async with loopback_net(tmp_path, "raft", 1) as net:
-        assert (await save_backup(net.folder, tmp_path / "backup")).is_complete
+        assert (await save_backup(net.directory, tmp_path / "backup")).is_complete

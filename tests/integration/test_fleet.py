@@ -28,7 +28,7 @@ async def test_two_hundred_workers_and_an_operator_get_in_while_others_at_their_
     opened: list[Client] = []
 
     async def work() -> None:
-        opened.append(await Client.open(cluster.folder, open_timeout_s=PATIENCE_S))
+        opened.append(await Client.open(cluster.directory, open_timeout_s=PATIENCE_S))
 
     async def fail_in_a_loop() -> None:
         while True:
@@ -36,15 +36,15 @@ async def test_two_hundred_workers_and_an_operator_get_in_while_others_at_their_
                 await Client.open(tmp_path / "other", open_timeout_s=10)
 
     async def status() -> list[dict]:
-        command = [sys.executable, "-m", "bftkit", "cluster", "status", "--json", "--cluster", str(cluster.folder)]
+        command = [sys.executable, "-m", "bftkit", "cluster", "status", "--json", "--cluster", str(cluster.directory)]
         return json.loads((await anyio.run_process(command)).stdout)["replicas"]
 
     with ProcessCluster(tmp_path, replicas=1, engine="raft") as cluster:
         # These workers have the certificate of another authority.
         write_testnet(tmp_path / "other", NewCluster(base_port=0))
         for file in ("genesis.toml", "keys/authority.pem"):
-            shutil.copy(cluster.folder / "client" / file, tmp_path / "other/client" / file)
-        async with Client.open(cluster.folder, open_timeout_s=120), anyio.create_task_group() as failing:
+            shutil.copy(cluster.directory / "client" / file, tmp_path / "other/client" / file)
+        async with Client.open(cluster.directory, open_timeout_s=120), anyio.create_task_group() as failing:
             for _ in range(20):
                 failing.start_soon(fail_in_a_loop)
             await anyio.sleep(3)  # more than enough failures to slow their address down

@@ -64,13 +64,13 @@ def test_a_killed_node_starts_again_while_its_child_lives(tmp_path, loop):
                 os.kill(child, signal.SIGKILL)
 
 
-def report(client, folder, writer):
+def report(client, directory, writer):
     """In a child: send what a call of the parent's client says, and the result of an own client."""
 
     async def use():
         with pytest.raises(NotReady) as caught:
             await client.submit(put(b"k", b"1"))
-        async with Client.open(folder) as own:
+        async with Client.open(directory) as own:
             await own.submit(put(b"k", b"2"))
             return str(caught.value), result(await own.query(get(b"k"))).value
 
@@ -81,14 +81,14 @@ def report(client, folder, writer):
 @pytest.mark.parametrize("anyio_backend", [("asyncio", {"use_uvloop": use}) for use in (False, True)], ids=str)
 @pytest.mark.parametrize("way", ["os.fork", "multiprocessing"])
 async def test_a_child_cannot_use_the_client_of_its_parent_but_its_own(tmp_path, way):
-    async with loopback_net(tmp_path, "raft", 1) as net, Client.open(net.folder) as client:
+    async with loopback_net(tmp_path, "raft", 1) as net, Client.open(net.directory) as client:
         reader, writer = multiprocessing.Pipe(duplex=False)
         if way == "multiprocessing":
-            child = multiprocessing.get_context("fork").Process(target=report, args=(client, net.folder, writer))
+            child = multiprocessing.get_context("fork").Process(target=report, args=(client, net.directory, writer))
             child.start()
         elif not os.fork():
             try:
-                report(client, net.folder, writer)
+                report(client, net.directory, writer)
             finally:
                 os._exit(0)
         writer.close()

@@ -23,11 +23,11 @@ def anyio_backend() -> str:
 class Governed(ProcessCluster):
     """Five members, of which n1 equivocates."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.names, self._running = folder / "net", [f"n{index}" for index in range(5)], {}
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.names, self._running = directory / "net", [f"n{index}" for index in range(5)], {}
         words = "--replicas 5 --base-port 0 --operators 0 --application-governs"
         words += " --application tests.app.typed.council:Council"
-        assert run(["testnet", "new", str(self.folder), *words.split()]) == FINE
+        assert run(["testnet", "new", str(self.directory), *words.split()]) == FINE
 
     def command(self, name: str) -> list[str]:
         liar = {"bftkit.node.process": "tests.integration.equivocator"} if name == "n1" else {}
@@ -43,15 +43,15 @@ async def outcomes(client: Any, count: int) -> list[str]:
 async def test_the_application_removes_an_equivocator_adds_a_member_and_changes_the_engine(tmp_path, capsys):
     with Governed(tmp_path) as cluster:
         capsys.readouterr()
-        shell = Shell(cluster.folder, capsys)
-        async with Client.open(cluster.folder, open_timeout_s=90) as opened:
+        shell = Shell(cluster.directory, capsys)
+        async with Client.open(cluster.directory, open_timeout_s=90) as opened:
             client = opened.within(60)
             assert await outcomes(client, 1) == ["done with 4"]
             assert (await client.call(Council.history))[1] == [("n1", 0)]
             prepared = await shell("cluster", "prepare", "n5")
-            assert prepared["folder"] is None
+            assert prepared["directory"] is None
             await client.call(Council.change, [Member("n5", bytes.fromhex(prepared["public_key"]))], [], 10**6)
-            while (await shell("cluster", "prepare", "n5"))["folder"] is None:
+            while (await shell("cluster", "prepare", "n5"))["directory"] is None:
                 await anyio.sleep(0.1)
             cluster.start("n5")
             await client.call(Council.swap, EngineChoice.of(load_engine("hotstuff")))

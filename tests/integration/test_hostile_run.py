@@ -25,7 +25,7 @@ def test_the_others_continue_and_nothing_is_lost(attack: str, tmp_path: Path) ->
     plan = HostilePlan(seconds=4.0, calm_s=2.0, warm_up_s=1.5, rate=1_000.0, outstanding=400, mib_per_s=mib_per_s)
     report = measure(tmp_path, attack, plan)
     sys.stdout.write(json.dumps(report, indent=1))
-    # The folder of the tests may be in memory, where nothing is synced to a disk.
+    # The directory of the tests may be in memory, where nothing is synced to a disk.
     assert is_harmless(report | {"fsync": True})
     if attack == "chunks":
         assert not any(report["rejected"].values()), "the flood is valid, so it reaches the replica"

@@ -87,7 +87,7 @@ async def _equal_states(client: Client) -> None:
 async def test_any_one_replica_is_killed(tmp_path: Path) -> None:
     ledger = Ledger()
     with ProcessCluster(tmp_path, view_timeout_ms=400) as cluster:
-        async with Client.open(cluster.folder, open_timeout_s=60) as client, anyio.create_task_group() as tasks:
+        async with Client.open(cluster.directory, open_timeout_s=60) as client, anyio.create_task_group() as tasks:
             for worker in range(WORKERS):
                 tasks.start_soon(ledger.work, client, worker)
             for kill in range(KILLS):
@@ -97,11 +97,11 @@ async def test_any_one_replica_is_killed(tmp_path: Path) -> None:
                 await _progress(ledger, 60)
                 cluster.start(victim)
             ledger.stop = True
-        async with Client.open(cluster.folder, open_timeout_s=60) as client:
+        async with Client.open(cluster.directory, open_timeout_s=60) as client:
             await _equal_states(client)
             await ledger.check(client)
         assert set(cluster.exit_codes().values()) == {None}
-    assert run(["audit", "verify", str(cluster.folder)]) == FINE
+    assert run(["audit", "verify", str(cluster.directory)]) == FINE
 
 
 @pytest.mark.anyio
@@ -115,7 +115,7 @@ async def test_all_replicas_are_killed_at_once(application: str, kills: int, tmp
     ledger = Ledger()
     cluster = ProcessCluster(tmp_path, application=application, view_timeout_ms=400)
     with cluster:
-        async with Client.open(cluster.folder, open_timeout_s=60) as client, anyio.create_task_group() as tasks:
+        async with Client.open(cluster.directory, open_timeout_s=60) as client, anyio.create_task_group() as tasks:
             for worker in range(WORKERS):
                 tasks.start_soon(ledger.work, client, worker)
             for _ in range(kills):
@@ -125,8 +125,8 @@ async def test_all_replicas_are_killed_at_once(application: str, kills: int, tmp
                     cluster.start(name)
             await _progress(ledger, 60)
             ledger.stop = True
-        async with Client.open(cluster.folder, open_timeout_s=60) as client:
+        async with Client.open(cluster.directory, open_timeout_s=60) as client:
             await _equal_states(client)
             await ledger.check(client)
         assert set(cluster.exit_codes().values()) == {None}
-    assert run(["audit", "verify", str(cluster.folder)]) == FINE
+    assert run(["audit", "verify", str(cluster.directory)]) == FINE

@@ -28,9 +28,9 @@ def test_the_lock_of_a_killed_holder_passes_on_after_its_lease(tmp_path, engine,
     store = "bftkit.batteries.store:Store"
     with (
         ProcessCluster(tmp_path, replicas=replicas, engine=engine, application=store) as cluster,
-        Client.open(cluster.folder, open_timeout_s=60) as client,
+        Client.open(cluster.directory, open_timeout_s=60) as client,
         subprocess.Popen(
-            [sys.executable, "-c", HOLDER, str(cluster.folder)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+            [sys.executable, "-c", HOLDER, str(cluster.directory)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
         ) as holder,
     ):
         token = int(holder.stdout.readline())

@@ -52,9 +52,9 @@ class Blobs(Replicated):
 
 
 @asynccontextmanager
-async def running(folder: Path) -> AsyncIterator[Node]:
+async def running(directory: Path) -> AsyncIterator[Node]:
     async with AsyncExitStack() as stack:
-        nodes = [await stack.enter_async_context(Node.open(folder / f"n{each}", Blobs())) for each in range(4)]
+        nodes = [await stack.enter_async_context(Node.open(directory / f"n{each}", Blobs())) for each in range(4)]
         await nodes[0].ready()
         yield nodes[0]
 

@@ -27,13 +27,13 @@ def anyio_backend() -> str:
 class Load:
     """One caller who counts, and notices when a command is lost or done twice."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.done = 0
         self.over = False
 
     async def run(self) -> None:
-        async with Client.open(self.folder, open_timeout_s=60) as client:
+        async with Client.open(self.directory, open_timeout_s=60) as client:
             while not self.over:
                 receipt = await client.submit(add(b"n", 1), timeout=60)
                 self.done += 1
@@ -49,8 +49,8 @@ class Load:
 class Shell:
     """The command line, in a thread, with what it has printed."""
 
-    def __init__(self, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-        self._where = ["--cluster", str(folder), "--json"]
+    def __init__(self, directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+        self._where = ["--cluster", str(directory), "--json"]
         self._capsys = capsys
 
     async def __call__(self, *words: str, code: int = FINE) -> dict[str, Any]:
@@ -59,8 +59,8 @@ class Shell:
         return document
 
 
-async def all_equal(folder: Path, members: set[str], epoch: int) -> None:
-    async with Client.open(folder, sessions=0) as client:
+async def all_equal(directory: Path, members: set[str], epoch: int) -> None:
+    async with Client.open(directory, sessions=0) as client:
         while True:
             status = await status_of_all(client.admin)
             states = {(one.epoch, one.state_root, one.sessions_root) for one in status}
@@ -72,13 +72,13 @@ async def all_equal(folder: Path, members: set[str], epoch: int) -> None:
 @pytest.mark.slow
 async def test_members_and_keys_change_under_load(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     cluster = ProcessCluster(tmp_path)
-    shell, load = Shell(cluster.folder, capsys), Load(cluster.folder)
+    shell, load = Shell(cluster.directory, capsys), Load(cluster.directory)
     with cluster:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(load.run)
             await load.progress()
             added = await shell("cluster", "add", "n4")
-            assert (added["epoch"], added["live"], added["folder"]) == (1, True, str(cluster.folder / "n4"))
+            assert (added["epoch"], added["live"], added["directory"]) == (1, True, str(cluster.directory / "n4"))
             cluster.start("n4")
             await load.progress()
 
@@ -101,12 +101,12 @@ async def test_members_and_keys_change_under_load(tmp_path: Path, capsys: pytest
             load.over = True
 
         members = {"n1", "n2", "n3", "n4"}
-        await all_equal(cluster.folder, members, 4)
+        await all_equal(cluster.directory, members, 4)
         cluster.kill_all()
         for name in sorted(members):
             cluster.start(name)
-        async with Client.open(cluster.folder, open_timeout_s=60) as client:
+        async with Client.open(cluster.directory, open_timeout_s=60) as client:
             assert int(result(await client.query(get(b"n"), timeout=60)).value) == load.done
             await client.submit(add(b"n", 1), timeout=60)
-        await all_equal(cluster.folder, members, 4)
+        await all_equal(cluster.directory, members, 4)
         assert set(cluster.exit_codes().values()) == {None}

@@ -49,14 +49,14 @@ class Diverging(Sum):
 class Process:
     """One node that runs; its log lines as dictionaries."""
 
-    def __init__(self, folder: Path, **environment: str) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, **environment: str) -> None:
+        self.directory = directory
         self.said: list[dict[str, str]] = []
         """What it has logged, as far as that was read."""
-        (folder.parent / "wrong.py").write_text(APPLICATIONS)
+        (directory.parent / "wrong.py").write_text(APPLICATIONS)
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "bftkit.node.process", "--parent", str(os.getpid()), str(folder)],
-            cwd=folder.parent,
+            [sys.executable, "-m", "bftkit.node.process", "--parent", str(os.getpid()), str(directory)],
+            cwd=directory.parent,
             env={**os.environ, **environment},
             stderr=subprocess.PIPE,
             text=True,
@@ -87,9 +87,9 @@ class Process:
 
 
 @contextmanager
-def run(*folders: Path, **environment: str) -> Iterator[list[Process]]:
+def run(*directories: Path, **environment: str) -> Iterator[list[Process]]:
     """Start nodes; leave none behind."""
-    nodes = [Process(folder, **environment) for folder in folders]
+    nodes = [Process(directory, **environment) for directory in directories]
     try:
         yield nodes
     finally:
@@ -98,9 +98,9 @@ def run(*folders: Path, **environment: str) -> Iterator[list[Process]]:
             node.process.communicate()
 
 
-def lone(folder: Path, application: str = "bftkit.testing.sim.workload:Sum", **more: object) -> Path:
-    """Write a cluster of one member; return the member's folder."""
-    net = folder / "net"
+def lone(directory: Path, application: str = "bftkit.testing.sim.workload:Sum", **more: object) -> Path:
+    """Write a cluster of one member; return the member's directory."""
+    net = directory / "net"
     write_testnet(net, NewCluster(replicas=1, engine="solo", base_port=0, application=application, **more))
     return net / "n0"
 
@@ -151,12 +151,12 @@ def test_a_node_that_is_told_to_stop_ends_well(tmp_path):
     [("debug", {"debug", "info"}), ("info", {"info"}), ("error", set())],
 )
 def test_a_node_logs_what_is_severe_enough(tmp_path, level, told):
-    folder = lone(tmp_path, limits=LimitsSection(checkpoint_interval=1))
-    file = folder / "bftkit.toml"
+    directory = lone(tmp_path, limits=LimitsSection(checkpoint_interval=1))
+    file = directory / "bftkit.toml"
     text = file.read_text()
     assert 'log_level = "info"' in text
     file.write_text(text.replace('log_level = "info"', f'log_level = "{level}"'))
-    with run(folder) as (node,):
+    with run(directory) as (node,):
         while not submit(tmp_path / "net"):
             assert node.process.poll() is None
         if level == "debug":
@@ -236,14 +236,14 @@ def test_a_disk_that_fails_ends_the_process_with_a_failure(tmp_path):
         assert_failed(node, "StorageError", "cannot write")
 
 
-def test_a_data_folder_that_vanishes_ends_the_process_with_a_failure(tmp_path):
+def test_a_data_directory_that_vanishes_ends_the_process_with_a_failure(tmp_path):
     """The system would let it write on, into files that nobody finds after a restart."""
-    folder = lone(tmp_path)
-    with run(folder) as (node,):
+    directory = lone(tmp_path)
+    with run(directory) as (node,):
         node.ready()
-        (folder / "data").rename(folder / "elsewhere")
+        (directory / "data").rename(directory / "elsewhere")
         submit_until_it_ends(node, tmp_path / "net")
-        assert_failed(node, "StorageError", str(folder / "data"), "No such file")
+        assert_failed(node, "StorageError", str(directory / "data"), "No such file")
 
 
 def test_a_state_of_its_own_freezes_the_process_and_stands_in_log_status_and_exit_code(tmp_path):
@@ -282,48 +282,48 @@ def test_a_node_that_freezes_while_systemd_waits_for_it_ends(tmp_path):
 
 def test_a_gateway_with_a_busy_port_has_the_exit_code_that_allows_a_restart(tmp_path):
     with run(lone(tmp_path)) as (node,), socket.create_server(("127.0.0.1", 0)) as busy:
-        options = [f"--cluster={node.ready().folder.parent}", f"--listen=127.0.0.1:{busy.getsockname()[1]}"]
+        options = [f"--cluster={node.ready().directory.parent}", f"--listen=127.0.0.1:{busy.getsockname()[1]}"]
         command = [sys.executable, "-m", "bftkit", "gateway", "--timeout=120", *options]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 1 and done.stderr.startswith("bftkit: the gateway cannot listen"), done.stderr
 
 
-def refusal(folder: Path) -> str:
+def refusal(directory: Path) -> str:
     """Start a node that must not start; return why it did not."""
-    with run(folder) as (node,):
+    with run(directory) as (node,):
         code, (line,) = node.end()
     assert (code, line["event"], line["level"]) == (2, "refused", "error")
     return line["reason"]
 
 
 def test_a_lost_log_keeps_the_node_down_until_it_is_restored(tmp_path):
-    folder = lone(tmp_path)
-    with run(folder) as (node,):
-        submit(node.ready().folder.parent)
+    directory = lone(tmp_path)
+    with run(directory) as (node,):
+        submit(node.ready().directory.parent)
         assert node.stop()[0] == 0
-    (folder / "data" / "log").rename(tmp_path / "lost")
+    (directory / "data" / "log").rename(tmp_path / "lost")
     for empty in ((), ("data/log",)):
         for name in empty:
-            (folder / name).mkdir(exist_ok=True)
-        reason = refusal(folder)
+            (directory / name).mkdir(exist_ok=True)
+        reason = refusal(directory)
         for words in ("has run before", "safety", "cluster replace", "new identity", "testnet new"):
             assert words in reason
-    (folder / "data" / "log" / "lock").touch()
-    assert "has run before" in refusal(folder)
-    for path in (folder / "data" / "log" / "lock", folder / "data" / "log"):
+    (directory / "data" / "log" / "lock").touch()
+    assert "has run before" in refusal(directory)
+    for path in (directory / "data" / "log" / "lock", directory / "data" / "log"):
         path.unlink() if path.is_file() else path.rmdir()
-    (tmp_path / "lost").rename(folder / "data" / "log")
-    with run(folder) as (node,):
+    (tmp_path / "lost").rename(directory / "data" / "log")
+    with run(directory) as (node,):
         node.ready()
         assert node.stop()[0] == 0
 
 
 @pytest.mark.parametrize("table", ["NODE", "OBSERVER"])
 def test_a_misspelled_variable_is_logged_at_the_start(tmp_path, table):
-    folder = lone(tmp_path)
+    directory = lone(tmp_path)
     if table == "OBSERVER":
-        new_observer(folder := folder.with_name("o1"), folder.parent, ["127.0.0.1:1"])
-    with run(folder, **{f"BFTKIT_{table}_LOG_LEVEL": "debug"}) as (node,):
+        new_observer(directory := directory.with_name("o1"), directory.parent, ["127.0.0.1:1"])
+    with run(directory, **{f"BFTKIT_{table}_LOG_LEVEL": "debug"}) as (node,):
         node.until("listening")
     (line,) = (line for line in node.said if line["event"] == "variable_ignored")
     assert line["detail"] == f"ignoring BFTKIT_{table}_LOG_LEVEL: did you mean BFTKIT_{table}__LOG_LEVEL?"

@@ -75,7 +75,7 @@ def test_commands_through_observers_count_once_through_kills_and_swaps(tmp_path)
 
     sums, ended = [], []
     with ProcessCluster(tmp_path, engine="raft", application=COUNTER) as cluster:
-        net = cluster.folder
+        net = cluster.directory
         address = cluster_of(net).members[0].client_address
         for name in ("o1", "o2", "o3"):
             address = new_observer(net / name, net, [address], metrics=(http := f"127.0.0.1:{choose_ports(0, 1)[0]}"))
@@ -94,7 +94,7 @@ def test_commands_through_observers_count_once_through_kills_and_swaps(tmp_path)
 
 def test_an_observer_follows_one_group_of_several_and_starts_again_as_a_machine(tmp_path):
     cluster = ProcessCluster(tmp_path, replicas=1, engine="raft")
-    net = cluster.folder = tmp_path / "sharded"
+    net = cluster.directory = tmp_path / "sharded"
     genesis = write_testnet(net, NewCluster(replicas=1, groups=2, engine="raft", base_port=0, application=COUNTER))
     address = bftkit(net, "observer", "new", net / "o1", "--seed", genesis.members[0].peer_address, "--group", 1)[
         "address"
@@ -117,7 +117,7 @@ def test_an_observer_follows_one_group_of_several_and_starts_again_as_a_machine(
 
 def test_an_observer_with_a_database_of_its_own_continues_after_a_kill(tmp_path):
     async def run():
-        async with Client.open(cluster.folder, observer=address, open_timeout_s=PATIENCE_S) as client:
+        async with Client.open(cluster.directory, observer=address, open_timeout_s=PATIENCE_S) as client:
             for total in range(1, 31):
                 assert (await client.submit(b"eve 1", timeout=PATIENCE_S)).result == b"%d" % total
                 if total % 10 == 0:
@@ -128,7 +128,7 @@ def test_an_observer_with_a_database_of_its_own_continues_after_a_kill(tmp_path)
     application = "bftkit.batteries.sqlite_kv:SqliteKeyValue"
     with ProcessCluster(tmp_path, replicas=1, engine="raft", application=application) as cluster:
         address = new_observer(
-            cluster.folder / "o1", cluster.folder, [cluster_of(cluster.folder).members[0].client_address]
+            cluster.directory / "o1", cluster.directory, [cluster_of(cluster.directory).members[0].client_address]
         )
         cluster.start("o1")
         anyio.run(run)
@@ -136,7 +136,7 @@ def test_an_observer_with_a_database_of_its_own_continues_after_a_kill(tmp_path)
 
 def test_a_gateway_serves_from_an_observer(tmp_path):
     with ProcessCluster(tmp_path, replicas=1, engine="raft", application=COUNTER) as cluster:
-        net, listen = cluster.folder, f"127.0.0.1:{choose_ports(0, 1)[0]}"
+        net, listen = cluster.directory, f"127.0.0.1:{choose_ports(0, 1)[0]}"
         address = new_observer(net / "o1", net, [cluster_of(net).members[0].client_address])
         cluster.start("o1")
         bftkit(net, "call", "add", 1, "--observer", address, "--timeout", PATIENCE_S)

@@ -106,8 +106,8 @@ async def test_reads_are_recent_while_nodes_are_killed_and_stand_still(tmp_path:
     options: dict[str, object] = {"view_timeout_ms": 400} if has_timeout else {}
     with ProxiedCluster(tmp_path, engine=engine, replicas=replicas, **options) as cluster:
         async with (
-            Client.open(cluster.folder, open_timeout_s=60) as writer,
-            Client.open(cluster.folder, sessions=0, contact=1) as reader,
+            Client.open(cluster.directory, open_timeout_s=60) as writer,
+            Client.open(cluster.directory, sessions=0, contact=1) as reader,
             anyio.create_task_group() as tasks,
         ):
             for counter in range(COUNTERS):
@@ -140,7 +140,7 @@ async def test_reads_are_recent_while_nodes_are_killed_and_stand_still(tmp_path:
 async def test_one_node_that_knows_what_is_decided_answers_alone_and_after_a_kill_no_less(tmp_path: Path) -> None:
     ledger = Ledger()
     with ProxiedCluster(tmp_path, replicas=1, engine="solo") as cluster:
-        async with Client.open(cluster.folder, open_timeout_s=60) as client, anyio.create_task_group() as tasks:
+        async with Client.open(cluster.directory, open_timeout_s=60) as client, anyio.create_task_group() as tasks:
             for counter in range(COUNTERS):
                 tasks.start_soon(ledger.write, client, counter)
             for number in range(READERS):

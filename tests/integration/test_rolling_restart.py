@@ -57,10 +57,10 @@ async def test_no_call_fails_and_none_waits_for_a_timeout(tmp_path, engine):
             await anyio.sleep(0.02)
 
     with PatientCluster(tmp_path, engine="pbft" if engine == "raft" else engine, **BYZANTINE) as cluster:
-        async with Client.open(cluster.folder, open_timeout_s=120) as client:
+        async with Client.open(cluster.directory, open_timeout_s=120) as client:
             await until_all_take_part(client)
             if engine == "raft":  # only an epoch that follows another one has a leader without an election timeout
-                async with Operator.open(cluster.folder, timeout=120) as operator:
+                async with Operator.open(cluster.directory, timeout=120) as operator:
                     await operator.swap(SwapRequest(engine="raft", options=RAFT, allow_downgrade=True), timeout=120)
             async with anyio.create_task_group() as tasks:
                 for _ in range(3):

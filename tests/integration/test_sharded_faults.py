@@ -73,7 +73,7 @@ class Load:
 
 
 async def bftkit(cluster: ProcessCluster, words: str) -> None:
-    options = "--cluster", str(cluster.folder), "--timeout", str(PATIENCE_S)
+    options = "--cluster", str(cluster.directory), "--timeout", str(PATIENCE_S)
     done = await anyio.run_process([sys.executable, "-m", "bftkit", *words.split(), *options], check=False)
     assert done.returncode == 0, (done.stdout + done.stderr).decode()
 
@@ -115,7 +115,7 @@ async def disturb(cluster: ProcessCluster, load: Load) -> None:
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_the_history_is_linearizable_and_no_acknowledged_write_is_lost(tmp_path: Path):
     with ProcessCluster(tmp_path, engine="raft", application="", groups=GROUPS) as cluster:
-        async with Client.open(cluster.folder, open_timeout_s=PATIENCE_S) as client:
+        async with Client.open(cluster.directory, open_timeout_s=PATIENCE_S) as client:
             load = Load(client)
             async with anyio.create_task_group() as tasks:
                 for caller in range(CALLERS):

@@ -9,7 +9,7 @@ import pytest
 from bftkit import Client
 from tests.integration.signer_cluster import BFTKIT, SignerCluster
 from tests.machines import add
-from tests.node.signing.parts import PATIENCE_S, short_folder, until
+from tests.node.signing.parts import PATIENCE_S, short_dir, until
 
 pytestmark = [pytest.mark.processes, pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -33,8 +33,8 @@ async def until_signer_is(client: Client, state: str, name: str = "n0") -> None:
 
 @pytest.mark.parametrize(("engine", "groups"), [("hotstuff", 1), ("pbft", 2)])
 async def test_a_needed_member_goes_on_after_each_absence_of_its_signer(engine, groups):
-    with short_folder() as folder:
-        cluster = SignerCluster(folder, engine=engine, groups=groups)
+    with short_dir() as directory:
+        cluster = SignerCluster(directory, engine=engine, groups=groups)
         cluster.add_signer("n0")
         cluster.names.remove("s0")
         with cluster:
@@ -45,14 +45,14 @@ async def test_a_needed_member_goes_on_after_each_absence_of_its_signer(engine, 
             cluster.start("n0")
             cluster.start("s0")
             await until(lambda: all("is ready" in cluster.log(name) for name in cluster.names))
-            key = bftkit("keys", "new", cluster.folder / "s0")
-            bftkit("keys", "rotate", "n0", "--public-key", key, "--cluster", cluster.folder, "--timeout", PATIENCE_S)
+            key = bftkit("keys", "new", cluster.directory / "s0")
+            bftkit("keys", "rotate", "n0", "--public-key", key, "--cluster", cluster.directory, "--timeout", PATIENCE_S)
             cluster.kill("n0")
             cluster.start("n0")
             await until(lambda: cluster.log("n0").count("is ready") == 2)
             cluster.kill("n3")
             for group in range(groups):
-                async with Client.open(cluster.folder, group=group, open_timeout_s=PATIENCE_S) as client:
+                async with Client.open(cluster.directory, group=group, open_timeout_s=PATIENCE_S) as client:
                     await client.submit(add(b"count", 1), timeout=PATIENCE_S)
                     cluster._running["s0"].send_signal(signal.SIGSTOP)
                     await until_signer_is(client, "silent")
@@ -64,9 +64,9 @@ async def test_a_needed_member_goes_on_after_each_absence_of_its_signer(engine, 
 
 @pytest.mark.parametrize("groups", [1, 2])
 async def test_a_member_joins_with_a_signer(groups):
-    with short_folder() as folder, SignerCluster(folder, engine="raft", replicas=3, groups=groups) as cluster:
+    with short_dir() as directory, SignerCluster(directory, engine="raft", replicas=3, groups=groups) as cluster:
         await until(lambda: all("is ready" in cluster.log(name) for name in cluster.names))
-        replace = ("cluster", "replace", "n2", "n3", "--cluster", cluster.folder, "--timeout", PATIENCE_S)
+        replace = ("cluster", "replace", "n2", "n3", "--cluster", cluster.directory, "--timeout", PATIENCE_S)
         bftkit(*replace)
         cluster.add_signer("n3", "tls")
         cluster.start("n3")
@@ -75,5 +75,5 @@ async def test_a_member_joins_with_a_signer(groups):
         if groups > 1:
             bftkit(*replace)
         for group in range(groups):
-            async with Client.open(cluster.folder, group=group, open_timeout_s=PATIENCE_S) as client:
+            async with Client.open(cluster.directory, group=group, open_timeout_s=PATIENCE_S) as client:
                 await until_signer_is(client, "ready", "n3")

@@ -27,13 +27,13 @@ def anyio_backend() -> str:
 
 
 async def swap(cluster: ProcessCluster, engine: str, **terms: bool) -> None:
-    async with Operator.open(cluster.folder, timeout=30) as operator:
+    async with Operator.open(cluster.directory, timeout=30) as operator:
         assert (await operator.swap(SwapRequest(engine=engine, allow_downgrade=True, **terms), timeout=60)).live
 
 
 async def work(cluster: ProcessCluster, done: int) -> int:
     """Have some more commands executed; return how many there were in all."""
-    async with Client.open(cluster.folder, open_timeout_s=60) as client:
+    async with Client.open(cluster.directory, open_timeout_s=60) as client:
         for number in range(done, done + COMMANDS):
             receipt = await client.submit(add(b"n", 1), timeout=60)
             assert int(result(receipt.result).value) == number + 1
@@ -42,7 +42,7 @@ async def work(cluster: ProcessCluster, done: int) -> int:
 
 
 async def all_equal(cluster: ProcessCluster, epoch: int) -> None:
-    async with Client.open(cluster.folder, sessions=0) as client:
+    async with Client.open(cluster.directory, sessions=0) as client:
         while True:
             status = await status_of_all(client.admin)
             if {one.epoch for one in status} == {epoch} and len({one.state_root for one in status}) == 1:
@@ -74,11 +74,11 @@ async def test_nodes_come_back_into_the_epoch_that_the_others_are_in(
             cluster.start(name)
         done = await work(cluster, done)
         await all_equal(cluster, 3)
-        where = ["--cluster", str(cluster.folder), "--export", str(cluster.folder / "chain.json"), "--json"]
+        where = ["--cluster", str(cluster.directory), "--export", str(cluster.directory / "chain.json"), "--json"]
         assert await anyio.to_thread.run_sync(run, ["engine", "history", *where]) == FINE
     epochs = json.loads(capsys.readouterr().out)["epochs"]
     assert [epoch["engine"] for epoch in epochs] == list(engines)
     assert all(len(epoch["signers"]) >= 3 for epoch in epochs[1:])
-    assert run(["verify", str(cluster.folder), "--json"]) == FINE
+    assert run(["verify", str(cluster.directory), "--json"]) == FINE
     verdict = json.loads(capsys.readouterr().out)
     assert (verdict["ok"], verdict["epoch"], verdict["anchored"]) == (True, 3, True)

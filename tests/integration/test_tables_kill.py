@@ -62,7 +62,7 @@ async def prepare(net: BankNet, story: str) -> int:
         await until(lambda: snapshot_position(net.nodes["n0"]))
         await net.stop("n0")
         if story == "repair":
-            (net.folder / "n0/data/state/a.sqlite").unlink()
+            (net.directory / "n0/data/state/a.sqlite").unlink()
         return await deposit(client, 16 * INTERVAL) if story == "install" else made
 
 
@@ -75,7 +75,7 @@ async def test_a_kill_loses_no_command_and_repeats_none(tmp_path, story, name, h
         net.names = []
     async with running(net):
         made = await prepare(net, story) if net.names else 0
-        command = [sys.executable, "-m", "tests.integration.tables", str(net.folder / "n0")]
+        command = [sys.executable, "-m", "tests.integration.tables", str(net.directory / "n0")]
         environment = {**os.environ, VARIABLE: f"{name}=kill@{hit}"}
         with subprocess.Popen(command, env=environment) as process:
 

@@ -58,7 +58,7 @@ async def restart(net: BankNet, name: str, program: type[Bank]) -> None:
 @pytest.mark.parametrize("engine", one_in(3, ENGINES))
 async def test_a_mixed_cluster_has_equal_roots_until_the_upgrade(tmp_path, engine):
     net = BankNet(tmp_path / "net", engine, 4)
-    async with running(net), net.client() as client, Operator.open(net.folder, timeout=PATIENCE_S) as operator:
+    async with running(net), net.client() as client, Operator.open(net.directory, timeout=PATIENCE_S) as operator:
         calls = client.within(PATIENCE_S)
 
         async def pass_checkpoints() -> None:
@@ -84,7 +84,7 @@ async def test_a_mixed_cluster_has_equal_roots_until_the_upgrade(tmp_path, engin
         await until(lambda: net.nodes["n3"].runtime.settings.epoch)
         await net.stop("n3")
         with pytest.raises(ConfigurationError, match="the command freeze exists in the deployed schema"):
-            await Node.open(net.folder / "n3", Bank(), adapt=net.adapt)
+            await Node.open(net.directory / "n3", Bank(), adapt=net.adapt)
         await net.start("n3")
         await net.until_equal()
         assert not net.diverged
@@ -101,8 +101,8 @@ class Moved(Bank):
 async def test_the_declared_name_counts_and_not_that_of_the_class(tmp_path):
     net = BankNet(tmp_path / "net")
     with pytest.raises(ConfigurationError, match="this cluster runs bank, not shop"):
-        async with Node.open(net.folder / "n0", Shop()):
+        async with Node.open(net.directory / "n0", Shop()):
             pass
     for program in (Bank, Moved):
-        async with Node.open(net.folder / "n0", program()) as node:
+        async with Node.open(net.directory / "n0", program()) as node:
             await node.within(PATIENCE_S).call(Bank.open, 1, "")

@@ -300,7 +300,7 @@ class MutantResult(msgspec.Struct, frozen=True):
 
 @cache
 def load_mutants() -> dict[str, Mutant]:
-    """Return every mutant by name, from `MUTANTS` of each file in the folders beside this one."""
+    """Return every mutant by name, from `MUTANTS` of each file in the directories beside this one."""
     found: dict[str, Mutant] = {}
     for path in sorted(Path(__file__).parent.glob("*/*.py")):
         module = import_module(f"tests.mutants.{path.parent.name}.{path.stem}")

@@ -36,17 +36,17 @@ def wait_for(what: str, condition: Callable[[], Any]) -> Any:
 
 
 class ControlPlane:
-    """etcd and an API server, which end with `stack`. Their logs are in `folder`."""
+    """etcd and an API server, which end with `stack`. Their logs are in `directory`."""
 
-    def __init__(self, folder: Path, stack: ExitStack, host: str = "127.0.0.1") -> None:
-        self._folder, self._stack, self._processes = folder, stack, dict[str, subprocess.Popen]()
+    def __init__(self, directory: Path, stack: ExitStack, host: str = "127.0.0.1") -> None:
+        self._directory, self._stack, self._processes = directory, stack, dict[str, subprocess.Popen]()
         etcd, peers, port = choose_ports(0, 3)
         token, server, store = secrets.token_hex(), f"https://{host}:{port}", f"http://127.0.0.1:{etcd}"
-        (folder / "tokens.csv").write_text(f"{token},admin,admin,system:masters\n")
+        (directory / "tokens.csv").write_text(f"{token},admin,admin,system:masters\n")
         self.service = {"KUBERNETES_SERVICE_HOST": host, "KUBERNETES_SERVICE_PORT": str(port)}
         authority = trustme.CA()
-        authority.cert_pem.write_to_path(folder / "ca.crt")
-        authority.issue_cert(host).private_key_and_cert_chain_pem.write_to_path(folder / "key.pem")
+        authority.cert_pem.write_to_path(directory / "ca.crt")
+        authority.issue_cert(host).private_key_and_cert_chain_pem.write_to_path(directory / "key.pem")
         config = {
             "apiVersion": "v1",
             "kind": "Config",
@@ -55,8 +55,8 @@ class ControlPlane:
             "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
             "current-context": "test",
         }
-        (folder / "config").write_text(json.dumps(config))
-        self.environment = {"KUBECONFIG": str(folder / "config"), "KUBECACHEDIR": str(folder / "cache")}
+        (directory / "config").write_text(json.dumps(config))
+        self.environment = {"KUBECONFIG": str(directory / "config"), "KUBECACHEDIR": str(directory / "cache")}
         self._start(
             f"etcd --unsafe-no-fsync --listen-client-urls={store} --advertise-client-urls={store} "
             f"--listen-peer-urls=http://127.0.0.1:{peers}"
@@ -84,8 +84,8 @@ class ControlPlane:
         self._start(f"kube-scheduler {options} --pod-max-in-unschedulable-pods-duration=10s")
 
     def _start(self, command: str) -> None:
-        with (self._folder / f"{command.partition(' ')[0]}.log").open("w") as log:
-            process = subprocess.Popen(command.split(), cwd=self._folder, stdout=log, stderr=log)
+        with (self._directory / f"{command.partition(' ')[0]}.log").open("w") as log:
+            process = subprocess.Popen(command.split(), cwd=self._directory, stdout=log, stderr=log)
         self._stack.callback(self._stack.enter_context(process).kill)
         self._processes[log.name] = process
 

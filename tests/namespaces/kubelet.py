@@ -28,9 +28,9 @@ BACKOFF_S = 10
 HTTP = httpx.Client(trust_env=False, timeout=30)
 
 
-def project(folder: Path, files: dict[str, str], mode: int, group: int) -> None:
+def project(directory: Path, files: dict[str, str], mode: int, group: int) -> None:
     """Write or update the volume of a secret as the kubelet does: each file is a link through `..data`."""
-    version = folder / f"..{hash(str(files))}"
+    version = directory / f"..{hash(str(files))}"
     if version.exists():
         return
     version.mkdir(parents=True)
@@ -38,21 +38,23 @@ def project(folder: Path, files: dict[str, str], mode: int, group: int) -> None:
         (version / name).write_bytes(b64decode(content))
         os.chown(version / name, 0, group)
         (version / name).chmod(mode | 0o440)
-    (folder / "..new").symlink_to(version.name)
-    (folder / "..new").replace(folder / "..data")
-    for name in files.keys() - {path.name for path in folder.iterdir()}:
-        (folder / name).symlink_to(f"..data/{name}")
+    (directory / "..new").symlink_to(version.name)
+    (directory / "..new").replace(directory / "..data")
+    for name in files.keys() - {path.name for path in directory.iterdir()}:
+        (directory / name).symlink_to(f"..data/{name}")
 
 
 class Pod:
     """A pod with one container, after its init containers."""
 
-    def __init__(self, pod: dict[str, Any], folder: Path, network: Network, number: int, plane: ControlPlane) -> None:
+    def __init__(
+        self, pod: dict[str, Any], directory: Path, network: Network, number: int, plane: ControlPlane
+    ) -> None:
         self.metadata, self.spec = pod["metadata"], pod["spec"]
         (self.container,) = self.spec["containers"]
         self._plane, self._inits = plane, list(self.spec.get("initContainers", ()))
-        self.folder = folder / f"{self.metadata['name']}.{number}"
-        (self.folder / "root").mkdir(parents=True)
+        self.directory = directory / f"{self.metadata['name']}.{number}"
+        (self.directory / "root").mkdir(parents=True)
         self.namespace, self.address = network.add_machine(number), f"{network.prefix}.{number}"
         self.volumes: dict[str, Path] = {}
         self.exit_codes: list[int] = []
@@ -65,25 +67,25 @@ class Pod:
     def mount(self, secrets: dict[str, Any], claims: dict[str, Any]) -> None:
         group = self.spec["securityContext"]["fsGroup"]
         for volume in self.spec["volumes"]:
-            folder = self.folder / volume["name"]
+            directory = self.directory / volume["name"]
             if claim := volume.get("persistentVolumeClaim"):
-                folder = self.folder.parent / claims[claim["claimName"]]["spec"]["volumeName"]
+                directory = self.directory.parent / claims[claim["claimName"]]["spec"]["volumeName"]
             if not (secret := volume.get("secret")):
-                folder.mkdir(exist_ok=True)
-                os.chown(folder, 0, group)
-                folder.chmod(0o2775)
+                directory.mkdir(exist_ok=True)
+                os.chown(directory, 0, group)
+                directory.chmod(0o2775)
             elif secret["secretName"] in secrets:
-                project(folder, secrets[secret["secretName"]]["data"], secret["defaultMode"], group)
-            if "projected" in volume and not any(folder.iterdir()):
-                self._write_account(folder, *volume["projected"]["sources"])
-            self.volumes[volume["name"]] = folder
+                project(directory, secrets[secret["secretName"]]["data"], secret["defaultMode"], group)
+            if "projected" in volume and not any(directory.iterdir()):
+                self._write_account(directory, *volume["projected"]["sources"])
+            self.volumes[volume["name"]] = directory
 
-    def _write_account(self, folder: Path, token: dict[str, Any], authority: dict[str, Any]) -> None:
+    def _write_account(self, directory: Path, token: dict[str, Any], authority: dict[str, Any]) -> None:
         namespace = self.metadata["namespace"]
         files = self._plane.items(f"/api/v1/namespaces/{namespace}/configmaps")[authority["configMap"]["name"]]["data"]
         files[token["serviceAccountToken"]["path"]] = self._plane.token(namespace, self.spec["serviceAccountName"])
         for name, text in files.items():
-            (folder / name).write_text(text)
+            (directory / name).write_text(text)
 
     def _start(self, container: dict[str, Any], secrets: dict[str, Any]) -> None:
         environment = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/usr/sbin"} | self._plane.service
@@ -105,9 +107,9 @@ class Pod:
         lines += ["mount -o remount,ro root", f'exec chroot root setpriv {user} --bounding-set=-all --nnp "$@"']
         command = self.namespace.command("unshare", "--mount", "--pid", "--kill-child", "sh", "-ec", "\n".join(lines))
         command += ["sh", *container["command"], *container.get("args", ())]
-        with (self.folder / "log").open("a") as log:
+        with (self.directory / "log").open("a") as log:
             self._process = subprocess.Popen(
-                command, cwd=self.folder, env=environment, stdout=log, stderr=log, start_new_session=True
+                command, cwd=self.directory, env=environment, stdout=log, stderr=log, start_new_session=True
             )
 
     def signal(self, number: int) -> bool:
@@ -164,18 +166,18 @@ class Pod:
         self.signal(signal.SIGKILL)
         while len(self.exit_codes) == ended:
             time.sleep(0.1)
-        return self.volumes[volume].rename(self.folder / f"lost-{ended}")
+        return self.volumes[volume].rename(self.directory / f"lost-{ended}")
 
 
 class Kubelet:
     """All machines of a cluster, for one namespace. The caller must have a mount namespace of its own."""
 
-    def __init__(self, plane: ControlPlane, network: Network, folder: Path, namespace: str, machines: int) -> None:
-        self._plane, self._network, self._folder, self._namespace = plane, network, folder, namespace
+    def __init__(self, plane: ControlPlane, network: Network, directory: Path, namespace: str, machines: int) -> None:
+        self._plane, self._network, self._directory, self._namespace = plane, network, directory, namespace
         self.pods: dict[str, Pod] = {}
         self._numbers = count(1)
-        (folder / "hosts").write_text("127.0.0.1 localhost\n")
-        subprocess.run(["mount", "--bind", folder / "hosts", "/etc/hosts"], check=True)
+        (directory / "hosts").write_text("127.0.0.1 localhost\n")
+        subprocess.run(["mount", "--bind", directory / "hosts", "/etc/hosts"], check=True)
         for name in (f"machine-{number}" for number in range(machines)):
             metadata = {"name": name, "labels": {"kubernetes.io/hostname": name}}
             status = {"capacity": {"cpu": "8", "memory": "16Gi", "pods": "10"}}
@@ -193,7 +195,7 @@ class Kubelet:
             if "nodeName" not in wanted["spec"]:
                 continue
             if name not in self.pods:
-                self.pods[name] = Pod(wanted, self._folder, self._network, next(self._numbers), self._plane)
+                self.pods[name] = Pod(wanted, self._directory, self._network, next(self._numbers), self._plane)
             pod = self.pods[name]
             if "deletionTimestamp" in wanted["metadata"]:
                 pod.is_ready, pod.passed = False, Counter()
@@ -218,5 +220,5 @@ class Kubelet:
             for endpoint in each["endpoints"] or ():
                 names = [service, *([f"{endpoint['hostname']}.{service}"] if "hostname" in endpoint else [])]
                 lines += [f"{endpoint['addresses'][0]} {name}" for name in names if endpoint["conditions"]["ready"]]
-        with (self._folder / "hosts").open("r+") as file:  # in place, and never empty: pods have it mounted
+        with (self._directory / "hosts").open("r+") as file:  # in place, and never empty: pods have it mounted
             file.write("\n".join([*sorted(lines), ""]).ljust(4096))

@@ -70,7 +70,7 @@ class Run:
         self.page.shell("deploy")
         for name, volume, old in zip(MEMBERS, volumes, lost, strict=True):
             pod = self.pod(name, lambda pod: pod.exit_codes or pod.passed["startupProbe"])
-            assert "has run before" in (pod.folder / "log").read_text()
+            assert "has run before" in (pod.directory / "log").read_text()
             (data,) = old.iterdir()
             shutil.rmtree(volume / data.name)
             data.rename(volume / data.name)
@@ -114,7 +114,7 @@ class Run:
         old = self.pod("prod-n1-0")
         self.page.shell("kubectl delete pod/prod-n1-0 persistentvolumeclaim/data-prod-n1-0 --wait=false")
         empty = self.pod("prod-n1-0", lambda pod: pod is not old and pod.exit_codes)
-        assert empty.exit_codes[0] == 2 and "has run before" in " ".join((empty.folder / "log").read_text().split())
+        assert empty.exit_codes[0] == 2 and "has run before" in " ".join((empty.directory / "log").read_text().split())
         self.page.run(before="kubectl delete")
         self.page.run(before="cluster kubernetes")
         new = self.pod("prod-n1-0")
@@ -128,7 +128,7 @@ class Run:
             job = self.pod(name, lambda pod: pod.exit_codes)
             assert job.exit_codes == [0]
         (backup,) = job.volumes["backups"].iterdir()
-        assert backup.name in (job.folder / "log").read_text()
+        assert backup.name in (job.directory / "log").read_text()
         self.page.shell(f"bftkit testnet new copy && bftkit snapshot restore {backup} copy")
 
     def read_all(self, client: Client) -> None:
@@ -148,22 +148,22 @@ class Run:
 
     def scale_up(self) -> None:
         self.page.shell("kubectl scale statefulset prod-n3 --replicas 2")
-        assert "do not scale" in (self.pod("prod-n3-1", lambda pod: pod.exit_codes).folder / "log").read_text()
+        assert "do not scale" in (self.pod("prod-n3-1", lambda pod: pod.exit_codes).directory / "log").read_text()
 
 
-def main(folder: Path) -> None:
+def main(directory: Path) -> None:
     os.umask(0o022)
     with ExitStack() as stack:
         network = stack.enter_context(Network("10.244.0"))
-        plane = ControlPlane(folder, stack, f"{network.prefix}.254")
+        plane = ControlPlane(directory, stack, f"{network.prefix}.254")
         plane.start_controllers()
         os.environ.update(plane.environment)
-        kubelet = Kubelet(plane, network, folder, "prod", machines=4)
+        kubelet = Kubelet(plane, network, directory, "prod", machines=4)
         stack.enter_context(repeating(kubelet.synchronize))
-        run = Run(plane, kubelet.pods, Page("docs/operate/kubernetes.md", folder))
+        run = Run(plane, kubelet.pods, Page("docs/operate/kubernetes.md", directory))
         run.install()
         run.lose_all_volumes()
-        with Client.open(run.page.folder / "prod", open_timeout_s=PATIENCE_S) as client:
+        with Client.open(run.page.directory / "prod", open_timeout_s=PATIENCE_S) as client:
             with repeating(lambda: run.write(client)):
                 for step in (run.freeze, run.restart, run.replace, run.back_up):
                     before = len(run.waits_s)

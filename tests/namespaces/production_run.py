@@ -33,8 +33,8 @@ HANGING_DISK = {"BFTKIT_FAILPOINT": "wal.before_fsync=sleep=600000@40+"}
 class Site:
     """The operator's machine, and the machines of the members by their numbers."""
 
-    def __init__(self, folder: Path, network: Network) -> None:
-        self.folder, self.network = folder, network
+    def __init__(self, directory: Path, network: Network) -> None:
+        self.directory, self.network = directory, network
         self.machines = {number: network.add_machine(number, behind_nat=number == BEHIND_NAT) for number in range(1, 6)}
         self.nodes: dict[str, subprocess.Popen[bytes]] = {}
         self.written: list[str] = []
@@ -43,21 +43,23 @@ class Site:
     def run(self, line: str, *, shown: bool = True, codes: tuple[int, ...] = (0,), on: int = 0) -> str:
         """Run a command of bftkit on the operator's machine, or on another one; return its output."""
         command = self.machines.get(on, Namespace()).command(BFTKIT, *shlex.split(line)[1:])
-        done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+        done = subprocess.run(
+            command, cwd=self.directory, capture_output=True, text=True, timeout=PATIENCE_S, check=False
+        )
         if shown or done.returncode not in codes:
             say(f"$ {line}\n{done.stdout}{done.stderr}".rstrip())
         assert done.returncode in codes, f"exit code {done.returncode}"
         return done.stdout
 
     def deploy(self, cluster: str, name: str) -> None:
-        """Move the folder of a member to its machine."""
-        shutil.move(self.folder / cluster / name, self.folder / "machines" / name)
+        """Move the directory of a member to its machine."""
+        shutil.move(self.directory / cluster / name, self.directory / "machines" / name)
 
     def start(self, name: str, environment: dict[str, str] | None = None) -> None:
         """Start a member on the machine that has its number."""
-        folder = self.folder / "machines" / name
-        with (self.folder / f"{name}.log").open("ab") as log:
-            command = self.machines[int(name[-1])].command(BFTKIT, "node", "run", str(folder))
+        directory = self.directory / "machines" / name
+        with (self.directory / f"{name}.log").open("ab") as log:
+            command = self.machines[int(name[-1])].command(BFTKIT, "node", "run", str(directory))
             self.nodes[name] = subprocess.Popen(command, env=os.environ | (environment or {}), stderr=log)
 
     def kill(self, *names: str) -> None:
@@ -69,7 +71,7 @@ class Site:
 
     def edit(self, path: str, pattern: str, replacement: str) -> None:
         """Change the first line of a file that matches."""
-        file = self.folder / path
+        file = self.directory / path
         text, found = re.subn(pattern, replacement, file.read_text(encoding="utf-8"), count=1, flags=re.MULTILINE)
         assert found, f"{path} has no {pattern}"
         file.write_text(text, encoding="utf-8")
@@ -140,7 +142,7 @@ def hang_a_disk(site: Site) -> None:
 
     def hangs() -> bool:
         took.append(site.write("prod"))
-        return "its disk hangs" in (site.folder / "db1.log").read_text(encoding="utf-8")
+        return "its disk hangs" in (site.directory / "db1.log").read_text(encoding="utf-8")
 
     wait_until(hangs, "db1 reports its disk")
     say(f"the slowest `bftkit submit` took {max(took):.1f} s")
@@ -192,13 +194,13 @@ def main(arguments: list[str]) -> int:
         return subprocess.run(isolated([*module, *arguments]), check=False).returncode
     with tempfile.TemporaryDirectory() as temporary, Network("10.1.0") as network:
         site = Site(Path(temporary), network)
-        (site.folder / "machines").mkdir()
+        (site.directory / "machines").mkdir()
         try:
             set_up(site, arguments[1] if arguments[1:] else "pbft")
             for step in (hang_a_disk, replace_a_member, move_all_machines, restore_a_backup):
                 step(site)
         except BaseException:
-            for log in sorted(site.folder.glob("*.log")):
+            for log in sorted(site.directory.glob("*.log")):
                 say("\n".join([f"\n# The end of {log.name}", *log.read_text(encoding="utf-8").splitlines()[-12:]]))
             raise
         finally:

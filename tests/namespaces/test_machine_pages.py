@@ -28,7 +28,7 @@ def wait_for_members(page: Page, *names: str) -> None:
 
 
 def make_machines(page: Page) -> None:
-    """Make db1 to db5 as the tutorial does; from then on, a command about a member's folder runs on its machine."""
+    """Make db1 to db5 as the tutorial does; from then on, a command about a member's directory runs on its machine."""
     steps = [step for step in steps_of(text_of("docs/start/four-machines.md")) if isinstance(step, Command)]
     for step in takewhile(lambda step: "bftkit" not in step.line, steps):
         page.shell(step.line)
@@ -103,7 +103,7 @@ def test_move_machines(page: Page) -> None:
     def move(name: str, host: str, settings: str) -> None:
         page.shell(f"kill ${name}; wait ${name}")
         page.shell(f"nsenter --net=/run/netns/{name} sh -c 'ip addr flush eth0 && ip addr add {host}/24 dev eth0'")
-        set_keys(page.folder / name / "bftkit.toml", settings)
+        set_keys(page.directory / name / "bftkit.toml", settings)
         page.shell(f"bftkit node run {name}")
 
     one, each, client = blocks_of(page.text, "toml")
@@ -116,7 +116,7 @@ def test_move_machines(page: Page) -> None:
     move("db1", "10.2.0.1", '[node]\naddress = "10.2.0.1:27100"')
     move("db2", "10.2.0.2", each)
     move("db3", "10.2.0.3", each.replace("10.2.0.2", "10.2.0.3"))
-    settings = page.folder / "prod" / "client" / "client.toml"
+    settings = page.directory / "prod" / "client" / "client.toml"
     before = settings.read_text(encoding="utf-8")
     settings.write_text(before + client, encoding="utf-8")
     wait_for_members(page, "db1", "db2", "db3")

@@ -154,10 +154,10 @@ async def test_timers_use_the_given_clock():
         await agree(cluster, 2)
 
 
-def of_files(folder: Any) -> str:
+def of_files(directory: Any) -> str:
     """Write the files of a node that needs no others; return its own."""
-    write_testnet(folder / "net", NewCluster(replicas=1, engine="solo", base_port=0))
-    return str(folder / "net" / "n0" / "bftkit.toml")
+    write_testnet(directory / "net", NewCluster(replicas=1, engine="solo", base_port=0))
+    return str(directory / "net" / "n0" / "bftkit.toml")
 
 
 async def test_components_of_a_node_from_files_can_be_replaced(tmp_path):

@@ -5,8 +5,8 @@ import re
 import pytest
 from msgspec.structs import replace
 
-from bftkit.admin.cluster_folder import ClusterFolder
-from bftkit.admin.node_folder import write_node
+from bftkit.admin.cluster_dir import ClusterDirectory
+from bftkit.admin.node_dir import write_node
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.core.membership import Member
 from bftkit.errors import ConfigurationError
@@ -73,19 +73,19 @@ def test_members_at_one_address_share_its_cores(tmp_path, monkeypatch, there, wo
 
 def test_an_edited_engine_does_not_change_the_first_epoch(tmp_path):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
-    folder = tmp_path / "net" / "n0"
-    first = node_parts(str(folder / "bftkit.toml")).settings.genesis
-    genesis = (folder / "genesis.toml").read_text()
-    (folder / "genesis.toml").write_text(genesis.replace('engine = "pbft"', 'engine = "hotstuff"'))
-    assert node_parts(str(folder / "bftkit.toml")).settings.genesis != first, "it has never started"
-    (folder / "genesis.toml").write_text(genesis)
-    node_parts(str(folder / "bftkit.toml"))
-    (folder / "data" / "started").touch()
-    (folder / "genesis.toml").write_text(genesis.replace('engine = "pbft"', 'engine = "hotstuff"'))
-    assert node_parts(str(folder / "bftkit.toml")).settings.genesis == first
-    (folder / "genesis.toml").write_text(genesis.replace("checkpoint_interval = 128", "checkpoint_interval = 64"))
+    directory = tmp_path / "net" / "n0"
+    first = node_parts(str(directory / "bftkit.toml")).settings.genesis
+    genesis = (directory / "genesis.toml").read_text()
+    (directory / "genesis.toml").write_text(genesis.replace('engine = "pbft"', 'engine = "hotstuff"'))
+    assert node_parts(str(directory / "bftkit.toml")).settings.genesis != first, "it has never started"
+    (directory / "genesis.toml").write_text(genesis)
+    node_parts(str(directory / "bftkit.toml"))
+    (directory / "data" / "started").touch()
+    (directory / "genesis.toml").write_text(genesis.replace('engine = "pbft"', 'engine = "hotstuff"'))
+    assert node_parts(str(directory / "bftkit.toml")).settings.genesis == first
+    (directory / "genesis.toml").write_text(genesis.replace("checkpoint_interval = 128", "checkpoint_interval = 64"))
     with pytest.raises(ConfigurationError, match=r"limits\.checkpoint_interval is 64 in .*, but was 128 when n0 first"):
-        node_parts(str(folder / "bftkit.toml"))
+        node_parts(str(directory / "bftkit.toml"))
 
 
 def test_the_operators_key_is_loaded(tmp_path):
@@ -103,8 +103,8 @@ def test_a_later_member_starts_from_a_chain_file_that_lists_it(tmp_path):
     first, other = (
         node_parts(str(tmp_path / name / "n0" / "bftkit.toml")).settings.genesis for name in ("net", "other")
     )
-    folder = ClusterFolder(tmp_path / "net")
-    folder.prepare("n4")
+    directory = ClusterDirectory(tmp_path / "net")
+    directory.prepare("n4")
     genesis = (tmp_path / "net" / "genesis.toml").read_text()
     write_node(tmp_path / "net" / "n4", "n4", genesis, chain="chain.json", insecure=True)
     file = tmp_path / "net" / "n4" / "bftkit.toml"
@@ -121,7 +121,7 @@ def test_a_later_member_starts_from_a_chain_file_that_lists_it(tmp_path):
 def test_a_later_member_needs_only_its_own_address(tmp_path, monkeypatch):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     first = node_parts(str(tmp_path / "net" / "n0" / "bftkit.toml")).settings.genesis
-    ClusterFolder(tmp_path / "net").prepare("n4")
+    ClusterDirectory(tmp_path / "net").prepare("n4")
     genesis = (tmp_path / "net" / "genesis.toml").read_text()
     write_node(tmp_path / "net" / "n4", "n4", genesis, chain="chain.json", insecure=True)
     file = tmp_path / "net" / "n4" / "bftkit.toml"

@@ -68,9 +68,9 @@ sys.exit(main([sys.argv[1]]))
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="this system has no full device")
 def test_a_log_on_a_full_disk_neither_stops_the_node_nor_changes_its_exit_code(tmp_path):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
-    for folder, code in (("net/n0", 0), ("nowhere", 2)):
+    for directory, code in (("net/n0", 0), ("nowhere", 2)):
         with Path("/dev/full").open("w") as full:
-            node = [sys.executable, "-c", FULL_LOG, str(tmp_path / folder)]
+            node = [sys.executable, "-c", FULL_LOG, str(tmp_path / directory)]
             assert subprocess.run(node, check=False, stderr=full, timeout=60).returncode == code
 
 

@@ -28,12 +28,12 @@ pytestmark = pytest.mark.anyio
 KEY = SigningKey.generate()
 
 
-def setup_in(folder: Path, **changes: Any) -> NodeSetup:
+def setup_in(directory: Path, **changes: Any) -> NodeSetup:
     member = Member("n0", KEY.public_key)
     setup = NodeSetup(
         name="n0",
         key=KEY,
-        data=folder / "data",
+        data=directory / "data",
         tls=None,
         cluster="c",
         members=(member,),
@@ -49,11 +49,11 @@ def identity_in(parts: NodeComponents) -> LocalIdentity:
 
 def test_members_accept_each_other_however_they_are_described(tmp_path):
     write_testnet(tmp_path / "net", NewCluster(replicas=4, engine="pbft", base_port=0, insecure=True))
-    folder = tmp_path / "net" / "n1"
-    genesis = load_node_config(folder, load_engines()).genesis
+    directory = tmp_path / "net" / "n1"
+    genesis = load_node_config(directory, load_engines()).genesis
     setup = NodeSetup(
         name="n1",
-        key=read_signing_key(folder / "keys" / "consensus.key"),
+        key=read_signing_key(directory / "keys" / "consensus.key"),
         data=tmp_path / "data",
         tls=None,
         cluster=genesis.cluster.id,
@@ -61,7 +61,7 @@ def test_members_accept_each_other_however_they_are_described(tmp_path):
         addresses={each.name: each.peer_address for each in genesis.members},
         operators=genesis.operators.operators(),
     )
-    in_code, in_files = identity_in(setup.components()), identity_in(node_parts(folder))
+    in_code, in_files = identity_in(setup.components()), identity_in(node_parts(directory))
     assert in_code.genesis == in_files.genesis
     assert in_code.config == in_files.config
 

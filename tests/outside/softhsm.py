@@ -1,4 +1,4 @@
-"""Tokens of SoftHSM2 in a folder of their own."""
+"""Tokens of SoftHSM2 in a directory of their own."""
 
 import os
 import shutil
@@ -17,25 +17,29 @@ MODULE = next(filter(Path.exists, _MODULES), None)
 
 
 class Token(NamedTuple):
-    folder: Path
+    directory: Path
 
     @property
     def environment(self) -> dict[str, str]:
         """What a process needs to find the token."""
-        return {"SOFTHSM2_CONF": str(self.folder / "softhsm2.conf")}
+        return {"SOFTHSM2_CONF": str(self.directory / "softhsm2.conf")}
 
     def uri(self, label: str) -> str:
-        return f"pkcs11:token=bftkit;object={label}?module-path={MODULE}&pin-source={quote(str(self.folder / 'pin'))}"
+        return (
+            f"pkcs11:token=bftkit;object={label}?module-path={MODULE}&pin-source={quote(str(self.directory / 'pin'))}"
+        )
 
 
-def new_token(folder: Path) -> Token:
+def new_token(directory: Path) -> Token:
     """Make an empty token, and a file with its PIN."""
     if MODULE is None or shutil.which("softhsm2-util") is None:
         pytest.fail("this test needs SoftHSM2: apt-get install softhsm2")
-    token = Token(folder.resolve())
-    (folder / "tokens").mkdir(parents=True)
-    (folder / "softhsm2.conf").write_text(f"directories.tokendir = {token.folder / 'tokens'}\nlog.level = ERROR\n")
-    write_private_file(folder / "pin", f"{PIN}\n".encode())
+    token = Token(directory.resolve())
+    (directory / "tokens").mkdir(parents=True)
+    (directory / "softhsm2.conf").write_text(
+        f"directories.tokendir = {token.directory / 'tokens'}\nlog.level = ERROR\n"
+    )
+    write_private_file(directory / "pin", f"{PIN}\n".encode())
     command = ["softhsm2-util", "--init-token", "--free", "--label", "bftkit", "--pin", PIN, "--so-pin", "officer"]
     subprocess.run(command, env=os.environ | token.environment, check=True, capture_output=True)
     return token

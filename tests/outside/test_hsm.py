@@ -86,8 +86,8 @@ def test_a_lost_session_and_a_lost_token_come_back(token):
     keys = [create_token_key(token.uri(name)) for name in ("old", "new")]
     module().reinitialize()
     assert all(map(signs, keys))
-    (stored,) = (token.folder / "tokens").iterdir()
-    away = stored.rename(token.folder / "away")
+    (stored,) = (token.directory / "tokens").iterdir()
+    away = stored.rename(token.directory / "away")
     module().reinitialize()
     with pytest.raises(KeyUnavailable, match="0 tokens match, not one; the module shows none"):
         signs(keys[0])
@@ -112,7 +112,7 @@ def test_a_wrong_pin_is_tried_once_and_never_shown(token, monkeypatch):
 
 
 def test_a_pin_that_other_users_can_read_is_not_used(token):
-    (token.folder / "pin").chmod(0o644)
+    (token.directory / "pin").chmod(0o644)
     with pytest.raises(KeyUnavailable, match="chmod 600"):
         create_token_key(token.uri("n0"))
 

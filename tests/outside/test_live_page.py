@@ -1,4 +1,4 @@
-"""The live page in Chromium. The first test leaves `live-page.png` in its temporary folder, for `docs/_static`."""
+"""The live page in Chromium. The first test leaves `live-page.png` in its temporary directory, for `docs/_static`."""
 
 import importlib
 import re
@@ -80,7 +80,7 @@ def demo(*verb):
             process.terminate()
 
 
-async def watch_the_tour(page, folder):
+async def watch_the_tour(page, directory):
     await see(page, "#headline", "Healthy: tolerates one more failure")
     await see(page, "#blocks .commands", re.compile(r'pay\(payer="\w+", to="\w+", amount=\d+\) → \d+'))
     await see(page, "#blocks .events", "Credited(account=")
@@ -93,7 +93,7 @@ async def watch_the_tour(page, folder):
     await see(page, "#latency", re.compile(r"\d"))
     await see(page, "#throughput", re.compile("[1-9]"))
     await see(page, "#steps [aria-current]", "Your turn")
-    await page.screenshot(path=folder / "live-page.png")
+    await page.screenshot(path=directory / "live-page.png")
 
 
 async def play(page):

@@ -66,9 +66,9 @@ def until(find: Callable[[], Any], what: str) -> Any:
 class Watched:
     """Four members in their own processes, one with a signer, and a Prometheus with the shipped rules."""
 
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
         server = program("prometheus")
-        self.net, self.files, self._stack = folder / "net", write_monitoring_files(folder), stack
+        self.net, self.files, self._stack = directory / "net", write_monitoring_files(directory), stack
         self.http = stack.enter_context(httpx.Client(trust_env=False, timeout=30))
         write_testnet(self.net, NewCluster(base_port=0))
         self._address, *addresses = (f"127.0.0.1:{port}" for port in choose_ports(0, 5))
@@ -78,17 +78,17 @@ class Watched:
             "rule_files": [str(self.files["rules"])],
             "scrape_configs": [{"job_name": "bftkit", "static_configs": [{"targets": addresses}]}],
         }
-        (folder / "prometheus.yml").write_text(json.dumps(settings))
-        options = f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/data"
+        (directory / "prometheus.yml").write_text(json.dumps(settings))
+        options = f"--config.file={directory}/prometheus.yml", f"--storage.tsdb.path={directory}/data"
         stack.enter_context(
-            process(folder / "prometheus.log", server, *options, f"--web.listen-address={self._address}")
+            process(directory / "prometheus.log", server, *options, f"--web.listen-address={self._address}")
         )
         for name, address in self.addresses.items():
             file = self.net / name / "bftkit.toml"
             head, tail = file.read_text().split("[metrics]")
             file.write_text(f"{head}[metrics]" + tail.replace('address = ""', f'address = "{address}"', 1))
-        write_signer(folder / "s1", self.net / "n1", "tls")
-        stack.enter_context(process(folder / "s1.log", *BFTKIT, "signer", "run", folder / "s1"))
+        write_signer(directory / "s1", self.net / "n1", "tls")
+        stack.enter_context(process(directory / "s1.log", *BFTKIT, "signer", "run", directory / "s1"))
         self.began = time.time()
         self.members = {name: self.start(name) for name in NAMES}
 

@@ -10,7 +10,7 @@ import pytest
 from bftkit.admin.testnet import write_testnet
 from bftkit.bench import demo
 from tests.integration.signer_cluster import BFTKIT, write_signer
-from tests.node.signing.parts import short_folder
+from tests.node.signing.parts import short_dir
 from tests.outside.softhsm import Token
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(280)]
@@ -19,14 +19,14 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(280)]
 def test_a_cluster_with_a_member_on_softhsm_passes_the_checks_of_the_demo(monkeypatch):
     def write_with_signer(net, cluster):
         write_testnet(net, cluster)
-        write_signer(folder, net / "n0", "softhsm")
-        assert (folder / "keys/consensus.key").read_text().startswith("pkcs11:")
+        write_signer(directory, net / "n0", "softhsm")
+        assert (directory / "keys/consensus.key").read_text().startswith("pkcs11:")
         signer = subprocess.Popen(
-            [*BFTKIT, "signer", "run", folder], env=os.environ | Token(folder / "token").environment
+            [*BFTKIT, "signer", "run", directory], env=os.environ | Token(directory / "token").environment
         )
         opened.enter_context(signer)
         opened.callback(signer.kill)
-        while signer.poll() is None and not (folder / "s").exists():
+        while signer.poll() is None and not (directory / "s").exists():
             time.sleep(0.05)
 
     seen = []
@@ -34,7 +34,7 @@ def test_a_cluster_with_a_member_on_softhsm_passes_the_checks_of_the_demo(monkey
     monkeypatch.setattr(demo, "process_age_s", float)
     monkeypatch.setattr(demo, "LATE_S", 120.0)
     monkeypatch.setattr(demo, "HOLD_S", 122.0)
-    with short_folder() as folder, ExitStack() as opened:
+    with short_dir() as directory, ExitStack() as opened:
         plan = demo.DemoPlan(seconds=8, outstanding=64)
         result = demo.run_demo(plan, print, lambda at, statuses, rate: seen.extend(statuses))
     assert (result.verdict, result.missing, result.agreeing) == ("ok", [], 4)

@@ -33,7 +33,7 @@ exec env -i container=test SYSTEMD_UNIT_PATH="$0/units" SYSTEMD_GENERATOR_PATH=/
 ROOT = Path(__file__).parents[2]
 USERS = {"root": 0, "bftkit": 901, "bftkit-signer": 902}
 OVERRIDE = f"""[Service]
-# This Python may lie in a home folder or a temporary one, and there is no journal.
+# This Python may lie in a home directory or a temporary one, and there is no journal.
 ProtectHome=tmpfs
 BindReadOnlyPaths={sys.base_prefix} {sys.prefix} {ROOT}/src {ROOT}/plugins
 StandardOutput=append:/var/lib/bftkit/%i.log
@@ -49,7 +49,7 @@ def until(condition) -> None:
 
 
 class Systemd:
-    """Runs the nodes of the folder `net`."""
+    """Runs the nodes of the directory `net`."""
 
     def __init__(self, net: Path, pid: int) -> None:
         self.net, self._enter = net, ["nsenter", "--target", str(pid), "--mount", "--pid"]
@@ -74,8 +74,8 @@ def systemd(tmp_path):
     assert roots, "this test needs root, and control groups of version 2"
     own = Path("/proc/self/cgroup").read_text().rpartition("0::/")[2].strip()
     group, units = Path(roots[0], own, f"bftkit-test-{os.getpid()}"), tmp_path / "units"
-    for folder in (group, tmp_path / "net", tmp_path / "signers", units):
-        folder.mkdir()
+    for directory in (group, tmp_path / "net", tmp_path / "signers", units):
+        directory.mkdir()
     for unit in ROOT.glob("src/bftkit/admin/deploy/*.service"):
         (units / unit.name).write_text(unit.read_text().replace("/opt/bftkit", sys.prefix) + OVERRIDE)
     (tmp_path / "passwd").write_text("".join(f"{name}:x:{uid}:{uid}::/:/bin/false\n" for name, uid in USERS.items()))
@@ -93,12 +93,12 @@ def systemd(tmp_path):
         finally:
             outer.kill()
             until(lambda: "populated 0" in (group / "cgroup.events").read_text())
-            for folder, _, _ in os.walk(group, topdown=False):
-                Path(folder).rmdir()
+            for directory, _, _ in os.walk(group, topdown=False):
+                Path(directory).rmdir()
 
 
-def give(folder: Path, user: str = "bftkit") -> None:
-    subprocess.run(["chown", "-R", f"{USERS[user]}:{USERS['bftkit']}", folder], check=True)
+def give(directory: Path, user: str = "bftkit") -> None:
+    subprocess.run(["chown", "-R", f"{USERS[user]}:{USERS['bftkit']}", directory], check=True)
 
 
 def write(systemd: Systemd, **settings) -> str:
@@ -171,11 +171,11 @@ def test_the_start_of_a_member_that_freezes_fails_and_is_not_repeated(systemd):
 
 def test_a_signer_of_another_user_is_restarted_unless_its_guard_is_lost(systemd):
     write(systemd, replicas=1)
-    folder, unit = systemd.net.with_name("signers") / "n0", "bftkit-signer@n0"
+    directory, unit = systemd.net.with_name("signers") / "n0", "bftkit-signer@n0"
     give(systemd.net / "n0", "root")
-    new_signer(folder, systemd.net / "n0", "unix:/run/bftkit-signer/n0/socket")
+    new_signer(directory, systemd.net / "n0", "unix:/run/bftkit-signer/n0/socket")
     give(systemd.net / "n0")
-    give(folder, "bftkit-signer")
+    give(directory, "bftkit-signer")
     systemd(f"start {unit} bftkit@n0")
     systemd(f"kill -s STOP {unit}")
     until(lambda: systemd.logged("n0", "signer is listening") == 2)
@@ -183,7 +183,7 @@ def test_a_signer_of_another_user_is_restarted_unless_its_guard_is_lost(systemd)
     systemd("restart bftkit@n0")
     assert systemd(f"show --value -p NRestarts {unit}") == "1"
 
-    shutil.rmtree(folder / "data")
+    shutil.rmtree(directory / "data")
     systemd(f"kill -s KILL {unit}")
     until(lambda: systemd(f"show --value -p ExecMainStatus {unit}") not in ("0", "9"))
     assert systemd(f"show --value -p ExecMainStatus {unit}") == "2"

@@ -1,4 +1,4 @@
-"""A program that checks sdist, wheel and SBOM in a folder against the checkout; `nox -s package` runs it."""
+"""A program that checks sdist, wheel and SBOM in a directory against the checkout; `nox -s package` runs it."""
 
 import json
 import sys
@@ -25,10 +25,10 @@ def check(dist: Path) -> None:
     assert f"{name}.dist-info/licenses/LICENSE" in packed
 
     sources = {
-        (path.relative_to(ROOT / folder).as_posix(), path.read_bytes())
-        for folder in PRODUCT
+        (path.relative_to(ROOT / directory).as_posix(), path.read_bytes())
+        for directory in PRODUCT
         for path in text_files()
-        if path.is_relative_to(ROOT / folder)
+        if path.is_relative_to(ROOT / directory)
     }
     installed = {(path, content) for path, content in packed.items() if ".dist-info/" not in path}
     different = sorted({path for path, _ in sources ^ installed})

@@ -9,10 +9,10 @@ from pathlib import Path
 
 
 class Installation:
-    """An environment with bftkit, whose command runs in a folder."""
+    """An environment with bftkit, whose command runs in a directory."""
 
-    def __init__(self, prefix: Path, folder: Path) -> None:
-        self.prefix, self.folder = prefix, folder
+    def __init__(self, prefix: Path, directory: Path) -> None:
+        self.prefix, self.directory = prefix, directory
 
     def __call__(self, line: str, *, code: int = 0) -> str:
         """Run a command; return all that it has printed, as one line."""
@@ -26,7 +26,7 @@ class Installation:
         command = [self.prefix / "bin" / "bftkit", *line.split()]
         hidden = ("PYTHONPATH", "PYTHONDONTWRITEBYTECODE", "BFTKIT_CLUSTER")
         environment = {name: value for name, value in os.environ.items() if name not in hidden}
-        done = subprocess.run(command, cwd=self.folder, env=environment, capture_output=True, text=True, check=False)
+        done = subprocess.run(command, cwd=self.directory, env=environment, capture_output=True, text=True, check=False)
         assert done.returncode == code, f"{command}\n{done.stdout}\n{done.stderr}"
         return done
 

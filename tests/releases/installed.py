@@ -85,5 +85,5 @@ def try_command() -> None:
 if __name__ == "__main__":
     assert Path(bftkit.__file__).is_relative_to(sys.prefix), bftkit.__file__
     os.environ["PATH"] = str(Path(sys.executable).parent)  # no program of another environment is found
-    with TemporaryDirectory() as folder, chdir(folder):
+    with TemporaryDirectory() as directory, chdir(directory):
         {"library": try_library, "command": try_command}[sys.argv[1]]()

@@ -12,10 +12,10 @@ from tests.house.sources import ROOT, text_files
 from tests.releases.readiness import PLACEHOLDER, obstacles, release_tags
 
 
-def commit(folder: Path) -> None:
+def commit(directory: Path) -> None:
     settings = ("-c", "user.name=Test", "-c", "user.email=test@bftkit.test", "-c", "commit.gpgsign=false")
     for words in (["init"], ["add", "--all"], ["commit", "--message=Prepare a release"]):
-        subprocess.run(["git", *settings, *words], cwd=folder, capture_output=True, check=True)
+        subprocess.run(["git", *settings, *words], cwd=directory, capture_output=True, check=True)
 
 
 def test_every_obstacle_is_named(tmp_path):
@@ -42,18 +42,18 @@ def test_every_obstacle_is_named(tmp_path):
 def test_a_release_is_made_as_the_page_says(page):
     """It needs uv and a package index, like nox."""
     for path in text_files():
-        copy = page.folder / path.relative_to(ROOT)
+        copy = page.directory / path.relative_to(ROOT)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(path, copy)
     page.shell("unset VIRTUAL_ENV UV_PROJECT_ENVIRONMENT && export UV_PYTHON_DOWNLOADS=never")
     page.shell(f"export UV_PYTHON={shlex.quote(sys.executable)}")  # it need not be on PATH
     page.replacements = {"0.3.0": "99.0.0", "-s release": "-s release -- {}.{}".format(*sys.version_info)}
     page.run(before="nox")
-    (page.folder / "CHANGELOG.md").write_text("## 99.0.0\n")
-    settings = page.folder / "pyproject.toml"
+    (page.directory / "CHANGELOG.md").write_text("## 99.0.0\n")
+    settings = page.directory / "pyproject.toml"
     settings.write_text(settings.read_text().replace(PLACEHOLDER, "bftkit.test"))
     assert "not committed" in page.shell("git init --quiet && uv run nox -s release  # exits with 1")
-    commit(page.folder)
+    commit(page.directory)
     page.run()
     assert page.shell("git status --porcelain") == ""
-    assert release_tags(page.folder) == ["v99.0.0"]
+    assert release_tags(page.directory) == ["v99.0.0"]

@@ -1,4 +1,4 @@
-"""The plugin, as another project uses it: in a process and a folder of its own."""
+"""The plugin, as another project uses it: in a process and a directory of its own."""
 
 import subprocess
 import sys

@@ -12,19 +12,19 @@ def anyio_backend():
 
 
 @pytest.fixture(scope="module")
-async def folder(tmp_path_factory, anyio_backend):
+async def directory(tmp_path_factory, anyio_backend):
     path = tmp_path_factory.mktemp("web") / "net"
     async with running(path, OddMarket, "pbft", 4):
         yield path
 
 
 @pytest.fixture(scope="module")
-async def client(folder):
-    async with Client.open(folder, sessions=0) as opened:
+async def client(directory):
+    async with Client.open(directory, sessions=0) as opened:
         yield opened
 
 
 @pytest.fixture(scope="module")
-async def site(folder, client):
-    async with site_of(folder, client) as opened:
+async def site(directory, client):
+    async with site_of(directory, client) as opened:
         yield opened

@@ -93,11 +93,11 @@ class OddMarket(Market):
 
 
 @asynccontextmanager
-async def running(folder: Path, kind: type[Replicated], engine: str, replicas: int) -> AsyncIterator[list[Node]]:
+async def running(directory: Path, kind: type[Replicated], engine: str, replicas: int) -> AsyncIterator[list[Node]]:
     name = f"{kind.__module__}:{kind.__name__}"
-    write_testnet(folder, NewCluster(replicas=replicas, engine=engine, base_port=0, application=name))
+    write_testnet(directory, NewCluster(replicas=replicas, engine=engine, base_port=0, application=name))
     async with AsyncExitStack() as stack:
-        nodes = [await stack.enter_async_context(Node.open(folder / f"n{i}", kind())) for i in range(replicas)]
+        nodes = [await stack.enter_async_context(Node.open(directory / f"n{i}", kind())) for i in range(replicas)]
         for node in nodes:
             await node.ready()
         yield nodes
@@ -140,15 +140,15 @@ def bearer(token: str) -> dict[str, str]:
 _TEXTS: dict[Path, str] = {}
 
 
-def token_of_eve(folder: Path) -> str:
-    if folder not in _TEXTS:
-        _TEXTS[folder] = Tokens.of_client(folder).add("eve", (Right.READ, Right.WRITE, Right.EVENTS))
-    return _TEXTS[folder]
+def token_of_eve(directory: Path) -> str:
+    if directory not in _TEXTS:
+        _TEXTS[directory] = Tokens.of_client(directory).add("eve", (Right.READ, Right.WRITE, Right.EVENTS))
+    return _TEXTS[directory]
 
 
 @asynccontextmanager
-async def site_of(folder: Path, client: Client, most: int = 100, **settings: Any) -> AsyncIterator[Site]:
-    headers = bearer(token_of_eve(folder))
+async def site_of(directory: Path, client: Client, most: int = 100, **settings: Any) -> AsyncIterator[Site]:
+    headers = bearer(token_of_eve(directory))
     gateway = app(client, settings=GatewaySettings(**{"timeout_s": 60} | settings))
     async with (
         serving(gateway, "127.0.0.1:0", max_connections=most) as url,

@@ -84,12 +84,12 @@ async def test_a_body_must_be_declared_as_json(site):
     assert code_of(await site.http.post("/commands/who", content="{}")) == (415, "not_json")
 
 
-async def test_each_token_is_one_caller_in_every_gateway_with_few_clients(site, folder, client):
-    tokens = Tokens.of_client(folder)
-    texts = {"eve": token_of_eve(folder), "bob": tokens.add("bob")}
-    keys = {token.name: token.public_key.hex() for token in Tokens.of_client(folder)}
+async def test_each_token_is_one_caller_in_every_gateway_with_few_clients(site, directory, client):
+    tokens = Tokens.of_client(directory)
+    texts = {"eve": token_of_eve(directory), "bob": tokens.add("bob")}
+    keys = {token.name: token.public_key.hex() for token in Tokens.of_client(directory)}
     assert len({*keys.values(), client.public_key.hex()}) == len(keys) + 1
-    async with site_of(folder, client, clients=1) as other:
+    async with site_of(directory, client, clients=1) as other:
         for where, name in [(site, "bob"), (other, "bob"), (other, "eve"), (other, "bob")]:
             assert (await where.command("who", token=texts[name])).json()["result"] == keys[name]
         assert len(other.gateway._calls.clients[other.client]._slots) == 1
@@ -97,16 +97,18 @@ async def test_each_token_is_one_caller_in_every_gateway_with_few_clients(site, 
     assert code_of(await site.command("who", token=texts["bob"])) == (401, "unauthorized")
 
 
-async def test_a_key_is_executed_once_at_the_same_time_through_two_gateways_and_after_a_restart(site, folder, client):
+async def test_a_key_is_executed_once_at_the_same_time_through_two_gateways_and_after_a_restart(
+    site, directory, client
+):
     answers = []
 
     async def send(where):
         answers.append(await where.command("deposit", key="order-1", name="once", amount=5))
 
-    async with site_of(folder, client) as other, anyio.create_task_group() as tasks:
+    async with site_of(directory, client) as other, anyio.create_task_group() as tasks:
         for where in (site, other) * 4:
             tasks.start_soon(send, where)
-    async with site_of(folder, client) as restarted:
+    async with site_of(directory, client) as restarted:
         await send(restarted)
     assert {answer.text for answer in answers} == {answers[0].text}
     assert [answer.headers.get("idempotent-replayed") for answer in answers].count("true") == 8
@@ -128,12 +130,12 @@ async def test_a_block_shows_calls_results_and_events(site):
     assert block["hash"] == (await site.client.block_at(height)).hash.hex()
 
 
-async def test_a_proof_can_be_verified_without_the_gateway(site, folder, tmp_path):
+async def test_a_proof_can_be_verified_without_the_gateway(site, directory, tmp_path):
     await site.command("offer", name="a/b", number=-2, offer={"price": 4})
     answer = (await site.http.get("/proofs/offers/a%2Fb/-2")).json()
     assert (answer["exists"], answer["row"]) == (True, {"price": 4, "tags": []})
     (tmp_path / "proof.json").write_text(json.dumps(answer["proof"]))
-    assert RowProof.load(tmp_path / "proof.json", Market.offers).verify(folder) == Offer(4)
+    assert RowProof.load(tmp_path / "proof.json", Market.offers).verify(directory) == Offer(4)
     assert (await site.http.get("/proofs/accounts/a/b")).json()["exists"] is False
 
 
@@ -146,12 +148,12 @@ async def test_the_description_has_the_annotations_and_no_internal_command(site)
     assert arguments["properties"]["offer"] == {"$ref": "#/components/schemas/Offer"}
 
 
-async def test_every_route_needs_its_right_where_tokens_are_required(folder, client):
+async def test_every_route_needs_its_right_where_tokens_are_required(directory, client):
     reads = {"queries/balance?name=a": "read", "watch/balance?name=a": "read", "proofs/accounts/a": "blocks"}
     rights = reads | {"../../openapi.json": "read", "events": "events", "blocks": "blocks", "blocks/1": "blocks"}
-    tokens = Tokens.of_client(folder)
+    tokens = Tokens.of_client(directory)
     all_but = {right: tokens.add(f"all-but-{right}", set(Right) - {right}) for right in Right}
-    async with site_of(folder, client, require_token=True) as site:
+    async with site_of(directory, client, require_token=True) as site:
         del site.http.headers["Authorization"]
         for path, right in (rights | {"commands/who": "write"}).items():
             method = "POST" if right == "write" else "GET"
@@ -163,7 +165,7 @@ async def test_every_route_needs_its_right_where_tokens_are_required(folder, cli
             )
 
 
-async def test_a_mounted_gateway_serves_below_its_path_and_tells_browsers_its_origins(folder, client):
+async def test_a_mounted_gateway_serves_below_its_path_and_tells_browsers_its_origins(directory, client):
     gateway = app(client, settings=GatewaySettings(origins=("https://shop.example",)))
     transport = httpx.ASGITransport(Starlette(routes=[Mount("/group", gateway)]))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost/group") as http:
@@ -171,7 +173,7 @@ async def test_a_mounted_gateway_serves_below_its_path_and_tells_browsers_its_or
         assert "/group/openapi.json" in (await http.get("/nothing")).json()["detail"]
         assert code_of(await http.post("/api/v1/commands/who")) == (401, "unauthorized")
         done = await http.post(
-            "/api/v1/commands/who", headers=bearer(token_of_eve(folder)) | {"Origin": "https://shop.example"}
+            "/api/v1/commands/who", headers=bearer(token_of_eve(directory)) | {"Origin": "https://shop.example"}
         )
         assert (done.status_code, done.headers["access-control-allow-origin"]) == (200, "https://shop.example")
     await gateway.close()
@@ -187,9 +189,9 @@ async def test_tls(client, tmp_path):
         assert (await http.get(f"{url}/openapi.json")).status_code == 200
 
 
-async def test_what_would_open_the_cluster_is_refused(folder, client, tmp_path):
+async def test_what_would_open_the_cluster_is_refused(directory, client, tmp_path):
     with pytest.raises(ConfigurationError, match="as_operator"):
-        app(Client.open(folder, as_operator=True))
+        app(Client.open(directory, as_operator=True))
     for listen, tls, text in [
         ("0.0.0.0:0", None, "require_token"),
         ("8080", None, "HOST:PORT"),
@@ -211,8 +213,8 @@ async def heard_until_closed(url: str, request: bytes) -> bytes:
                 return heard
 
 
-async def test_a_slow_head_and_a_slow_body_end_their_connections(folder, client):
-    async with site_of(folder, client, timeout_s=0.2) as site:
+async def test_a_slow_head_and_a_slow_body_end_their_connections(directory, client):
+    async with site_of(directory, client, timeout_s=0.2) as site:
         assert await heard_until_closed(site.url, b"GET / HT") == b""
         head = b"POST /api/v1/queries/page HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{"
         assert (await heard_until_closed(site.url, head)).startswith(b"HTTP/1.1 408")
@@ -256,8 +258,8 @@ async def test_requests_that_wait_behind_another_stay_in_the_socket(client):
     assert taken < 1 << 20
 
 
-async def test_a_connection_beyond_the_limit_is_closed(folder, client):
-    async with site_of(folder, client, most=1) as site:
+async def test_a_connection_beyond_the_limit_is_closed(directory, client):
+    async with site_of(directory, client, most=1) as site:
         (await site.http.get("/queries/page")).raise_for_status()
         async with site.stream("/events"):
             assert await heard_until_closed(site.url, b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n") == b""
@@ -265,10 +267,10 @@ async def test_a_connection_beyond_the_limit_is_closed(folder, client):
 
 
 async def test_without_a_quorum_the_status_says_whether_a_command_may_have_run(tmp_path):
-    folder = tmp_path / "net"
-    async with running(folder, Market, "raft", 1) as (node,), Client.open(folder, sessions=0) as client:
-        other = Tokens.of_client(folder).add("other")
-        async with site_of(folder, client) as site:
+    directory = tmp_path / "net"
+    async with running(directory, Market, "raft", 1) as (node,), Client.open(directory, sessions=0) as client:
+        other = Tokens.of_client(directory).add("other")
+        async with site_of(directory, client) as site:
             await site.deposit("a")
             await node.close()
             site.gateway._calls._settings = site.gateway._calls.clients[site.client]._settings = GatewaySettings(
@@ -288,11 +290,11 @@ async def test_probes_need_no_token_and_only_readiness_follows_the_quorum(tmp_pa
                 await anyio.sleep(0.05)
 
     monkeypatch.setattr(sampler, "UNWATCHED_S", 0)
-    folder = tmp_path / "net"
+    directory = tmp_path / "net"
     async with (
-        running(folder, Market, "raft", 1) as (node,),
-        Client.open(folder, sessions=0) as client,
-        site_of(folder, client, require_token=True) as site,
+        running(directory, Market, "raft", 1) as (node,),
+        Client.open(directory, sessions=0) as client,
+        site_of(directory, client, require_token=True) as site,
     ):
         del site.http.headers["Authorization"]
         await until_readiness_is(200)

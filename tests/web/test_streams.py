@@ -46,7 +46,7 @@ class Stalled:
 
 
 @pytest.mark.full
-async def test_events_resume_within_a_block_and_from_before_the_gateway_has_followed(site, folder, client):
+async def test_events_resume_within_a_block_and_from_before_the_gateway_has_followed(site, directory, client):
     async with site.stream("/events") as messages:
         (position,) = await take(messages, 1)
         first = await site.deposit("a", times=3)
@@ -59,7 +59,7 @@ async def test_events_resume_within_a_block_and_from_before_the_gateway_has_foll
         ("", "AAE="),
         ("Paid", {"name": "b", "amount": 1, "note": "none"}),
     ]
-    async with site_of(folder, client) as restarted:
+    async with site_of(directory, client) as restarted:
         for where in (site, restarted):
             async with where.stream("/events?after=0", **{"Last-Event-ID": f"{first}.0"}) as messages:
                 assert (await take(messages, 5))[1:] == events[1:]
@@ -67,11 +67,11 @@ async def test_events_resume_within_a_block_and_from_before_the_gateway_has_foll
                 assert (await take(messages, 5))[1:] == [*events[:3], events[4]]
 
 
-async def test_blocks_come_in_order_through_several_pages_and_then_live(site, folder, client, monkeypatch):
+async def test_blocks_come_in_order_through_several_pages_and_then_live(site, directory, client, monkeypatch):
     monkeypatch.setattr(upstream, "PAGE_BLOCKS", 2)
     for _ in range(5):
         await site.deposit("c")
-    async with site_of(folder, client) as new, socket_of(new, "/blocks?after=0") as reader:
+    async with site_of(directory, client) as new, socket_of(new, "/blocks?after=0") as reader:
         last = await site.deposit("c")
         blocks = [json.loads(await reader.recv()) for _ in range(last + 1)][1:]
     assert [block["height"] for block in blocks] == list(range(1, last + 1))
@@ -108,14 +108,14 @@ async def test_the_reads_of_a_watch_have_as_much_time_as_the_gateway_gives_a_que
             assert (await take(messages, 1))[0]["result"] == 0
 
 
-async def test_many_readers_cost_the_members_and_the_encoder_as_much_as_one(site, folder, client, monkeypatch):
+async def test_many_readers_cost_the_members_and_the_encoder_as_much_as_one(site, directory, client, monkeypatch):
     calls = []
 
     def counted(owner, name):
         function = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *args, **more: calls.append(name) or function(*args, **more))
 
-    async with Client.open(folder, sessions=0) as own, site_of(folder, own) as new, AsyncExitStack() as stack:
+    async with Client.open(directory, sessions=0) as own, site_of(directory, own) as new, AsyncExitStack() as stack:
         counted(own, "blocks")
         paths = ["/events", "/watch/balance?name=many"] * 10
         readers = [await stack.enter_async_context(socket_of(new, path)) for path in paths]
@@ -151,11 +151,11 @@ async def test_an_idle_websocket_is_written_to_directly_unless_it_is_full(site, 
 
 @pytest.mark.parametrize("cause", ["fell behind", "stalled"])
 async def test_a_slow_reader_is_dropped_with_a_reason_delays_no_other_and_can_resume(
-    site, folder, client, cause, monkeypatch
+    site, directory, client, cause, monkeypatch
 ):
     monkeypatch.setattr(streams, "TICK_S", 0.01)
     monkeypatch.setattr(upstream, "BACKLOG_BYTES", 1_000 if cause == "fell behind" else 1 << 20)
-    async with site_of(folder, client) as new, new.stream("/events") as quick:
+    async with site_of(directory, client) as new, new.stream("/events") as quick:
         slow, events = Stalled(new.gateway), []
         await take(quick, 1)
         async with anyio.create_task_group() as tasks:
@@ -174,11 +174,11 @@ async def test_a_slow_reader_is_dropped_with_a_reason_delays_no_other_and_can_re
             assert received + (await take(resumed, 13 - len(received)))[1:] == events
 
 
-async def test_stalled_readers_of_one_user_do_not_keep_another_from_resuming(site, folder, client, monkeypatch):
+async def test_stalled_readers_of_one_user_do_not_keep_another_from_resuming(site, directory, client, monkeypatch):
     monkeypatch.setattr(streams, "CATCHING_UP", 2)
     monkeypatch.setattr(upstream, "BACKLOG_BYTES", 0)  # so each reader needs a page of its own
     await site.deposit("resumed")
-    async with site_of(folder, client, timeout_s=600) as new, anyio.create_task_group() as tasks:
+    async with site_of(directory, client, timeout_s=600) as new, anyio.create_task_group() as tasks:
         slow = [Stalled(new.gateway, b"after=0") for _ in range(2)]
         for reader in slow:
             tasks.start_soon(reader.read)
@@ -203,18 +203,18 @@ async def test_a_reader_cannot_fill_the_memory_with_frames(site, frames):
             await reader.wait_closed()
 
 
-async def test_a_token_in_a_url_is_never_logged(site, folder, caplog):
-    path = f"/events?access_token={token_of_eve(folder)}"
+async def test_a_token_in_a_url_is_never_logged(site, directory, caplog):
+    path = f"/events?access_token={token_of_eve(directory)}"
     with caplog.at_level(logging.DEBUG):
         async with socket_of(site, path) as reader, site.stream(path):
             await reader.recv()
-    naming = {record.name for record in caplog.records if token_of_eve(folder) in record.getMessage()}
+    naming = {record.name for record in caplog.records if token_of_eve(directory) in record.getMessage()}
     assert naming == {"httpx", "websockets.client"}  # the clients of this test
 
 
-async def test_a_quiet_stream_gets_its_position_and_an_unused_subscription_ends(site, folder, client, monkeypatch):
+async def test_a_quiet_stream_gets_its_position_and_an_unused_subscription_ends(site, directory, client, monkeypatch):
     monkeypatch.setattr(streams, "TICK_S", 0.005)
-    async with site_of(folder, client) as new:
+    async with site_of(directory, client) as new:
         async with new.stream("/events?kind=Other") as messages:
             height = await site.deposit("quiet")
             while int((await take(messages, 1))[0]["id"]) < height:
@@ -224,10 +224,10 @@ async def test_a_quiet_stream_gets_its_position_and_an_unused_subscription_ends(
         assert new.gateway._streams._limit.taken == new.gateway._guard.calls.taken == 0
 
 
-async def test_a_stream_ends_with_its_token_and_with_the_gateway(folder, client):
-    tokens = Tokens.of_client(folder)
+async def test_a_stream_ends_with_its_token_and_with_the_gateway(directory, client):
+    tokens = Tokens.of_client(directory)
     text = tokens.add("reader", [Right.EVENTS])
-    async with site_of(folder, client, require_token=True) as site:
+    async with site_of(directory, client, require_token=True) as site:
         for path, options, status in [
             ("/events", {}, 401),
             (f"/events?access_token={text}", {"origin": "http://a"}, 403),
@@ -244,30 +244,30 @@ async def test_a_stream_ends_with_its_token_and_with_the_gateway(folder, client)
             assert [each async for each in other][-1]["code"] == "unavailable"
 
 
-async def test_a_token_has_its_share_of_streams_and_of_watches(folder, client):
-    async with site_of(folder, client, streams=4, watches=2) as site, site.stream("/watch/balance?name=a"):
+async def test_a_token_has_its_share_of_streams_and_of_watches(directory, client):
+    async with site_of(directory, client, streams=4, watches=2) as site, site.stream("/watch/balance?name=a"):
         assert code_of(await site.http.get("/watch/balance?name=b")) == (429, "too_many")
         async with site.stream("/watch/balance?name=a"):
             assert code_of(await site.http.get("/events")) == (429, "too_many")
 
 
-async def test_a_gateway_that_the_members_deny_their_blocks_says_so(site, folder):
+async def test_a_gateway_that_the_members_deny_their_blocks_says_so(site, directory):
     await site.deposit("denied")
-    own = add_client(folder, "outsider").folder
-    async with Client.open(own, sessions=0) as client, site_of(folder / "clients/outsider", client) as new:
+    own = add_client(directory, "outsider").directory
+    async with Client.open(own, sessions=0) as client, site_of(directory / "clients/outsider", client) as new:
         for path in ("/events", "/blocks", "/blocks/1", "/proofs/accounts/a"):
             assert code_of(await new.http.get(path)) == (403, "forbidden")
 
 
-async def test_an_event_source_gets_a_temporary_problem_as_a_message_so_that_it_tries_again(folder, client):
+async def test_an_event_source_gets_a_temporary_problem_as_a_message_so_that_it_tries_again(directory, client):
     accept = {"Accept": "text/event-stream"}
-    async with site_of(folder, client) as site:
+    async with site_of(directory, client) as site:
         await site.gateway.close()
         assert code_of(await site.http.get("/events")) == (503, "unavailable")
         assert code_of(await site.http.get("/events?after=x", headers=accept)) == (400, "malformed")
         async with site.stream("/events", **accept) as messages:
             assert [(each["type"], each["status"]) async for each in messages] == [("problem", 503)]
-    async with site_of(folder, client, rate=0.001) as site:
+    async with site_of(directory, client, rate=0.001) as site:
         await site.http.get("/nothing")
         async with site.stream("/events", **accept) as messages:
             assert [each["status"] async for each in messages] == [429]

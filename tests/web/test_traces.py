@@ -17,10 +17,10 @@ def parent(trace_id: int, flags: str = "01") -> dict[str, str]:
 
 
 async def test_a_call_continues_the_trace_of_its_request_or_of_the_program_around(tmp_path, monkeypatch):
-    folder, sdk = tmp_path / "net", Recorded()
+    directory, sdk = tmp_path / "net", Recorded()
     monkeypatch.setattr(trace, "get_tracer_provider", lambda: sdk.provider)
-    async with running(folder, Market, "raft", 1), Client.open(folder, sessions=0) as client:
-        gateway, headers = app(client), bearer(token_of_eve(folder))
+    async with running(directory, Market, "raft", 1), Client.open(directory, sessions=0) as client:
+        gateway, headers = app(client), bearer(token_of_eve(directory))
         transport = httpx.ASGITransport(gateway)
         async with httpx.AsyncClient(transport=transport, base_url="http://localhost/api/v1", headers=headers) as http:
             for sent in (parent(6, "00"), parent(7), {"traceparent": "nonsense"}):

@@ -10,16 +10,16 @@ import msgspec
 from cryptography import x509
 
 from bftkit.admin.each_group import groups_in, through_machine
-from bftkit.admin.node_folder import read_node_file
+from bftkit.admin.node_dir import read_node_file
 from bftkit.admin.operator import Operator
-from bftkit.admin.retirement import removed_folders
-from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENT_NAME, CLIENTS_FOLDER, ISSUED_FOLDER, record_issued
-from bftkit.client.config import CLIENT_FILE, OPERATOR_TLS_FOLDER, read_client_file
+from bftkit.admin.retirement import removed_dirs
+from bftkit.admin.testnet import AUTHORITY_DIR, CLIENT_NAME, CLIENTS_DIR, ISSUED_DIR, record_issued
+from bftkit.client.config import CLIENT_FILE, OPERATOR_TLS_DIR, read_client_file
 from bftkit.core.epoch import EpochConfig
 from bftkit.errors import BftkitError, ConfigurationError
 from bftkit.host.clock import SystemClock
 from bftkit.host.config.chain_file import CHAIN_FILE, GENESIS_FILE, read_proved_links
-from bftkit.host.config.groups import group_folders
+from bftkit.host.config.groups import group_dirs
 from bftkit.host.config.loader import NODE_FILE, load_genesis
 from bftkit.host.config.observer_file import is_observer, load_observer_file
 from bftkit.host.network.certificate_watch import is_issued_by
@@ -42,7 +42,7 @@ from bftkit.host.storage.plain_file import replace_file
 from bftkit.plugins import load_engines
 from bftkit.protocol.wire.handshake import CertificateRole
 
-RENEWED_FOLDER = "renewed"
+RENEWED_DIR = "renewed"
 """Subdirectory of the cluster directory for renewed certificates whose owner's directory is read-only or remote."""
 
 ASK_S = 3.0
@@ -54,7 +54,7 @@ class Renewed(msgspec.Struct, frozen=True):
 
     name: str
     role: str
-    folder: str
+    directory: str
     """Where the certificate was written."""
     in_place: bool
     """Whether the owner's files were replaced. If not, the operator must copy the new files."""
@@ -97,27 +97,27 @@ def renew(
     Raises:
         ConfigurationError: A name or the CA is invalid, in which case nothing is written, or a write fails.
     """
-    folder = authority or cluster / AUTHORITY_FOLDER
-    issuer = valid_authority(folder)
+    directory = authority or cluster / AUTHORITY_DIR
+    issuer = valid_authority(directory)
     owners = _without_revoked(
         _chosen(_owners(cluster, epochs), names, role, cluster), names, newest_configs(cluster, epochs)
     )
     issued = [
-        (owner, issue(issuer, owner.role, owner.name, valid_days=days, is_reader=_is_reader(owner, folder)))
+        (owner, issue(issuer, owner.role, owner.name, valid_days=days, is_reader=_is_reader(owner, directory)))
         for owner in owners
     ]
     for owner, credentials in issued:
         trusted = owner.files[-1] if owner.files else None
         if trusted and trusted.is_file() and not is_issued_by(credentials.certificate_pem, trusted.read_bytes()):
             raise ConfigurationError(
-                f"{owner.name} trusts the authority in {trusted}, which differs from the authority in {folder}"
+                f"{owner.name} trusts the authority in {trusted}, which differs from the authority in {directory}"
             )
     renewed = []
     for owner, credentials in issued:
         if owner.role != "node":
-            record_issued(folder, owner.name, credentials)
+            record_issued(directory, owner.name, credentials)
         own = None if out or _is_read_only(owner) else owner.files
-        files = own or _files_in((out or cluster / RENEWED_FOLDER) / owner.name)
+        files = own or _files_in((out or cluster / RENEWED_DIR) / owner.name)
         _write(credentials, files, is_in_use=own is not None)
         expires_at = x509.load_pem_x509_certificate(credentials.certificate_pem).not_valid_after_utc
         renewed.append(Renewed(owner.name, owner.role, str(files[1].parent), own is not None, expires_at))
@@ -127,19 +127,19 @@ def renew(
 def _is_reader(owner: _Owner, authority: Path) -> bool:
     """Return whether a client has read access, according to its current certificate or else all recorded ones."""
     own = [owner.files[1]] if owner.files and owner.files[1].is_file() else []
-    files = own or sorted((authority / ISSUED_FOLDER / owner.name).glob("*.pem"))
+    files = own or sorted((authority / ISSUED_DIR / owner.name).glob("*.pem"))
     return owner.role == "client" and (all(map(is_reader_certificate, files)) if files else owner.name == CLIENT_NAME)
 
 
-def valid_authority(folder: Path) -> Authority:
+def valid_authority(directory: Path) -> Authority:
     """Load the CA from a directory. Raise ConfigurationError if it is missing or has expired."""
-    if not (folder / AUTHORITY_KEY_FILE).is_file():
+    if not (directory / AUTHORITY_KEY_FILE).is_file():
         raise ConfigurationError(
-            f"there is no {AUTHORITY_KEY_FILE} in {folder}: specify its directory with --authority"
+            f"there is no {AUTHORITY_KEY_FILE} in {directory}: specify its directory with --authority"
         )
-    issuer = read_authority(folder)
+    issuer = read_authority(directory)
     if (end := issuer.certificate.not_valid_after_utc) < SystemClock().wall_time():
-        raise ConfigurationError(f"the authority in {folder} expired on {end:%Y-%m-%d}")
+        raise ConfigurationError(f"the authority in {directory} expired on {end:%Y-%m-%d}")
     return issuer
 
 
@@ -157,14 +157,16 @@ def _without_revoked(owners: list[_Owner], names: Sequence[str], configs: Sequen
 def newest_configs(cluster: Path, epochs: Sequence[EpochConfig]) -> list[EpochConfig]:
     """Return each group's newest configuration among `epochs` and the epoch chains stored in `cluster`."""
     known = list(epochs)
-    if (folder := _genesis_folder(cluster)) is not None:
-        for group, place in ((None, folder), *group_folders(folder).items()):
-            known += [link.config for link in read_proved_links(place / CHAIN_FILE, folder / GENESIS_FILE, group)]
+    if (directory := _genesis_dir(cluster)) is not None:
+        for group, place in ((None, directory), *group_dirs(directory).items()):
+            known += [link.config for link in read_proved_links(place / CHAIN_FILE, directory / GENESIS_FILE, group)]
     return list({each.group: each for each in sorted(known, key=lambda each: each.epoch)}.values())
 
 
-def _genesis_folder(cluster: Path) -> Path | None:
-    return next((folder for folder in (cluster / CLIENT_NAME, cluster) if (folder / GENESIS_FILE).is_file()), None)
+def _genesis_dir(cluster: Path) -> Path | None:
+    return next(
+        (directory for directory in (cluster / CLIENT_NAME, cluster) if (directory / GENESIS_FILE).is_file()), None
+    )
 
 
 def running_epochs(cluster: Path, address: str = "") -> list[EpochConfig]:
@@ -212,31 +214,33 @@ def _chosen(known: list[_Owner], names: Sequence[str], role: CertificateRole | N
 
 def _owners(cluster: Path, epochs: Sequence[EpochConfig]) -> list[_Owner]:
     """Return the nodes and clients that have local directories, followed by the remaining members."""
-    folders = [cluster, *sorted(path for path in cluster.glob("*") if path.is_dir())]
-    folders += sorted(cluster.glob(f"{CLIENTS_FOLDER}/*"))
-    removed = removed_folders(cluster, epochs)
-    here = [owner for folder in folders if folder not in removed and (owner := _owner_of(folder)) is not None]
+    directories = [cluster, *sorted(path for path in cluster.glob("*") if path.is_dir())]
+    directories += sorted(cluster.glob(f"{CLIENTS_DIR}/*"))
+    removed = removed_dirs(cluster, epochs)
+    here = [
+        owner for directory in directories if directory not in removed and (owner := _owner_of(directory)) is not None
+    ]
     nodes = {owner.name for owner in here if owner.role == "node"}
     # In a single node's or client's directory, do not renew the other members listed in the genesis file.
     members = () if _owner_of(cluster) is not None else _members(cluster, epochs)
     return here + [_Owner(name, "node") for name in members if name not in nodes]
 
 
-def _owner_of(folder: Path) -> _Owner | None:
-    if is_observer(folder):
-        observer = load_observer_file(folder).observer
+def _owner_of(directory: Path) -> _Owner | None:
+    if is_observer(directory):
+        observer = load_observer_file(directory).observer
         return _Owner(observer.name, "observer", _files_in(Path(observer.certificates)))
-    if (folder / NODE_FILE).is_file():
-        node = read_node_file(folder)
+    if (directory / NODE_FILE).is_file():
+        node = read_node_file(directory)
         keys = node.keys
-        files = (folder / keys.tls_key, folder / keys.tls_certificate, folder / keys.authority)
+        files = (directory / keys.tls_key, directory / keys.tls_certificate, directory / keys.authority)
         return _Owner(node.node.name, "node", files)
-    if (files := _files_in(folder / Path(OPERATOR_TLS_FOLDER).name))[1].is_file():
+    if (files := _files_in(directory / Path(OPERATOR_TLS_DIR).name))[1].is_file():
         return _Owner(certificate_owner(files[1])[1], "admin", files)
-    if not (folder / CLIENT_FILE).is_file():
+    if not (directory / CLIENT_FILE).is_file():
         return None
-    client = read_client_file(folder / CLIENT_FILE)
-    files = _files_in(folder / client.keys)
+    client = read_client_file(directory / CLIENT_FILE)
+    files = _files_in(directory / client.keys)
     # Only the certificate shows whether a client is an administrator.
     role, name = certificate_owner(files[1]) if files[1].is_file() else ("client", client.name)
     return _Owner(name, "admin" if role == "admin" else "client", files)
@@ -244,16 +248,16 @@ def _owner_of(folder: Path) -> _Owner | None:
 
 def _members(cluster: Path, epochs: Sequence[EpochConfig]) -> list[str]:
     """Return the names of the members and learners in the newest known epoch of each group."""
-    if (folder := _genesis_folder(cluster)) is None:
+    if (directory := _genesis_dir(cluster)) is None:
         return []
-    genesis = load_genesis(folder / GENESIS_FILE, load_engines())
+    genesis = load_genesis(directory / GENESIS_FILE, load_engines())
     names = {number: list(group.members) for number, group in enumerate(genesis.groups)}
     names |= {each.group: [one.name for one in each.membership().replicas] for each in newest_configs(cluster, epochs)}
     return sorted({name for each in names.values() for name in each}) or [member.name for member in genesis.members]
 
 
-def _files_in(folder: Path) -> tuple[Path, Path, Path]:
-    return folder / CERTIFICATE_KEY_FILE, folder / CERTIFICATE_FILE, folder / AUTHORITY_FILE
+def _files_in(directory: Path) -> tuple[Path, Path, Path]:
+    return directory / CERTIFICATE_KEY_FILE, directory / CERTIFICATE_FILE, directory / AUTHORITY_FILE
 
 
 def _write(credentials: Credentials, files: tuple[Path, Path, Path], *, is_in_use: bool) -> None:

@@ -8,13 +8,13 @@ from pathlib import Path
 import msgspec
 
 from bftkit.admin.certificates import newest_configs, running_epochs, valid_authority
-from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENTS_FOLDER, ISSUED_FOLDER, record_issued, write_client
-from bftkit.client.config import OPERATOR_TLS_FOLDER, SIGNING_KEY_FILE, find_client_file, read_client_file
+from bftkit.admin.testnet import AUTHORITY_DIR, CLIENTS_DIR, ISSUED_DIR, record_issued, write_client
+from bftkit.client.config import OPERATOR_TLS_DIR, SIGNING_KEY_FILE, find_client_file, read_client_file
 from bftkit.client.reconfigure import AlreadyDone
 from bftkit.core.epoch import EpochConfig, Revocation
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.host.config.chain_file import CHAIN_FILE
-from bftkit.host.config.groups import group_folders
+from bftkit.host.config.groups import group_dirs
 from bftkit.host.network.credentials import (
     CERTIFICATE_DAYS,
     CERTIFICATE_FILE,
@@ -48,7 +48,7 @@ class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True):
 class AddedClient(IssuedCertificate, frozen=True, kw_only=True):
     """The certificate, directory and public key of a newly created client."""
 
-    folder: str
+    directory: str
     """The client directory, to be passed to `Client.open`."""
     public_key: str
     """The public key that `caller()` returns for this client's commands, in hex."""
@@ -73,32 +73,32 @@ def add_client(
     Raises:
         ConfigurationError: The name already has an unrevoked certificate, or the directory exists or cannot be written.
     """
-    model, authority = find_client_file(cluster), authority or cluster / AUTHORITY_FOLDER
+    model, authority = find_client_file(cluster), authority or cluster / AUTHORITY_DIR
     file = read_client_file(model)
     credentials = issue(valid_authority(authority), "client", name, valid_days=days, is_reader=is_reader)
     if _issued(authority, name):
         known = list_clients(authority, newest_configs(cluster, running_epochs(cluster, address)))
         if any(each.name == name and each.revoked_in is None for each in known):
             raise ConfigurationError(f"{name} already has a certificate: choose another name, or use `certs renew`")
-    folder = out or cluster / CLIENTS_FOLDER / name
-    if folder.exists():
-        raise ConfigurationError(f"{folder} exists: move it away, or choose another directory with --out")
+    directory = out or cluster / CLIENTS_DIR / name
+    if directory.exists():
+        raise ConfigurationError(f"{directory} exists: move it away, or choose another directory with --out")
     try:
         genesis = (model.parent / file.genesis).read_text(encoding="utf-8")
-        folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_client(folder, name, credentials, genesis, insecure=file.insecure, peers=file.peers, key=key)
-        for place in (Path(), *(Path(each.name) for each in group_folders(model.parent).values())):
+        directory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_client(directory, name, credentials, genesis, insecure=file.insecure, peers=file.peers, key=key)
+        for place in (Path(), *(Path(each.name) for each in group_dirs(model.parent).values())):
             if (model.parent / place / CHAIN_FILE).is_file():
-                (folder / place).mkdir(exist_ok=True)
-                shutil.copyfile(model.parent / place / CHAIN_FILE, folder / place / CHAIN_FILE)
+                (directory / place).mkdir(exist_ok=True)
+                shutil.copyfile(model.parent / place / CHAIN_FILE, directory / place / CHAIN_FILE)
         record_issued(authority, name, credentials)
     except (OSError, ConfigurationError) as error:
-        shutil.rmtree(folder, ignore_errors=True)  # an unrecorded certificate could not be revoked by name
-        raise ConfigurationError(f"the client cannot be written to {folder}: {error}") from error
+        shutil.rmtree(directory, ignore_errors=True)  # an unrecorded certificate could not be revoked by name
+        raise ConfigurationError(f"the client cannot be written to {directory}: {error}") from error
     return AddedClient(
-        **msgspec.structs.asdict(_described(folder / "keys" / CERTIFICATE_FILE)),
-        folder=str(folder),
-        public_key=read_signing_key(folder / "keys" / SIGNING_KEY_FILE).public_key.hex(),
+        **msgspec.structs.asdict(_described(directory / "keys" / CERTIFICATE_FILE)),
+        directory=str(directory),
+        public_key=read_signing_key(directory / "keys" / SIGNING_KEY_FILE).public_key.hex(),
     )
 
 
@@ -140,7 +140,7 @@ def certificates_of(name: str, authority: Path, files: Sequence[Path] = ()) -> l
 
 def require_other_certificate(cluster: Path, revoked: Sequence[IssuedCertificate]) -> None:
     """Raise Rejected if `revoked` includes the certificate that the operator connects with."""
-    own = cluster / OPERATOR_TLS_FOLDER / CERTIFICATE_FILE
+    own = cluster / OPERATOR_TLS_DIR / CERTIFICATE_FILE
     if own.is_file() and (used := _described(own)) in revoked:
         raise Rejected(
             f"revoking this certificate would lock the operators out: keep a copy of {own}, run `bftkit certs renew "
@@ -160,7 +160,7 @@ def with_revoked(config: EpochConfig, certificates: Sequence[IssuedCertificate])
 
 
 def _issued(authority: Path, name: str | None = None) -> list[IssuedCertificate]:
-    files = sorted((authority / ISSUED_FOLDER).glob("*/*.pem"))
+    files = sorted((authority / ISSUED_DIR).glob("*/*.pem"))
     return [_described(file) for file in files if name in (None, file.parent.name)]
 
 

@@ -11,13 +11,13 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from bftkit.admin.each_group import hosted_groups
-from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, read_client_file
+from bftkit.client.config import CLIENT_DIR, CLIENT_FILE, read_client_file
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.chain_file import CHAIN_FILE, read_proved_links
 from bftkit.host.config.comparison import differing_settings, unusual_values
 from bftkit.host.config.engines import Engines
 from bftkit.host.config.errors import Problem
-from bftkit.host.config.groups import group_folders
+from bftkit.host.config.groups import group_dirs
 from bftkit.host.config.loader import GenesisConfig, NodeConfig, check_files, load_genesis
 from bftkit.host.config.observer_file import OBSERVER_FILE, is_observer, load_observer_file
 from bftkit.host.config.signer_file import SIGNER_FILE, load_signer_file
@@ -81,7 +81,7 @@ def _problems_of(path: Path | str, check: Callable[[], object]) -> Sequence[Prob
 
 
 def _client_files(path: Path) -> list[Path]:
-    candidates = (path, path / CLIENT_FILE, path / CLIENT_FOLDER / CLIENT_FILE)
+    candidates = (path, path / CLIENT_FILE, path / CLIENT_DIR / CLIENT_FILE)
     return [file for file in candidates if file.name == CLIENT_FILE and file.is_file()]
 
 
@@ -130,8 +130,8 @@ class _Comparison:
         genesis_file = path.parent / client.genesis
         genesis = load_genesis(genesis_file, engines)
         read_proved_links(path.parent / CHAIN_FILE, genesis_file)
-        for group, folder in group_folders(path.parent).items():
-            read_proved_links(folder / CHAIN_FILE, genesis_file, group)
+        for group, directory in group_dirs(path.parent).items():
+            read_proved_links(directory / CHAIN_FILE, genesis_file, group)
         if self._genesis:
             # A client uses only these settings to recognise its cluster.
             both = differing_settings({**self._genesis, name: (str(genesis_file), genesis)})

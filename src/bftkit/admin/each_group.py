@@ -6,10 +6,10 @@ from typing import TypeVar
 
 import anyio
 
-from bftkit.admin.node_folder import data_folder
+from bftkit.admin.node_dir import data_dir
 from bftkit.client.config import cluster_of
 from bftkit.errors import BftkitError, NotReady
-from bftkit.host.config.groups import group_folders
+from bftkit.host.config.groups import group_dirs
 from bftkit.host.config.loader import NODE_FILE, NodeConfig, group_config
 from bftkit.node.from_files import is_placed
 from bftkit.node.safety.first_start import FirstStart
@@ -31,9 +31,9 @@ def hosted_groups(machine: NodeConfig) -> dict[int, NodeConfig]:
     return {group: config for group, config in configs.items() if is_placed(config)}
 
 
-def stored_groups(folder: Path) -> dict[int, Path]:
+def stored_groups(directory: Path) -> dict[int, Path]:
     """Return the data directory of each group that has run, given a machine directory or its data directory."""
-    found = group_folders(data_folder(folder) if (folder / NODE_FILE).is_file() else folder)
+    found = group_dirs(data_dir(directory) if (directory / NODE_FILE).is_file() else directory)
     return {group: data for group, data in found.items() if not FirstStart(data).is_allowed()}
 
 

@@ -15,20 +15,20 @@ import msgspec
 
 from bftkit.admin.certificates import newest_configs
 from bftkit.admin.clients import add_client
-from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.deploy import PAGE_FILE
 from bftkit.admin.monitoring.alert_rules import as_yaml, rules
-from bftkit.admin.node_folder import CONSENSUS_KEY_FILE, KEYS_FOLDER, data_folder, has_run
+from bftkit.admin.node_dir import CONSENSUS_KEY_FILE, KEYS_DIR, data_dir, has_run
 from bftkit.admin.operator import Operator
 from bftkit.admin.testnet import (
-    CLIENTS_FOLDER,
+    CLIENTS_DIR,
     DEFAULT_BASE_PORT,
     NewCluster,
     member_names,
     parse_members,
     write_testnet,
 )
-from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, cluster_of
+from bftkit.client.config import CLIENT_DIR, CLIENT_FILE, cluster_of
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ConfigurationError
@@ -40,11 +40,11 @@ from bftkit.host.config.observer_file import OBSERVER_FILE, is_observer, load_ob
 from bftkit.host.network.credentials import read_private_key
 from bftkit.host.storage.plain_file import reading_files, replace_file, writing_private_file
 from bftkit.node.backup.start_state import START_FILE
-from bftkit.node.safety.data_folder import prepare_data_folder
+from bftkit.node.safety.data_dir import prepare_data_dir
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.plugins import load_engine, load_engines
 
-KUBERNETES_FOLDER = "kubernetes"
+KUBERNETES_DIR = "kubernetes"
 """Subdirectory of the cluster directory that holds the chart, its values and the secrets."""
 SECRET_BYTES = 1 << 20
 """Maximum size of a Kubernetes secret."""
@@ -90,10 +90,10 @@ class _Deployment(NamedTuple):
 
 def _check_names(names: Iterable[str]) -> None:
     for name in names:
-        if name == KUBERNETES_FOLDER or not re.fullmatch(_NAME, name):
+        if name == KUBERNETES_DIR or not re.fullmatch(_NAME, name):
             raise ConfigurationError(
                 f"{name}: on Kubernetes, a cluster or a member has only a name, without a host. The name must be a "
-                f"letter followed by up to 24 of a-z, 0-9 and inner hyphens, and must not be {KUBERNETES_FOLDER}"
+                f"letter followed by up to 24 of a-z, 0-9 and inner hyphens, and must not be {KUBERNETES_DIR}"
             )
 
 
@@ -123,13 +123,13 @@ async def record_running(directory: Path, timeout: float) -> None:
         NotReady: The cluster is unreachable.
     """
     _place_of(directory)
-    folder = ClusterFolder(directory)
+    files = ClusterDirectory(directory)
     async with Operator.open(directory, timeout=timeout) as operator:
         answers = await operator.refresh(by_all=True)
-        folder.update(operator)
-    for node in filter(None, map(folder.node_folder, answers)):
-        prepare_data_folder(data_folder(node))
-        FirstStart(data_folder(node)).mark_started()
+        files.update(operator)
+    for node in filter(None, map(files.node_dir, answers)):
+        prepare_data_dir(data_dir(node))
+        FirstStart(data_dir(node)).mark_started()
 
 
 def _place_of(directory: Path) -> _Deployment:
@@ -160,26 +160,26 @@ def write_chart_files(directory: Path) -> dict[str, Any]:
     members, observers = _member_pods(directory, place, epoch), dict[str, str]()
     secrets = [_client_secret(directory, place, "gateway", "tokens.json"), _client_secret(directory, place, "backup")]
     for name in members.values():
-        folder = directory / name
-        files = [folder / file for file in (NODE_FILE, GENESIS_FILE, CHAIN_FILE, START_FILE)]
-        texts = {"has-run": str(has_run(folder)).lower()}
-        secrets.append(place.secret(f"node-{name}", [*files, *(folder / KEYS_FOLDER).iterdir()], texts))
-    for folder in filter(is_observer, sorted(directory.iterdir())):
-        own = load_observer_file(folder).observer
+        path = directory / name
+        files = [path / file for file in (NODE_FILE, GENESIS_FILE, CHAIN_FILE, START_FILE)]
+        texts = {"has-run": str(has_run(path)).lower()}
+        secrets.append(place.secret(f"node-{name}", [*files, *(path / KEYS_DIR).iterdir()], texts))
+    for path in filter(is_observer, sorted(directory.iterdir())):
+        own = load_observer_file(path).observer
         stateful_set = place.stateful_set(own.name, own.address, DEFAULT_BASE_PORT + 1)
         if other := (members | observers).get(stateful_set):
             raise ConfigurationError(f"{own.name} and {other} cannot both run in the pod {stateful_set}-0")
         observers[stateful_set] = own.name
-        files = [folder / OBSERVER_FILE, Path(own.genesis), Path(own.signing_key), *Path(own.certificates).iterdir()]
+        files = [path / OBSERVER_FILE, Path(own.genesis), Path(own.signing_key), *Path(own.certificates).iterdir()]
         secrets.append(place.secret(f"node-{own.name}", files, {}))
     faults = tolerated_disruptions(epoch.fault_model, len(epoch.members))
     values = {**place._asdict(), "faults": faults, "members": members, "observers": observers}
     # The first key survives key rotation, and distinguishes clusters or members that have the same name.
-    keys = {name: read_private_key(directory / name / KEYS_FOLDER / CONSENSUS_KEY_FILE) for name in members.values()}
+    keys = {name: read_private_key(directory / name / KEYS_DIR / CONSENSUS_KEY_FILE) for name in members.values()}
     values["volumeRecords"] = {
         name: f"{place.cluster}-{name}-{key.public_key[-5:].hex()}" for name, key in keys.items()
     }
-    out, command = directory / KUBERNETES_FOLDER, "bftkit cluster kubernetes"
+    out, command = directory / KUBERNETES_DIR, "bftkit cluster kubernetes"
     shutil.rmtree(out / "bftkit", ignore_errors=True)  # another release may have had other templates
     shutil.copytree(_HELM, out, dirs_exist_ok=True, ignore=shutil.ignore_patterns("page.md"))
     replace_file(out / "values.yaml", as_yaml(values | {"alertRules": rules()}, command).encode())
@@ -192,11 +192,11 @@ def _member_pods(directory: Path, place: _Deployment, epoch: EpochConfig) -> dic
     """Return the member of each StatefulSet. A learner with the address of a member is replacing it in its pod."""
     found: dict[str, str] = {}
     for member in epoch.members + epoch.learners:
-        if not (folder := directory / member.name).is_dir():
-            raise ConfigurationError(f"{folder} is missing, and the chart would remove that member's pod")
-        if not (key := folder / KEYS_FOLDER / CONSENSUS_KEY_FILE).is_file():
+        if not (path := directory / member.name).is_dir():
+            raise ConfigurationError(f"{path} is missing, and the chart would remove that member's pod")
+        if not (key := path / KEYS_DIR / CONSENSUS_KEY_FILE).is_file():
             raise ConfigurationError(f"{key} is missing: the chart gives each pod its key, and runs no signer")
-        config = load_node_config(folder, load_engines())
+        config = load_node_config(path, load_engines())
         name = place.stateful_set(member.name, own_addresses(config.node, config.genesis).address, DEFAULT_BASE_PORT)
         if name in found and member not in epoch.learners:
             raise ConfigurationError(f"{member.name} and {found[name]} cannot both run in the pod {name}-0")
@@ -206,6 +206,6 @@ def _member_pods(directory: Path, place: _Deployment, epoch: EpochConfig) -> dic
 
 def _client_secret(directory: Path, place: _Deployment, name: str, *extra: str) -> dict[str, Any]:
     """Return a Secret with a client's keys and the operator's up-to-date genesis and epoch chain."""
-    files = [directory / CLIENT_FOLDER / file for file in (GENESIS_FILE, CHAIN_FILE, *extra)]
-    files += (directory / CLIENTS_FOLDER / name / KEYS_FOLDER).iterdir()
+    files = [directory / CLIENT_DIR / file for file in (GENESIS_FILE, CHAIN_FILE, *extra)]
+    files += (directory / CLIENTS_DIR / name / KEYS_DIR).iterdir()
     return place.secret(name, files, {CLIENT_FILE: "\n".join([*FORMAT_LINES, f'name = "{name}"', 'keys = "."', ""])})

@@ -12,7 +12,7 @@ from pathlib import Path
 import anyio
 import msgspec
 
-from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.operator import Operator
 from bftkit.admin.request_file import RequestFile
 from bftkit.client.reconfigure import ChangeConditions, ChangePending, EpochRecord, NextConfig
@@ -149,51 +149,58 @@ def joining(member: Member, old: str = "") -> NextConfig:
     return partial(with_member_for, old=old, member=member) if old else partial(with_member, member=member)
 
 
-def leaving(folder: ClusterFolder, name: str) -> NextConfig:
+def leaving(directory: ClusterDirectory, name: str) -> NextConfig:
     """Return the change that removes a member."""
-    return partial(without_member, name=name, min_faults=folder.genesis.cluster.min_faults or 0)
+    return partial(without_member, name=name, min_faults=directory.genesis.cluster.min_faults or 0)
 
 
 async def join(
-    operator: Operator, folder: ClusterFolder, member: Member, old: str, conditions: ChangeConditions, timeout: float
+    operator: Operator,
+    directory: ClusterDirectory,
+    member: Member,
+    old: str,
+    conditions: ChangeConditions,
+    timeout: float,
 ) -> EpochRecord:
     """Add a learner, and request its promotion to member once it has caught up.
 
     Returns the epoch with the learner, and does not wait for the next one. See `Operator.change` for exceptions.
     """
-    record = await learn(operator, folder, member, old, timeout)
+    record = await learn(operator, directory, member, old, timeout)
     # An earlier call may have been interrupted after the member had joined.
     if member not in operator.genesis.config.members:
         await operator.request_change(joining(member, old), for_learner(conditions), timeout=timeout)
     return record
 
 
-async def learn(operator: Operator, folder: ClusterFolder, member: Member, old: str, timeout: float) -> EpochRecord:
+async def learn(
+    operator: Operator, directory: ClusterDirectory, member: Member, old: str, timeout: float
+) -> EpochRecord:
     """Add a future member as a learner unless it is already in the group, and return an epoch that includes it.
 
     If the member's key is held locally, its node can be started afterwards. See `Operator.change` for exceptions.
     """
-    is_here, config = folder.has_key_of(member), operator.genesis.config
+    is_here, config = directory.has_key_of(member), operator.genesis.config
     if member in config.members + config.learners:
         record = operator.history()[-1]
     else:
         await operator.plan(learning(member, old), LEARNING)  # raises before anything is written
         if is_here:
-            folder.prepare(member.name)
+            directory.prepare(member.name)
         record = await operator.change(learning(member, old), LEARNING, timeout=timeout)
     try:
-        _complete(operator, folder, member)
+        _complete(operator, directory, member)
     except ConfigurationError as error:
         known = f"{member.name} was added to the group, but its local directory is incomplete"
         raise ConfigurationError(f"{known}: {error}; repeat the command once that is fixed") from error
     return record
 
 
-def _complete(operator: Operator, folder: ClusterFolder, member: Member) -> None:
+def _complete(operator: Operator, directory: ClusterDirectory, member: Member) -> None:
     """Write a member's remaining files if its key is held locally. The member must already be in the group."""
-    folder.update(operator)
-    if folder.has_key_of(member) and folder.node_folder(member.name) is None:
-        folder.write_node(member.name, operator)
+    directory.update(operator)
+    if directory.has_key_of(member) and directory.node_dir(member.name) is None:
+        directory.write_node(member.name, operator)
 
 
 def for_learner(conditions: ChangeConditions) -> ChangeConditions:
@@ -201,7 +208,7 @@ def for_learner(conditions: ChangeConditions) -> ChangeConditions:
     return msgspec.structs.replace(conditions, lasts=max(conditions.lasts, LEARNER_LASTS))
 
 
-def prepare_joining(operator: Operator, folder: ClusterFolder, member: Member) -> None:
+def prepare_joining(operator: Operator, directory: ClusterDirectory, member: Member) -> None:
     """Prepare the local directory of a member that the application will add, without changing the cluster.
 
     Writes the member's keys, or completes its directory if it has already been added.
@@ -211,35 +218,35 @@ def prepare_joining(operator: Operator, folder: ClusterFolder, member: Member) -
     """
     config = operator.genesis.config
     if member in config.members + config.learners:
-        _complete(operator, folder, member)
+        _complete(operator, directory, member)
     else:
         with_learner(config, member)  # only for its exception
-        folder.prepare(member.name)
+        directory.prepare(member.name)
 
 
 async def draft_joining(
-    operator: Operator, folder: ClusterFolder, member: Member, old: str, conditions: ChangeConditions
+    operator: Operator, directory: ClusterDirectory, member: Member, old: str, conditions: ChangeConditions
 ) -> RequestFile:
     """Return the next request for a joining member: first to add it as a learner, then to promote it.
 
     The member's directory is completed once it is a learner. Raises Rejected if the change is invalid.
     """
-    config, is_here = operator.genesis.config, folder.has_key_of(member)
+    config, is_here = operator.genesis.config, directory.has_key_of(member)
     if member not in config.members + config.learners:
         request = await operator.draft(learning(member, old), msgspec.structs.replace(LEARNING, lasts=conditions.lasts))
         if is_here:
-            folder.prepare(member.name)
+            directory.prepare(member.name)
         return request
-    _complete(operator, folder, member)
+    _complete(operator, directory, member)
     return await operator.draft(joining(member, old), for_learner(conditions))
 
 
 async def leave(
-    operator: Operator, folder: ClusterFolder, name: str, conditions: ChangeConditions, timeout: float
+    operator: Operator, directory: ClusterDirectory, name: str, conditions: ChangeConditions, timeout: float
 ) -> EpochRecord:
     """Remove a member and update the cluster directory. See `Operator.change` for exceptions."""
-    record = await operator.change(leaving(folder, name), conditions, timeout=timeout)
-    folder.update_if_possible(operator)
+    record = await operator.change(leaving(directory, name), conditions, timeout=timeout)
+    directory.update_if_possible(operator)
     return record
 
 
@@ -264,7 +271,7 @@ async def require_key(operator: Operator, name: str, public_key: bytes, conditio
 
 async def rotate(
     operator: Operator,
-    folder: ClusterFolder,
+    directory: ClusterDirectory,
     name: str,
     public_key: bytes,
     conditions: ChangeConditions,
@@ -281,7 +288,7 @@ async def rotate(
     written: list[Path] = []
 
     def write() -> None:
-        written.append(write_rotated_key(folder.keys_of(name), key))
+        written.append(write_rotated_key(directory.keys_of(name), key))
 
     next_config = partial(with_key, name=name, public_key=public_key or key.public_key)
     try:
@@ -293,12 +300,12 @@ async def rotate(
         for path in written:
             path.unlink()
         raise
-    folder.update_if_possible(operator)
+    directory.update_if_possible(operator)
     return record
 
 
 async def draft_key(
-    operator: Operator, folder: ClusterFolder, name: str, public_key: bytes, conditions: ChangeConditions
+    operator: Operator, directory: ClusterDirectory, name: str, public_key: bytes, conditions: ChangeConditions
 ) -> RequestFile:
     """Like `rotate`, but return the request instead of submitting it."""
     if public_key:
@@ -307,5 +314,5 @@ async def draft_key(
     next_config = partial(with_key, name=name, public_key=public_key or key.public_key)
     request = await operator.draft(next_config, conditions)
     if not public_key:
-        write_rotated_key(folder.keys_of(name), key)
+        write_rotated_key(directory.keys_of(name), key)
     return request

@@ -6,13 +6,13 @@ from pathlib import Path
 
 from bftkit.admin.certificates import newest_configs, valid_authority
 from bftkit.admin.deploy import write_unit
-from bftkit.admin.node_folder import listen_for
-from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, ISSUED_FOLDER, choose_ports, record_issued
+from bftkit.admin.node_dir import listen_for
+from bftkit.admin.testnet import AUTHORITY_DIR, HOST, ISSUED_DIR, choose_ports, record_issued
 from bftkit.client.config import cluster_of, find_client_file, read_client_file
 from bftkit.core.membership import name_problem
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.chain_file import CHAIN_FILE
-from bftkit.host.config.groups import group_folder, group_genesis
+from bftkit.host.config.groups import group_dir, group_genesis
 from bftkit.host.config.node_schema import MetricsSection
 from bftkit.host.config.observer_file import OBSERVER_FILE, ObserverFile, ObserverSection, dialled_address_rule
 from bftkit.host.config.render import render_node
@@ -24,7 +24,7 @@ from bftkit.protocol.wire.auth import SigningKey
 
 @reading_files()
 def new_observer(
-    folder: Path,
+    directory: Path,
     cluster: Path,
     seeds: Sequence[str],
     *,
@@ -41,11 +41,11 @@ def new_observer(
     Raises:
         ConfigurationError: An address is malformed, the directory exists, or the name is already in use.
     """
-    name, authority, model = folder.absolute().name, authority or cluster / AUTHORITY_FOLDER, find_client_file(cluster)
+    name, authority, model = directory.absolute().name, authority or cluster / AUTHORITY_DIR, find_client_file(cluster)
     _check_addresses(seeds, address, metrics)
-    anchor = group_folder(model.parent, group_genesis(cluster_of(cluster), group)) / CHAIN_FILE
-    if folder.exists():
-        raise ConfigurationError(f"{folder} exists: move it away, or choose another directory")
+    anchor = group_dir(model.parent, group_genesis(cluster_of(cluster), group)) / CHAIN_FILE
+    if directory.exists():
+        raise ConfigurationError(f"{directory} exists: move it away, or choose another directory")
     _check_name(name, cluster, authority)
     client, address = read_client_file(model), address or f"{HOST}:{choose_ports(0, 1)[0]}"
     credentials = issue(valid_authority(authority), "observer", name)
@@ -59,19 +59,19 @@ def new_observer(
         insecure=client.insecure,
     )
     try:
-        write_signing_key(folder / own.signing_key, SigningKey.generate())
-        write_credentials(credentials, folder / own.certificates)
-        shutil.copyfile(model.parent / client.genesis, folder / own.genesis)
+        write_signing_key(directory / own.signing_key, SigningKey.generate())
+        write_credentials(credentials, directory / own.certificates)
+        shutil.copyfile(model.parent / client.genesis, directory / own.genesis)
         if anchor.is_file():
-            shutil.copyfile(anchor, folder / CHAIN_FILE)
-        (folder / own.data).parent.mkdir(mode=0o700)
-        write_unit(folder)
+            shutil.copyfile(anchor, directory / CHAIN_FILE)
+        (directory / own.data).parent.mkdir(mode=0o700)
+        write_unit(directory)
         file = ObserverFile(observer=own, metrics=MetricsSection(address=metrics))
-        replace_file(folder / OBSERVER_FILE, render_node(file).encode())
+        replace_file(directory / OBSERVER_FILE, render_node(file).encode())
         record_issued(authority, name, credentials)
     except (OSError, ConfigurationError) as error:
-        shutil.rmtree(folder, ignore_errors=True)  # an unrecorded certificate could not be revoked by name
-        raise ConfigurationError(f"the observer cannot be written to {folder}: {error}") from error
+        shutil.rmtree(directory, ignore_errors=True)  # an unrecorded certificate could not be revoked by name
+        raise ConfigurationError(f"the observer cannot be written to {directory}: {error}") from error
     return address
 
 
@@ -90,5 +90,5 @@ def _check_name(name: str, cluster: Path, authority: Path) -> None:
         raise ConfigurationError(f"an observer is named after its directory, and {name!r} is invalid: {problem}")
     newest = [name for config in newest_configs(cluster, ()) for name in config.names()]
     members = [member.name for member in cluster_of(cluster).members] + newest
-    if name in members or (authority / ISSUED_FOLDER / name).exists():
+    if name in members or (authority / ISSUED_DIR / name).exists():
         raise ConfigurationError(f"{name} already has a certificate: choose another directory name")

@@ -22,7 +22,7 @@ import anyio
 import msgspec
 
 from bftkit.admin.request_file import RequestFile, keys_of_operators, read_operator_keys
-from bftkit.admin.testnet import OPERATOR_FOLDER
+from bftkit.admin.testnet import OPERATOR_DIR
 from bftkit.client.admin import UNREADABLE, ClientAdmin, read_answer
 from bftkit.client.admin_messages import (
     EPOCH_HISTORIES,
@@ -85,7 +85,7 @@ CANCEL_TIMEOUT_S = 5.0
 
 OTHER_FIRST = "another change is in progress, which was ordered first"
 ALLOW_MISSING = "with `--allow-missing` it begins without the members that are not ready"
-NO_KEY = f"there is no operator key in the cluster's {OPERATOR_FOLDER} directory"
+NO_KEY = f"there is no operator key in the cluster's {OPERATOR_DIR} directory"
 
 
 def next_engine(request: SwapRequest) -> NextConfig:

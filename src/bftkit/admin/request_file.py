@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from bftkit.admin.testnet import OPERATOR_FOLDER
+from bftkit.admin.testnet import OPERATOR_DIR
 from bftkit.client.reconfigure import certificate_of, date_of, operator_signatures
 from bftkit.core.bounds import Name, Signature
 from bftkit.core.certificate import QuorumCertificate
@@ -112,7 +112,7 @@ def read_request(path: Path) -> RequestFile:
 
 def read_operator_keys(where: Path) -> list[PrivateKey]:
     """Return the operator keys stored in a cluster directory."""
-    return [read_private_key(path) for path in sorted((where / OPERATOR_FOLDER).glob("*.key"))]
+    return [read_private_key(path) for path in sorted((where / OPERATOR_DIR).glob("*.key"))]
 
 
 def keys_of_operators(genesis: Genesis, found: Sequence[PrivateKey]) -> Sequence[PrivateKey]:

@@ -18,43 +18,43 @@ from bftkit.plugins import load_engines
 from bftkit.protocol.reconfig.change import keys_of
 
 
-def removed_folders(directory: Path, epochs: Sequence[EpochConfig]) -> list[Path]:
+def removed_dirs(directory: Path, epochs: Sequence[EpochConfig]) -> list[Path]:
     """Return the node directories whose member was removed during `epochs`, which must be ordered oldest first."""
     if epochs and epochs[0].first_turn is not msgspec.UNSET:
         return []  # a machine of a sharded cluster that leaves one group stays for the others
     keys = [keys_of(epoch.members + epoch.learners) for epoch in epochs]
     left = {name for before, after in pairwise(keys) for name in before if name not in after}
-    folders = sorted(path.parent for path in directory.glob(f"*/{NODE_FILE}"))
-    return [folder for folder in folders if left and _has_left(folder, keys)]
+    directories = sorted(path.parent for path in directory.glob(f"*/{NODE_FILE}"))
+    return [location for location in directories if left and _has_left(location, keys)]
 
 
-def _has_left(folder: Path, epochs: Sequence[dict[str, bytes]]) -> bool:
+def _has_left(directory: Path, epochs: Sequence[dict[str, bytes]]) -> bool:
     """Return whether a directory's member was removed. Also compare keys, because a new member may reuse a name."""
     try:
-        config = load_node_config(folder, load_engines())
+        config = load_node_config(directory, load_engines())
         key = own_keys(config).first.public_key
         if config.node.chain and len(read_chain(Path(config.node.chain)).links) >= len(epochs):
             return False  # its own chain has epochs that are not known here
     except ConfigurationError:
         # The member may have been replaced because its keys are lost.
-        return folder.name not in epochs[-1] and any(folder.name in keys for keys in epochs)
+        return directory.name not in epochs[-1] and any(directory.name in keys for keys in epochs)
     name = config.node.name
     # After the last epoch that lists its first key, the member may have stayed with other keys.
     last = max((number for number, keys in enumerate(epochs) if keys.get(name) == key), default=len(epochs))
     return any(name not in keys for keys in epochs[last:])
 
 
-def retire(folder: Path) -> None:
+def retire(directory: Path) -> None:
     """Prevent a node from starting again. Raise ConfigurationError if its directory cannot be modified."""
     try:
-        (folder / NODE_FILE).rename(folder / RETIRED_FILE)
+        (directory / NODE_FILE).rename(directory / RETIRED_FILE)
     except OSError as error:
         raise ConfigurationError(
-            f"{folder} belongs to a removed node, but cannot be retired: {error.strerror}"
+            f"{directory} belongs to a removed node, but cannot be retired: {error.strerror}"
         ) from error
 
 
-def retired_folders(directory: Path) -> list[Path]:
+def retired_dirs(directory: Path) -> list[Path]:
     """Return the retired node directories in a cluster directory."""
     found = sorted(path.parent for path in directory.glob(f"*/{RETIRED_FILE}"))
-    return [folder for folder in found if not (folder / NODE_FILE).is_file()]
+    return [location for location in found if not (location / NODE_FILE).is_file()]

@@ -10,13 +10,13 @@ import msgspec
 
 from bftkit.admin.config_check import checked_machine
 from bftkit.admin.deploy import SIGNER_UNIT_FILE, write_unit
-from bftkit.admin.node_folder import listen_for
+from bftkit.admin.node_dir import listen_for
 from bftkit.errors import ConfigurationError, CorruptLog, StorageLocked
 from bftkit.host.config.loader import NodeConfig, group_config, load_node_config
-from bftkit.host.config.node_schema import DATA_FOLDER, UNIX, SignerSection, dialled_signer_rule, signer_address_in
+from bftkit.host.config.node_schema import DATA_DIR, UNIX, SignerSection, dialled_signer_rule, signer_address_in
 from bftkit.host.config.observer_file import refuse_observer
 from bftkit.host.config.render import render_node, with_table
-from bftkit.host.config.signer_file import FIRST_KEY_FILE, SIGNER_FILE, TLS_FOLDER, ServiceSection, SignerFile
+from bftkit.host.config.signer_file import FIRST_KEY_FILE, SIGNER_FILE, TLS_DIR, ServiceSection, SignerFile
 from bftkit.host.network.credentials import (
     AUTHORITY_DAYS,
     AUTHORITY_FILE,
@@ -53,7 +53,7 @@ _PAIR = "signer-link"
 
 
 @reading_files()
-def new_signer(folder: Path, node: Path, address: str = DEFAULT_ADDRESS) -> str:
+def new_signer(directory: Path, node: Path, address: str = DEFAULT_ADDRESS) -> str:
     """Move a stopped node's keys into a new signer directory, and initialise the guard with the node's past votes.
 
     An interrupted call can be repeated: the node's keys are deleted last, and a node that still has its keys does not
@@ -68,36 +68,38 @@ def new_signer(folder: Path, node: Path, address: str = DEFAULT_ADDRESS) -> str:
     """
     refuse_observer(node)
     config = msgspec.structs.replace(load_node_config(node, load_engines()), signer=SignerSection())
-    first, dialled, name = Path(config.keys.consensus), signer_address_in(folder, address), config.node.name
+    first, dialled, name = Path(config.keys.consensus), signer_address_in(directory, address), config.node.name
     if problem := dialled_signer_rule(address or UNIX):
         raise ConfigurationError(f"{address}: {problem}")
     if address.startswith(UNIX) and len(dialled.removeprefix(UNIX).encode()) > _LONGEST_SOCKET_PATH:
         raise ConfigurationError(f"{dialled} is too long for a socket: pass another --address")
     if not first.is_file():
         raise ConfigurationError(f"{name} already has a signer")
-    if folder.exists() and any(folder.iterdir()):
-        raise ConfigurationError(f"{folder} exists and is not empty")
+    if directory.exists() and any(directory.iterdir()):
+        raise ConfigurationError(f"{directory} exists and is not empty")
     if not os.access(first.parent, os.W_OK):
         raise ConfigurationError(f"the keys cannot be removed from {first.parent}: it is read-only")
     section = SignerSection(address=dialled, public_key=read_private_key(first).public_key.hex())
     settings = with_table(Path(config.path).read_text(encoding="utf-8"), "signer", section)
     config = msgspec.structs.replace(config, genesis=checked_machine(config))
-    moves = {path: (folder / FIRST_KEY_FILE).with_name(path.name) for path in rotated_key_files(first.parent).values()}
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    moves = {
+        path: (directory / FIRST_KEY_FILE).with_name(path.name) for path in rotated_key_files(first.parent).values()
+    }
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     with ExitStack() as locks:
         groups = range(len(config.genesis.groups)) or [config.genesis.cluster.group]
-        records = {group: _votes_so_far(group_config(config, group), folder, locks) for group in groups}
-        create_guards(FileStorage(folder / DATA_FOLDER), name, records)
-        for source, target in (moves | {first: folder / FIRST_KEY_FILE}).items():
+        records = {group: _votes_so_far(group_config(config, group), directory, locks) for group in groups}
+        create_guards(FileStorage(directory / DATA_DIR), name, records)
+        for source, target in (moves | {first: directory / FIRST_KEY_FILE}).items():
             write_private_file(target, read_private_file(source))
         if not address.startswith(UNIX):
-            write_certificates(folder, Path(config.path).parent / section.certificates)
-        write_unit(folder, SIGNER_UNIT_FILE)
+            write_certificates(directory, Path(config.path).parent / section.certificates)
+        write_unit(directory, SIGNER_UNIT_FILE)
         replace_file(Path(config.path), settings.encode())
         listen = address if address.startswith(UNIX) else listen_for(address) or address
         file = SignerFile(service=ServiceSection(member=name, groups=tuple(groups), listen=listen))
-        replace_file(folder / SIGNER_FILE, render_node(file).encode())
-        sync_directory(str(folder.absolute().parent))
+        replace_file(directory / SIGNER_FILE, render_node(file).encode())
+        sync_directory(str(directory.absolute().parent))
         for path in (first, *moves):
             path.unlink()
         sync_directory(str(first.parent))
@@ -105,8 +107,8 @@ def new_signer(folder: Path, node: Path, address: str = DEFAULT_ADDRESS) -> str:
 
 
 @reading_files()
-def write_certificates(folder: Path, out: Path) -> None:
-    """Create a CA for a signer link. Write the signer's credentials to `folder` and the node's to `out`.
+def write_certificates(directory: Path, out: Path) -> None:
+    """Create a CA for a signer link. Write the signer's credentials to `directory` and the node's to `out`.
 
     The CA key is discarded, so no third certificate can ever be issued.
 
@@ -118,7 +120,7 @@ def write_certificates(folder: Path, out: Path) -> None:
     authority = create_authority(_PAIR)
     for target, credentials in (
         (out, issue(authority, "client", _PAIR, valid_days=AUTHORITY_DAYS)),
-        (folder / TLS_FOLDER, issue(authority, "node", _PAIR, valid_days=AUTHORITY_DAYS)),
+        (directory / TLS_DIR, issue(authority, "node", _PAIR, valid_days=AUTHORITY_DAYS)),
     ):
         if not (target / CERTIFICATE_FILE).exists():
             write_credentials(credentials, target)

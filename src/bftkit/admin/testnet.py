@@ -23,9 +23,9 @@ from typing import Any
 import msgspec
 
 from bftkit.admin.deploy import write_instructions
-from bftkit.admin.node_folder import listen_for, write_identity, write_node
+from bftkit.admin.node_dir import listen_for, write_identity, write_node
 from bftkit.admin.placement import Placement, choose_leaders, place_groups
-from bftkit.client.config import OPERATOR_TLS_FOLDER
+from bftkit.client.config import OPERATOR_TLS_DIR
 from bftkit.core.engine import EngineSpec
 from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.core.ids import MAX_GROUPS
@@ -75,13 +75,13 @@ _RESERVED = re.compile(r"clients?|authority|container|renewed|operator(-[0-9]+)?
 """File and directory names in a cluster directory that cannot be used as member names."""
 HOST = "127.0.0.1"
 CLIENT_NAME = "client"
-AUTHORITY_FOLDER = "authority"
+AUTHORITY_DIR = "authority"
 """Subdirectory of the cluster directory that holds the certificate authority."""
-ISSUED_FOLDER = "issued"
+ISSUED_DIR = "issued"
 """Subdirectory of the CA directory that records every certificate issued to a client, observer or operator."""
-CLIENTS_FOLDER = "clients"
+CLIENTS_DIR = "clients"
 """Subdirectory of the cluster directory that holds additional clients."""
-OPERATOR_FOLDER = "operator"
+OPERATOR_DIR = "operator"
 """Subdirectory of the cluster directory that holds the operator's credentials."""
 OPERATOR_KEY_FILE = "signing.key"
 
@@ -164,19 +164,19 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
     text = render_genesis(genesis)
     checked = _write_genesis(directory, text, {cluster.engine: spec})
     authority = create_authority(cluster.cluster_id)
-    write_authority(authority, _folder(directory / AUTHORITY_FOLDER))
+    write_authority(authority, _directory(directory / AUTHORITY_DIR))
     for number, operator in enumerate(operators, 1):
-        folder = OPERATOR_FOLDER if number == 1 else f"{OPERATOR_FOLDER}-{number}"
-        write_signing_key(_folder(directory / folder) / OPERATOR_KEY_FILE, operator)
-        credentials = issue(authority, "admin", folder)
-        record_issued(directory / AUTHORITY_FOLDER, folder, credentials)
-        write_credentials(credentials, directory / folder / Path(OPERATOR_TLS_FOLDER).name)
+        path = OPERATOR_DIR if number == 1 else f"{OPERATOR_DIR}-{number}"
+        write_signing_key(_directory(directory / path) / OPERATOR_KEY_FILE, operator)
+        credentials = issue(authority, "admin", path)
+        record_issued(directory / AUTHORITY_DIR, path, credentials)
+        write_credentials(credentials, directory / path / Path(OPERATOR_TLS_DIR).name)
     for name, address in machines.items():
         write_identity(directory / name, name, keys[name], authority)
         listen, domain = listen_for(address), cluster.failure_domains.get(name, "")
         write_node(directory / name, name, text, insecure=cluster.insecure, listen=listen, failure_domain=domain)
     credentials = issue(authority, "client", CLIENT_NAME, is_reader=True)
-    record_issued(directory / AUTHORITY_FOLDER, CLIENT_NAME, credentials)
+    record_issued(directory / AUTHORITY_DIR, CLIENT_NAME, credentials)
     write_client(directory / "client", CLIENT_NAME, credentials, text, insecure=cluster.insecure)
     write_instructions(directory, checked)
     return checked
@@ -330,21 +330,21 @@ def _reserve(ports: range) -> bool:
     return True
 
 
-def _folder(path: Path) -> Path:
+def _directory(path: Path) -> Path:
     path.mkdir(mode=0o700)
     return path
 
 
 def record_issued(authority: Path, name: str, credentials: Credentials) -> None:
     """Keep a copy of a client's certificate in the authority's directory, so that it can be revoked."""
-    folder = authority / ISSUED_FOLDER / name
+    directory = authority / ISSUED_DIR / name
     try:
-        for each in (folder.parent, folder):
+        for each in (directory.parent, directory):
             each.mkdir(mode=0o700, exist_ok=True)
     except OSError as error:
-        raise ConfigurationError(f"{folder} cannot be created: {error.strerror}") from error
+        raise ConfigurationError(f"{directory} cannot be created: {error.strerror}") from error
     certificate = credentials.certificate_pem
-    create_file(folder / f"{certificate_digest(certificate).hex()}.pem", certificate, 0o644)
+    create_file(directory / f"{certificate_digest(certificate).hex()}.pem", certificate, 0o644)
 
 
 def write_client(
@@ -358,7 +358,7 @@ def write_client(
     key: SigningKey | None = None,
 ) -> None:
     """Write a client directory, by default with a new signing key; `genesis` is the text of the genesis file."""
-    keys = _folder(_folder(directory) / "keys")
+    keys = _directory(_directory(directory) / "keys")
     write_signing_key(keys / "signing.key", key or SigningKey.generate())
     write_credentials(credentials, keys)
     (directory / GENESIS_FILE).write_text(genesis, encoding="utf-8")

@@ -75,7 +75,7 @@ class RecordCount(msgspec.Struct, frozen=True):
 class LogReport(msgspec.Struct):
     """A summary of a log's contents and integrity."""
 
-    folder: str
+    directory: str
     segments: list[SegmentSummary] = []
     records: list[RecordCount] = []
     first_position: int | None = None
@@ -117,19 +117,19 @@ def find_log_directory(path: Path) -> Path:
     return data / LOG_DIRECTORY
 
 
-def inspect_folder(path: Path) -> LogReport:
+def inspect_dir(path: Path) -> LogReport:
     """Inspect the log at a path, see `find_log_directory`.
 
     Raises StorageError if it cannot be read, UnsupportedFormat if another version wrote it.
     """
     place = find_log_directory(path)
     report = inspect_log(FileStorage(place))
-    report.folder = str(place)
+    report.directory = str(place)
     return report
 
 
 def inspect_log(storage: Storage, directory: str = "") -> LogReport:
-    """Inspect a log in `storage`. See `inspect_folder` for exceptions."""
+    """Inspect a log in `storage`. See `inspect_dir` for exceptions."""
     for _ in range(_ATTEMPTS - 1):
         before = list_segments(storage, directory)
         try:

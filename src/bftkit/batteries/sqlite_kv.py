@@ -37,16 +37,16 @@ class SqliteKeyValue:
         self.database.execute("BEGIN")
 
     @classmethod
-    def in_folder(cls, folder: Path) -> Self:
+    def in_dir(cls, directory: Path) -> Self:
         """Open the database in a node's data directory.
 
         Args:
-            folder: The data directory.
+            directory: The data directory.
 
         Returns:
             A state machine backed by `state.sqlite` in that directory.
         """
-        return cls(folder / "state.sqlite")
+        return cls(directory / "state.sqlite")
 
     def apply(self, command: bytes) -> bytes:
         """Add a number to a key's value.

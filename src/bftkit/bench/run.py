@@ -98,20 +98,20 @@ class ClusterSetup:
         """Write the cluster's files to the new directory `net`."""
         write_testnet(net, cluster)
 
-    def host(self, folders: Sequence[Path]) -> NodeProcess:
+    def host(self, directories: Sequence[Path]) -> NodeProcess:
         """Return a process that will host the nodes in the given directories."""
-        return host(folders)
+        return host(directories)
 
 
 class CountingSetup(ClusterSetup):
     """Starts nodes that count their outgoing traffic by purpose. Sharded clusters are not supported."""
 
-    def host(self, folders: Sequence[Path]) -> NodeProcess:
+    def host(self, directories: Sequence[Path]) -> NodeProcess:
         """Return a process that will host the nodes in the given directories."""
-        return NodeProcess(folders[0], program=traffic, arguments=list(map(str, folders)))
+        return NodeProcess(directories[0], program=traffic, arguments=list(map(str, directories)))
 
 
-def load_config(plan: RunPlan, client: str, folder: Path, only: int | None = None) -> LoadConfig:
+def load_config(plan: RunPlan, client: str, directory: Path, only: int | None = None) -> LoadConfig:
     """Return the load generator's settings for a plan, and write any custom commands to the given directory.
 
     If `only` is set, the load is restricted to that group.
@@ -119,7 +119,7 @@ def load_config(plan: RunPlan, client: str, folder: Path, only: int | None = Non
     Raises:
         ConfigurationError: If no command belongs to the group `only`.
     """
-    file = folder / "commands.msgpack"
+    file = directory / "commands.msgpack"
     groups: tuple[int | None, ...] = tuple(range(plan.groups)) if plan.groups > 1 else (None,)
     if plan.load is not None:
         shares = plan.load.by_group(plan.load.commands, plan.groups, only)
@@ -167,8 +167,8 @@ def run_once(
     if plan.is_experiment:
         options = engine_options(spec, plan.network, plan.replicas)
     settings = {"mode": "clients", **plan.settings(), "processes": processes, "engine_options": options}
-    with tempfile.TemporaryDirectory(prefix="bftkit-bench-", dir=directory) as folder:
-        net = Path(folder) / "net"
+    with tempfile.TemporaryDirectory(prefix="bftkit-bench-", dir=directory) as scratch:
+        net = Path(scratch) / "net"
         cluster = NewCluster(
             replicas=plan.replicas,
             groups=plan.groups,
@@ -180,7 +180,7 @@ def run_once(
         )
         setup.write(net, cluster, plan)
         hosts = hosted_cluster(net, processes, setup.host)
-        config = msgspec.structs.replace(load_config(plan, str(net), Path(folder)), alone_s=alone_s)
+        config = msgspec.structs.replace(load_config(plan, str(net), Path(scratch)), alone_s=alone_s)
         # Replicas that compete for CPU time reply late without being faulty.
         if is_shared:
             config = msgspec.structs.replace(config, settle_s=SHARED_TIMEOUT_S, status_s=SHARED_TIMEOUT_S)

@@ -27,7 +27,7 @@ CLEANUP_BATCH = 1_000
 class RunningCluster(msgspec.Struct, frozen=True):
     """A running cluster, identified by the arguments for `Client.open`."""
 
-    folder: Path
+    directory: Path
     address: str = ""
     group: int | None = None
     """The group of a sharded cluster to measure, or None for all groups."""
@@ -35,10 +35,10 @@ class RunningCluster(msgspec.Struct, frozen=True):
     @property
     def groups(self) -> int:
         """Number of groups in the cluster."""
-        return len(cluster_of(self.folder).groups) or 1
+        return len(cluster_of(self.directory).groups) or 1
 
     def _client(self, group: int | None, **options: Any) -> Client:
-        return Client.open(self.folder, address=self.address, group=group, **options)
+        return Client.open(self.directory, address=self.address, group=group, **options)
 
     def look(self) -> tuple[NodeStatus, int]:
         """Return the status of a member in the latest epoch and the group size, without writing to the cluster.
@@ -73,8 +73,8 @@ class RunningCluster(msgspec.Struct, frozen=True):
             NotReady: If the cluster stops responding.
             Rejected: If the application refuses every command.
         """
-        with tempfile.TemporaryDirectory(prefix="bftkit-bench-") as folder:
-            config = load_config(plan, str(self.folder), Path(folder), self.group)
+        with tempfile.TemporaryDirectory(prefix="bftkit-bench-") as directory:
+            config = load_config(plan, str(self.directory), Path(directory), self.group)
             events = run_load(msgspec.structs.replace(config, address=self.address), on_event)
         answering = [status for status in events["measured"]["after"] if "error" not in status]
         settings = {"mode": "cluster", **plan.settings(), "processes": None}

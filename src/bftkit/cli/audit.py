@@ -102,12 +102,12 @@ def _logs(paths: Sequence[Path], group: int | None) -> dict[Path, int | None]:
 
 def _group_of(log: Path) -> int | None:
     """Determine a log's group from its directory or, if the log was copied elsewhere, its first valid entry."""
-    from bftkit.host.config.groups import group_of_folder
+    from bftkit.host.config.groups import group_of_dir
     from bftkit.node.audit.entry import BrokenLine, decode_line
     from bftkit.node.audit.reader import read_log
 
-    if (of_folder := group_of_folder(log.absolute().parent)) is not None:
-        return of_folder
+    if (of_dir := group_of_dir(log.absolute().parent)) is not None:
+        return of_dir
     for line in (line for _, data in read_log(log) for line in data.split(b"\n")):
         with suppress(BrokenLine):  # `verify_log` reports it
             group = decode_line(line).entry.group

@@ -48,12 +48,12 @@ def renew(
     if cluster.group is not None:
         raise click.UsageError("a certificate is valid in all groups: omit --group")
     days = days or CERTIFICATE_DAYS
-    epochs = certificates.running_epochs(cluster.folder, cluster.address)
+    epochs = certificates.running_epochs(cluster.directory, cluster.address)
     renewed = certificates.renew(
-        cluster.folder, names, authority=authority, out=out, role=role, days=days, epochs=epochs
+        cluster.directory, names, authority=authority, out=out, role=role, days=days, epochs=epochs
     )
     lines = [
-        f"{one.role} {one.name}: valid until {one.expires_at:%Y-%m-%d}, in {one.folder}"
+        f"{one.role} {one.name}: valid until {one.expires_at:%Y-%m-%d}, in {one.directory}"
         + ("" if one.in_place else f"; copy these files into the key directory of {one.name}")
         for one in renewed
     ]

@@ -42,16 +42,16 @@ def check(paths: tuple[Path, ...], as_json: bool) -> int:
 
 
 @config.command("monitoring")
-@click.argument("folder", type=click.Path(path_type=Path, file_okay=False))
+@click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
 @click.option("--force", is_flag=True, help="Overwrite existing files.")
 @json_option
-def monitoring(folder: Path, force: bool, as_json: bool) -> int:
-    """Write alert rules for Prometheus, their tests and a Grafana dashboard into FOLDER.
+def monitoring(directory: Path, force: bool, as_json: bool) -> int:
+    """Write alert rules for Prometheus, their tests and a Grafana dashboard into DIRECTORY.
 
     The files work with every cluster of this release.
     """
     from bftkit.admin.monitoring import write_monitoring_files
 
-    paths = {name: str(path) for name, path in write_monitoring_files(folder, replace=force).items()}
+    paths = {name: str(path) for name, path in write_monitoring_files(directory, replace=force).items()}
     emit(paths, "\n".join(f"{name}: {path}" for name, path in paths.items()), as_json=as_json)
     return FINE

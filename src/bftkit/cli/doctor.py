@@ -22,7 +22,7 @@ _MARGIN = 23
 
 
 @click.command("doctor")
-@click.argument("folder", required=False, type=click.Path(path_type=Path))
+@click.argument("directory", required=False, type=click.Path(path_type=Path))
 @optional_cluster(
     "Cluster or client directory, or HOST:PORT of any member, for checking running members. Default: "
     f"${CLUSTER_VARIABLE}.",
@@ -36,26 +36,30 @@ _MARGIN = 23
     help="Seconds to wait for a reply.",
 )
 @json_option
-def doctor(folder: Path | None, cluster: ClusterLocation | None, timeout: float, as_json: bool) -> int:
-    """Diagnose this machine and the node or cluster in FOLDER. Exits with 1 if a check fails.
+def doctor(directory: Path | None, cluster: ClusterLocation | None, timeout: float, as_json: bool) -> int:
+    """Diagnose this machine and the node or cluster in DIRECTORY. Exits with 1 if a check fails.
 
-    Nothing is modified. Without FOLDER or --cluster, it checks the node in the current directory if there is one,
+    Nothing is modified. Without DIRECTORY or --cluster, it checks the node in the current directory if there is one,
     otherwise ./net, otherwise the current directory.
     """
     from bftkit.admin.doctor.examination import CHECK_TIMEOUT_S, CHECKS, examine
     from bftkit.admin.doctor.site import Site
     from bftkit.host.config.loader import NODE_FILE
 
-    if folder is None and Path(NODE_FILE).is_file():
-        folder = Path()
-    elif folder is None and cluster is None:
-        folder = Path(DEFAULT_CLUSTER) if Path(DEFAULT_CLUSTER).is_dir() else Path()
+    if directory is None and Path(NODE_FILE).is_file():
+        directory = Path()
+    elif directory is None and cluster is None:
+        directory = Path(DEFAULT_CLUSTER) if Path(DEFAULT_CLUSTER).is_dir() else Path()
     if cluster is None:
-        site = Site(folder, None, timeout, group=chosen_group())
+        site = Site(directory, None, timeout, group=chosen_group())
     else:
-        # The client files for an address may be inside FOLDER or next to it.
+        # The client files for an address may be inside DIRECTORY or next to it.
         site = Site(
-            folder, cluster.folder if folder is None else cluster.found, timeout, cluster.address, cluster.group
+            directory,
+            cluster.directory if directory is None else cluster.found,
+            timeout,
+            cluster.address,
+            cluster.group,
         )
     outcomes = []
     for check in CHECKS:

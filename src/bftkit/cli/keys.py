@@ -49,7 +49,7 @@ def rotate(name: str, public_key: bytes) -> EpochChange:
 
 
 @click.command("new")
-@click.argument("folder", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@click.argument("directory", type=click.Path(path_type=Path, exists=True, file_okay=False))
 @click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
@@ -57,17 +57,17 @@ def rotate(name: str, public_key: bytes) -> EpochChange:
 )
 @click.option("--pkcs11", "uri", metavar="URI", help="Generate the key in this token, for a signer or an operator.")
 @json_option
-def new(folder: Path, out: Path | None, uri: str | None, as_json: bool) -> int:
-    """Generate a new key for the node or signer in FOLDER, and print the public key for `keys rotate`."""
-    from bftkit.admin.node_folder import keys_folder
+def new(directory: Path, out: Path | None, uri: str | None, as_json: bool) -> int:
+    """Generate a new key for the node or signer in DIRECTORY, and print the public key for `keys rotate`."""
+    from bftkit.admin.node_dir import keys_dir
     from bftkit.host.config.loader import NODE_FILE
     from bftkit.host.network.credentials import names_token_key
     from bftkit.host.network.hsm import create_token_key
     from bftkit.node.reconfig.rotated_keys import write_rotated_key
     from bftkit.protocol.wire.auth import SigningKey
 
-    where = keys_folder(folder)
-    if uri is not None and out is None and (folder / NODE_FILE).exists():
+    where = keys_dir(directory)
+    if uri is not None and out is None and (directory / NODE_FILE).exists():
         raise click.UsageError("a node cannot use a key in a token: specify the directory of its signer")
     key = SigningKey.generate() if uri is None else create_token_key(uri)
     file = write_rotated_key(where, key, out)
@@ -90,8 +90,8 @@ def to_token(file: Path, uri: str, as_json: bool) -> int:
     from bftkit.host.config.loader import NODE_FILE
     from bftkit.host.network.credentials import move_key_to_token
 
-    folder = file.absolute().parent
-    if folder.name == "keys" and any((folder.parent / name).exists() for name in (NODE_FILE, CLIENT_FILE)):
+    directory = file.absolute().parent
+    if directory.name == "keys" and any((directory.parent / name).exists() for name in (NODE_FILE, CLIENT_FILE)):
         raise click.UsageError("a node or a client cannot use a key in a token; a node's signer can")
     public_key = move_key_to_token(file, uri).public_key.hex()
     emit({"public_key": public_key, "file": str(file)}, f"{public_key} is in the token", as_json=as_json)
@@ -121,20 +121,20 @@ class _Rotation(EpochChange):
             await require_key(operator, self.name, self.public_key, conditions)
         change = await super().plan(operator, conditions)
         if not self.public_key:
-            self.folder.keys_of(self.name)  # raises if they are on another machine, or with a signer
+            self.directory.keys_of(self.name)  # raises if they are on another machine, or with a signer
         return change
 
     async def draft(self, operator: "Operator", conditions: "ChangeConditions") -> "RequestFile":
         from bftkit.admin.member_changes import draft_key, member_of
 
-        request = await draft_key(operator, self.folder, self.name, self.public_key, conditions)
+        request = await draft_key(operator, self.directory, self.name, self.public_key, conditions)
         self.public_key = member_of(request.change.config, self.name).public_key
         return request
 
     async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
         from bftkit.admin.member_changes import member_of, rotate as rotate_key
 
-        record = await rotate_key(operator, self.folder, self.name, self.public_key, conditions, timeout)
-        print_problems(self.folder)
+        record = await rotate_key(operator, self.directory, self.name, self.public_key, conditions, timeout)
+        print_problems(self.directory)
         key = self.public_key = member_of(operator.genesis.config, self.name).public_key
         return {"member": self.name, "public_key": key.hex(), **await reported(operator, record)}

@@ -15,23 +15,23 @@ def node() -> None:
 
 
 @node.command("run")
-@click.argument("folder", type=click.Path(path_type=Path, exists=True))
+@click.argument("directory", type=click.Path(path_type=Path, exists=True))
 @click.option("--log-format", type=click.Choice(["auto", "console", "json"]), default="auto", show_default=True)
-def run(folder: Path, log_format: str) -> int:
-    """Run the node whose configuration is in FOLDER until SIGTERM or Ctrl-C; SIGHUP reloads it."""
+def run(directory: Path, log_format: str) -> int:
+    """Run the node whose configuration is in DIRECTORY until SIGTERM or Ctrl-C; SIGHUP reloads it."""
     from bftkit.host.log_lines import READABLE, JsonLines, log_to_stderr
 
     readable = log_format == "console" or (log_format == "auto" and sys.stderr.isatty())
     with log_to_stderr(READABLE if readable else JsonLines()):
-        return _run(folder)
+        return _run(directory)
 
 
-def _run(folder: Path) -> int:
+def _run(directory: Path) -> int:
     from bftkit.node.health.exit_codes import is_temporary
     from bftkit.node.process import log_refusal, run_node
 
     try:
-        return run_node(folder)
+        return run_node(directory)
     except Exception as error:
         if isinstance(error, ConfigurationError) and not is_temporary(error):
             raise  # the message may span many lines, which would be unreadable in a log record

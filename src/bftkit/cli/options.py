@@ -184,7 +184,7 @@ def named_values(_: click.Context, __: click.Parameter, values: Sequence[str]) -
     return tuple((name, value) for name, _, value in pairs)
 
 
-def in_a_folder(_: click.Context, __: click.Parameter, path: Path | None) -> Path | None:
+def in_a_dir(_: click.Context, __: click.Parameter, path: Path | None) -> Path | None:
     """Reject a file whose directory is missing or read-only; a callback for click."""
     if path is not None and not path.absolute().parent.is_dir():
         raise click.BadParameter(f"the directory {path.parent} does not exist: create it first")
@@ -197,14 +197,14 @@ def for_plots(context: click.Context, parameter: click.Parameter, path: Path | N
     """Validate a plot's output path, and raise ConfigurationError if the `plots` extra is missing."""
     if path is not None and (missing := missing_extra(parameter.opts[0], "matplotlib")) is not None:
         raise ConfigurationError(missing)
-    return in_a_folder(context, parameter, path)
+    return in_a_dir(context, parameter, path)
 
 
 def new_file(context: click.Context, parameter: click.Parameter, path: Path | None) -> Path | None:
     """Reject a file that exists already, or whose directory is missing or read-only; a callback for click."""
     if path is not None and (path.is_file() or path.is_dir()):
         raise click.BadParameter(f"{path} already exists: choose another name, or move it away")
-    return in_a_folder(context, parameter, path)
+    return in_a_dir(context, parameter, path)
 
 
 # --- Output ---------------------------------------------------------------------------------------------------------

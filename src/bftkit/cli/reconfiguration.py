@@ -20,7 +20,7 @@ from bftkit.errors import ConfigurationError
 from bftkit.protocol.wire.sanitize import printable
 
 if TYPE_CHECKING:
-    from bftkit.admin.cluster_folder import ClusterFolder
+    from bftkit.admin.cluster_dir import ClusterDirectory
     from bftkit.admin.operator import Operator
     from bftkit.admin.request_file import RequestFile
     from bftkit.client.reconfigure import ChangeConditions, EpochRecord, NextConfig
@@ -67,11 +67,11 @@ class EpochChange:
         self.conditions = conditions
 
     @cached_property
-    def folder(self) -> "ClusterFolder":
+    def directory(self) -> "ClusterDirectory":
         """The files of the cluster."""
-        from bftkit.admin.cluster_folder import ClusterFolder
+        from bftkit.admin.cluster_dir import ClusterDirectory
 
-        return ClusterFolder(self.where)
+        return ClusterDirectory(self.where)
 
     def run(self, options: ChangeOptions) -> int:
         """Run the reconfiguration in each selected group, print the outcome, and return the exit code."""
@@ -169,7 +169,7 @@ def reconfiguration_command(function: Callable[..., EpochChange]) -> Callable[..
         if dry_run and out is not None:
             raise click.UsageError("--dry-run cannot be combined with --out")
         change = function(**others)
-        change.where = cluster.folder
+        change.where = cluster.directory
         chosen: dict[str, Any] = {"allow_missing": allow_missing, "lasts": lasts or EXPIRES_AFTER, **change.conditions}
         return change.run(ChangeOptions(cluster, ChangeConditions(**chosen), timeout, dry_run, out, as_json))
 
@@ -211,7 +211,7 @@ def for_each_group(
         return document
     from bftkit.admin.groups.turns import GroupTurns
 
-    groups = GroupTurns(cluster.folder, address=cluster.address, open_timeout=open_timeout)
+    groups = GroupTurns(cluster.directory, address=cluster.address, open_timeout=open_timeout)
     done = anyio.run(partial(groups.each, shown, **turns))
     document = {"groups": list(done.values()), "skipped": [group for group in groups.groups if group not in done]}
     if tried := [each["possible"] for each in done.values() if "possible" in each]:
@@ -233,7 +233,7 @@ async def with_tolerance(operator: "Operator", where: Path, report: dict[str, An
     """Add the group's new fault tolerance to a report, and write the trust anchor if one is needed."""
     import msgspec
 
-    from bftkit.admin.cluster_folder import write_trust_anchor
+    from bftkit.admin.cluster_dir import write_trust_anchor
 
     tolerance, pending = await operator.tolerance(), operator.requested
     lines = tolerance.sentences()
@@ -253,9 +253,9 @@ async def with_tolerance(operator: "Operator", where: Path, report: dict[str, An
     return report, "\n".join([text, *map(printable, lines)]) if is_news else text
 
 
-def print_problems(folder: "ClusterFolder") -> None:
+def print_problems(directory: "ClusterDirectory") -> None:
     """Print to standard error any failures to update the cluster directory after a reconfiguration."""
-    for problem in folder.problems:
+    for problem in directory.problems:
         print_progress(problem)
 
 

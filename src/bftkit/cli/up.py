@@ -51,14 +51,14 @@ def up(directory: Path, detach: bool, web: bool, port: int, as_json: bool) -> in
     DIRECTORY is a cluster or node directory. Nodes started by an earlier `up` are left running, and the directories of
     removed members are retired. On a machine without the cluster's client directory, use `node run`.
     """
-    from bftkit.admin.processes.cluster import NodeProcess, node_folders, read_record
+    from bftkit.admin.processes.cluster import NodeProcess, node_dirs, read_record
     from bftkit.errors import ConfigurationError
 
     page_port = web_port(web, port, excludes=("--detach", "--json"))
     directory = directory.absolute()  # a node is named after its directory, even if that was given as "."
-    folders = node_folders(directory)
-    _require_client(directory, folders)
-    nodes = [NodeProcess(folder, detached=detach) for folder in folders if read_record(folder) is None]
+    directories = node_dirs(directory)
+    _require_client(directory, directories)
+    nodes = [NodeProcess(path, detached=detach) for path in directories if read_record(path) is None]
     if not nodes:
         raise ConfigurationError(f"all nodes in {directory} are already running; stop them with `bftkit down`")
     with ends_on_signals():
@@ -72,7 +72,7 @@ def _cluster_around(directory: Path) -> Path:
     return directory.parent if (directory / NODE_FILE).is_file() else directory
 
 
-def _require_client(directory: Path, folders: list[Path]) -> None:
+def _require_client(directory: Path, directories: list[Path]) -> None:
     """Raise ConfigurationError if there are no client files. `up` needs them to check that nodes have joined."""
     from bftkit.admin.each_group import groups_in
     from bftkit.client.config import client_parts, find_client_file
@@ -84,7 +84,7 @@ def _require_client(directory: Path, folders: list[Path]) -> None:
     except ConfigurationError:
         raise ConfigurationError(
             f"`up` needs a client to check that the nodes have joined, but there is no client.toml in {cluster}. "
-            f"Start a standalone node with `bftkit node run {folders[0]}`; it logs each member that connects or "
+            f"Start a standalone node with `bftkit node run {directories[0]}`; it logs each member that connects or "
             "refuses"
         ) from None
     client_parts(cluster, group=0 if groups_in(cluster) else None)
@@ -130,7 +130,7 @@ async def _watch(
         await anyio.sleep(WATCH_S)
         requested = genesis_file.newest()
         # A node that was started alone watches its own genesis file.
-        if requested is not None and nodes[0].folder != directory:
+        if requested is not None and nodes[0].directory != directory:
             await _swap(directory, groups, requested)
 
 
@@ -185,12 +185,12 @@ def _report_start(directory: Path, nodes: "list[NodeProcess]", *, as_json: bool)
     """
     from bftkit.admin.processes.cluster import stop_nodes
     from bftkit.admin.processes.joining import wait_until_joined
-    from bftkit.admin.retirement import retired_folders
+    from bftkit.admin.retirement import retired_dirs
 
     outcome = anyio.run(wait_until_joined, _cluster_around(directory), nodes)
     stop_nodes([node for node in nodes if node.name in outcome.removed])
     nodes[:] = [node for node in nodes if node.name not in outcome.removed]
-    retired = sorted({*outcome.removed, *(folder.name for folder in retired_folders(directory))})
+    retired = sorted({*outcome.removed, *(path.name for path in retired_dirs(directory))})
     joined = len(nodes) - len(outcome.not_joined)
     all_joined = bool(nodes) and not outcome.not_joined
     document = {

@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
 def _genesis_beside(file: Path) -> Path | None:
     from bftkit.host.config.chain_file import GENESIS_FILE
-    from bftkit.host.config.groups import group_of_folder
+    from bftkit.host.config.groups import group_of_dir
 
     beside = file.parent / GENESIS_FILE
-    if not beside.is_file() and group_of_folder(file.parent) is not None:
+    if not beside.is_file() and group_of_dir(file.parent) is not None:
         beside = file.parent.with_name(GENESIS_FILE)
     return beside if beside.is_file() else None
 
@@ -35,15 +35,17 @@ def _verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
     import msgspec
 
     from bftkit.host.config.chain_file import CHAIN_FILE, read_chain, verify_chain_file
-    from bftkit.host.config.groups import group_folders, group_of_folder
+    from bftkit.host.config.groups import group_dirs, group_of_dir
 
     path = chain / CHAIN_FILE if chain.is_dir() else chain
-    folders = {} if path.exists() else group_folders(chain)
-    paths = [folder / CHAIN_FILE for folder in folders.values() if (folder / CHAIN_FILE).is_file()] or [path]
+    directories = {} if path.exists() else group_dirs(chain)
+    paths = [directory / CHAIN_FILE for directory in directories.values() if (directory / CHAIN_FILE).is_file()] or [
+        path
+    ]
     documents, lines = [], []
     for each in paths:
         content = read_chain(each)
-        verdict = verify_chain_file(content, genesis_file or _genesis_beside(each), group_of_folder(each.parent))
+        verdict = verify_chain_file(content, genesis_file or _genesis_beside(each), group_of_dir(each.parent))
         group = content.genesis.config.group
         documents.append(msgspec.to_builtins(verdict) | ({"group": group} if content.genesis.groups else {}))
         text = (f"group {group}: " if content.genesis.groups else "") + (
@@ -52,7 +54,7 @@ def _verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
         )
         lines += [text, *([f"invalid: {verdict.problem}"] if verdict.problem is not None else []), *_limits(verdict)]
     is_fine = all(document["ok"] for document in documents)
-    emit({"ok": is_fine, "groups": documents} if folders else documents[0], "\n".join(lines), as_json=as_json)
+    emit({"ok": is_fine, "groups": documents} if directories else documents[0], "\n".join(lines), as_json=as_json)
     return FINE if is_fine else CHECK_FAILED
 
 

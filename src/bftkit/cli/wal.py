@@ -22,24 +22,24 @@ def wal() -> None:
 
 
 @wal.command("inspect")
-@click.argument("folder", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@click.argument("directory", type=click.Path(path_type=Path, exists=True, file_okay=False))
 @group_option
 @json_option
-def inspect(folder: Path, group: int | None, as_json: bool) -> int:
-    """Report the contents of a write-ahead log, and any damage. FOLDER is a node, data or log directory.
+def inspect(directory: Path, group: int | None, as_json: bool) -> int:
+    """Report the contents of a write-ahead log, and any damage. DIRECTORY is a node, data or log directory.
 
     Nothing is modified. If the node is running, its latest records may be missing. The exit code is 1 if a durable
     record is damaged. In a sharded cluster, a machine has one log per group.
     """
     from bftkit.admin.each_group import stored_groups
 
-    groups = stored_groups(folder)
+    groups = stored_groups(directory)
     if group is not None and group not in groups:
         raise ConfigurationError(
-            f"found no log for group {group} in {folder}: specify the directory of one of its members"
+            f"found no log for group {group} in {directory}: specify the directory of one of its members"
         )
     if group is not None or not groups:
-        document, text = _inspected(folder if group is None else groups[group])
+        document, text = _inspected(directory if group is None else groups[group])
     else:
         found = {}
         for number, data in groups.items():
@@ -54,18 +54,18 @@ def inspect(folder: Path, group: int | None, as_json: bool) -> int:
     return FINE if document["ok"] else CHECK_FAILED
 
 
-def _inspected(folder: Path) -> tuple[dict[str, Any], str]:
+def _inspected(directory: Path) -> tuple[dict[str, Any], str]:
     import msgspec
 
-    from bftkit.admin.wal_inspect import inspect_folder
+    from bftkit.admin.wal_inspect import inspect_dir
 
-    report = inspect_folder(folder)
+    report = inspect_dir(directory)
     return {**msgspec.to_builtins(report), "ok": report.ok, "starts": report.starts}, _text(report)
 
 
 def _text(report: "LogReport") -> str:
     size = sum(segment.bytes for segment in report.segments)
-    lines = [f"{report.folder}: {len(report.segments)} segments, {size:,} bytes"]
+    lines = [f"{report.directory}: {len(report.segments)} segments, {size:,} bytes"]
     for segment in report.segments:
         count = segment.last_index - segment.first_index + 1
         held = f"records {segment.first_index} to {segment.last_index}" if count else "no records"

@@ -73,7 +73,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         """
         self.public_key: bytes = key.public_key
         """The key that `caller()` returns in the commands of this client."""
-        self.folder: Path | None = None
+        self.directory: Path | None = None
         """The directory passed to `Client.open`."""
         self.is_operator: bool = False
         """Whether the client was opened with `as_operator=True`."""
@@ -91,7 +91,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
     def _of_groups(cls, groups: Sequence[Self]) -> Self:
         """Combine per-group clients into a routing client, which has no runtime of its own."""
         client, first = cls.__new__(cls), groups[0]
-        client.public_key, client.folder, client.is_operator = first.public_key, first.folder, first.is_operator
+        client.public_key, client.directory, client.is_operator = first.public_key, first.directory, first.is_operator
         client._groups, client._count, client._spans = tuple(groups), len(groups), None
         return client
 
@@ -145,10 +145,10 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         return cls._from_parts(parts, options, Path(where), as_operator)
 
     @classmethod
-    def _from_parts(cls, parts: dict[str, Any], options: dict[str, Any], folder: Path, is_operator: bool) -> Self:
+    def _from_parts(cls, parts: dict[str, Any], options: dict[str, Any], directory: Path, is_operator: bool) -> Self:
         parts = parts | {"settings": msgspec.structs.replace(parts["settings"], **options)}
         client = cls(**parts)
-        client._parts, client.folder, client.is_operator = parts, folder, is_operator
+        client._parts, client.directory, client.is_operator = parts, directory, is_operator
         return client
 
     def with_key(self, key: SigningKey, **options: Any) -> Self:
@@ -166,10 +166,10 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         """
         if self._groups:
             return self._of_groups([each.with_key(key, **options) for each in self._groups])
-        if self._parts is None or self.folder is None:
+        if self._parts is None or self.directory is None:
             raise ConfigurationError("`with_key` requires a client created by `Client.open`")
         parts = parts_with_key(self._parts, key, self._runtime.links)
-        return self._from_parts(parts, options, self.folder, self.is_operator)
+        return self._from_parts(parts, options, self.directory, self.is_operator)
 
     @property
     def limits(self) -> Limits:

@@ -31,7 +31,7 @@ from bftkit.errors import ConfigurationError, HandshakeRefused, Rejected
 from bftkit.host.config.addresses import address_hints, next_port, peer_problem
 from bftkit.host.config.chain_file import CHAIN_FILE, read_proved_chain
 from bftkit.host.config.file_format import FORMAT_KEY, toml_format_problem
-from bftkit.host.config.groups import GroupGenesis, group_address, group_folder, group_genesis
+from bftkit.host.config.groups import GroupGenesis, group_address, group_dir, group_genesis
 from bftkit.host.config.hosts import address_key
 from bftkit.host.config.loader import GenesisConfig, first_genesis, load_genesis
 from bftkit.host.config.schema import address_rule, optional_address_rule
@@ -123,14 +123,14 @@ def check_query(request: object, limits: Limits) -> None:
         raise Rejected(excess("a query", len(request), limits, "max_command_bytes"))
 
 
-CLIENT_FOLDER = "client"
+CLIENT_DIR = "client"
 """Name of the client subdirectory in a testnet directory."""
 
 
 CLIENT_FILE = "client.toml"
 
 
-OPERATOR_TLS_FOLDER = "operator/tls"
+OPERATOR_TLS_DIR = "operator/tls"
 """Location of the operator certificate in a testnet directory."""
 
 
@@ -160,11 +160,11 @@ class ClientFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 @reading_files()
 def find_client_file(where: Path) -> Path:
     """Locate `client.toml` in a client or testnet directory; raise `ConfigurationError` if it is missing."""
-    for path in (where, where / CLIENT_FILE, where / CLIENT_FOLDER / CLIENT_FILE):
+    for path in (where, where / CLIENT_FILE, where / CLIENT_DIR / CLIENT_FILE):
         if path.is_file():
             return path
     raise ConfigurationError(
-        f"there is no {CLIENT_FILE} in {where} or in {where / CLIENT_FOLDER}: "
+        f"there is no {CLIENT_FILE} in {where} or in {where / CLIENT_DIR}: "
         "specify the cluster directory with --cluster or $BFTKIT_CLUSTER, or with --client if --cluster is HOST:PORT"
     )
 
@@ -217,7 +217,7 @@ def client_parts(
         raise ConfigurationError(f"group {shift} would be at {address!r}: {problem}")
     peers = {name: group_address(peer, shift) for name, peer in file.peers.items()}
     first = first_genesis(genesis, engines[genesis.cluster.engine])
-    chain_file = group_folder(path.parent, genesis) / CHAIN_FILE
+    chain_file = group_dir(path.parent, genesis) / CHAIN_FILE
     chain = read_proved_chain(chain_file, path.parent / file.genesis, group) if chain_file.is_file() else None
     links = chain.links if chain else ()
     # The members of the first epoch may all have left. Connect to those of the newest epoch that the chain proves.
@@ -225,8 +225,8 @@ def client_parts(
     members = config.membership().members
     keys = path.parent / file.keys
     key = read_signing_key(keys / SIGNING_KEY_FILE)
-    is_operator = as_operator and (where / OPERATOR_TLS_FOLDER).is_dir()
-    credentials = None if file.insecure else read_credentials(where / OPERATOR_TLS_FOLDER if is_operator else keys)
+    is_operator = as_operator and (where / OPERATOR_TLS_DIR).is_dir()
+    credentials = None if file.insecure else read_credentials(where / OPERATOR_TLS_DIR if is_operator else keys)
     claimed = ("admin", "operator") if is_operator else ("client", file.name)
     role, name = claimed if credentials is None else (credentials.role, credentials.name)
     identity = LocalIdentity(

@@ -19,7 +19,7 @@ from bftkit.host.clock import Clock, SystemClock
 from bftkit.host.config.addresses import address_hints, own_addresses
 from bftkit.host.config.chain_file import GENESIS_FILE, ChainFile, read_proved_chain
 from bftkit.host.config.comparison import KEPT_SETTINGS
-from bftkit.host.config.groups import GroupGenesis, group_folder, group_genesis
+from bftkit.host.config.groups import GroupGenesis, group_dir, group_genesis
 from bftkit.host.config.hosts import host_key
 from bftkit.host.config.loader import (
     NODE_FILE,
@@ -54,7 +54,7 @@ from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.components import AuditParts, NodeComponents
 from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.reconfig.rotated_keys import KeyFiles, read_rotated_keys
-from bftkit.node.safety.data_folder import open_data_folder, prepare_data_folder
+from bftkit.node.safety.data_dir import open_data_dir, prepare_data_dir
 from bftkit.node.safety.disk_space import free_bytes_in
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.node.signature_workers import workers_for
@@ -107,7 +107,7 @@ def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
     """Build a node's components from a loaded configuration. Raises the same errors as `node_parts`."""
     if (Path(config.node.data) / ABSENT_FILE).is_file():
         raise ConfigurationError(f"group {config.genesis.cluster.group} does not run on machine {config.node.name}")
-    prepare_data_folder(Path(config.node.data))  # before `_first_genesis` writes there
+    prepare_data_dir(Path(config.node.data))  # before `_first_genesis` writes there
     first_start = _first_start(config)
     keys = own_keys(config)
     key: PrivateKey = keys.first
@@ -134,7 +134,7 @@ def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
         first_start=first_start,
         operators=(read_signing_key(Path(config.keys.operator)),) if config.keys.operator else (),
         audit=_audit(config),
-        start_file=group_folder(Path(config.node.genesis).parent, config.genesis) / START_FILE,
+        start_file=group_dir(Path(config.node.genesis).parent, config.genesis) / START_FILE,
     )
 
 
@@ -213,7 +213,7 @@ def connected_parts(
         raise ConfigurationError(f"{config.node.name} has no address: set `address` in [node] of {config.path}")
     hello = hello_of(config, first, key, later_keys)
     members = {member.name: member.public_key for member in settings.membership.replicas}
-    storage = open_data_folder(Path(config.node.data))
+    storage = open_data_dir(Path(config.node.data))
     book = AddressBook(first.cluster_digest(), peers=config.peers, hints=(hints or {}, address_hints(config.genesis)))
     files = FileStorage(config.node.data)
     addresses = AddressExchange(book, config.node.name, key, (own.address, own.client_address), files)

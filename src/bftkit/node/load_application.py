@@ -28,7 +28,7 @@ def load_application(name: str, data: Path | None = None) -> StateMachine:
 
     Args:
         name: The class, as "package.module:Class". An empty name selects the key-value store.
-        data: The node's data directory. If an untyped state machine has the class method `in_folder`, that method is
+        data: The node's data directory. If an untyped state machine has the class method `in_dir`, that method is
             called with this directory in place of the constructor.
 
     Returns:
@@ -42,9 +42,9 @@ def load_application(name: str, data: Path | None = None) -> StateMachine:
     make = import_application(name)
     try:
         is_typed = isinstance(make, type) and issubclass(make, Replicated)
-        if data is not None and not is_typed and hasattr(make, "in_folder"):
+        if data is not None and not is_typed and hasattr(make, "in_dir"):
             data.mkdir(mode=0o700, parents=True, exist_ok=True)
-            make = partial(make.in_folder, data)
+            make = partial(make.in_dir, data)
         application = make()
     except (Exception, SystemExit) as error:
         # Other exceptions may be transient, such as errors from a database that the application opens.
@@ -66,8 +66,8 @@ def try_genesis(name: str, arguments: EncodedArguments, limits: Limits, governed
     except ConfigurationError:
         return
     if isinstance(arguments, bytes) or hasattr(kind, "genesis") or genesis_methods(kind):
-        with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-            run_genesis(load_application(name, Path(folder)), arguments, 1, limits, governed)
+        with TemporaryDirectory(ignore_cleanup_errors=True) as directory:
+            run_genesis(load_application(name, Path(directory)), arguments, 1, limits, governed)
 
 
 def name_at(path: str) -> str:

@@ -36,7 +36,7 @@ from bftkit.host.config.schema import keys_for_restart
 from bftkit.host.embedding.lifetime import BackgroundNode
 from bftkit.host.log_lines import JsonLines, defect_in, log_event, log_to_stderr
 from bftkit.host.platform import die_with_parent, use_one_heap
-from bftkit.host.storage.existing import check_folder
+from bftkit.host.storage.existing import check_dir
 from bftkit.host.systemd import feed_watchdog, ignoring_sighup, notify
 from bftkit.node.components import CustomizeComponents, NodeComponents
 from bftkit.node.failpoints.failpoints import VARIABLE, parse_failpoints
@@ -49,7 +49,7 @@ from bftkit.node.node import Node
 from bftkit.node.reconfig.config_watch import watch_genesis_file
 from bftkit.node.reconfig.proposer import Proposer
 from bftkit.node.reconfig.schedule import keep_schedule
-from bftkit.node.safety.data_folder import prepare_data_folder, raise_open_files
+from bftkit.node.safety.data_dir import prepare_data_dir, raise_open_files
 from bftkit.plugins import load_engines
 
 T = TypeVar("T")
@@ -104,7 +104,7 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
         if is_adapted:
             raise ConfigurationError("`adapt` and `clock` are not supported for observers; omit them")
         own = settings.observer
-        prepare_data_folder(Path(own.data))
+        prepare_data_dir(Path(own.data))
         application = load_application(load_genesis(own.genesis, load_engines()).cluster.application, Path(own.data))
         _tune(own.max_clients, settings)
         make_role = partial(_observer, Path(path), application)
@@ -114,7 +114,7 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
         _set_log_level(settings)
         make_role = partial(_machine, settings)
     else:
-        check_folder(settings.node.data)  # before the application, which may write there
+        check_dir(settings.node.data)  # before the application, which may write there
         application = load_application(settings.genesis.cluster.application, Path(settings.node.data))
         arm = armed_failpoints(settings)
         tune_process(settings)

@@ -63,7 +63,7 @@ from bftkit.node.monitoring.traces import MemberTraces
 from bftkit.node.reconfig.epoch_history import epoch_notification
 from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.node.recovery import open_state, recover_replica
-from bftkit.node.safety.data_folder import damage_found
+from bftkit.node.safety.data_dir import damage_found
 from bftkit.node.safety.disk_space import measure_disk
 from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.node.safety.freeze import Freezer, refuse_rolled_back

@@ -193,9 +193,9 @@ def app(
     Raises:
         ConfigurationError: If the application or the tokens cannot be loaded, or the client is an operator's.
     """
-    if client.folder is None or client.is_operator:
+    if client.directory is None or client.is_operator:
         raise ConfigurationError("a gateway needs a client from `Client.open`, opened without `as_operator`")
-    kind = application or import_application(cluster_of(client.folder).cluster.application or DEFAULT_APPLICATION)
+    kind = application or import_application(cluster_of(client.directory).cluster.application or DEFAULT_APPLICATION)
     interface = interface_of(cast("type", kind)) if isinstance(kind, type) and issubclass(kind, Replicated) else None
-    tokens = Tokens.of_client(client.folder) if tokens is None else tokens
+    tokens = Tokens.of_client(client.directory) if tokens is None else tokens
     return Gateway(client, interface, tokens, settings or GatewaySettings(), routes, owner)

@@ -92,11 +92,11 @@ class Tokens:
         self._load()
 
     @classmethod
-    def of_client(cls, folder: str | Path) -> Self:
+    def of_client(cls, directory: str | Path) -> Self:
         """Open the token store that `bftkit gateway token add` writes to.
 
         Args:
-            folder: The directory of a client or testnet.
+            directory: The directory of a client or testnet.
 
         Returns:
             The client's token store.
@@ -104,7 +104,7 @@ class Tokens:
         Raises:
             ConfigurationError: If no client is found, or its token file is invalid.
         """
-        return cls(find_client_file(Path(folder)).parent / TOKENS_FILE)
+        return cls(find_client_file(Path(directory)).parent / TOKENS_FILE)
 
     def __iter__(self) -> Iterator[Token]:
         return iter(self._by_digest.values())

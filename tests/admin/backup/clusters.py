@@ -21,16 +21,16 @@ APPLICATION = "tests.machines:KeyValue"
 PATIENT = BackupOptions(timeout_s=60)
 
 
-def new_net(folder: Path, engine: str = "raft", replicas: int = 1, **more: Any) -> LoopbackNet:
+def new_net(directory: Path, engine: str = "raft", replicas: int = 1, **more: Any) -> LoopbackNet:
     """Write a cluster with frequent checkpoints."""
     settings: dict[str, Any] = {"application": APPLICATION, "limits": LimitsSection(checkpoint_interval=8), **more}
-    return LoopbackNet(folder, NewCluster(replicas=replicas, engine=engine, base_port=0, insecure=True, **settings))
+    return LoopbackNet(directory, NewCluster(replicas=replicas, engine=engine, base_port=0, insecure=True, **settings))
 
 
-def restored_net(file: Path, folder: Path, engine: str = "raft", replicas: int = 1, **more: Any) -> LoopbackNet:
+def restored_net(file: Path, directory: Path, engine: str = "raft", replicas: int = 1, **more: Any) -> LoopbackNet:
     """Write a cluster that starts from a backup."""
-    net = new_net(folder, engine, replicas, **more)
-    restore_backup(file, folder, allow_uncertified=True)
+    net = new_net(directory, engine, replicas, **more)
+    restore_backup(file, directory, allow_uncertified=True)
     return net
 
 
@@ -47,16 +47,16 @@ async def running(net: LoopbackNet) -> AsyncIterator[LoopbackNet]:
 
 async def count(net: LoopbackNet, times: int = 1) -> int:
     """Add 1 to a number so many times; return the height of the last command."""
-    async with Client.open(net.folder, open_timeout_s=60) as client:
+    async with Client.open(net.directory, open_timeout_s=60) as client:
         return [(await client.submit(add(b"n", 1), timeout=60)).height for _ in range(times)][-1]
 
 
 async def counted(net: LoopbackNet) -> int:
     """Return that number."""
-    async with Client.open(net.folder, open_timeout_s=60) as client:
+    async with Client.open(net.directory, open_timeout_s=60) as client:
         return int(result(await client.query(get(b"n"), timeout=60)).value or b"0")
 
 
-def contents(folder: Path) -> dict[Path, bytes]:
-    """Return all files below a folder."""
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+def contents(directory: Path) -> dict[Path, bytes]:
+    """Return all files below a directory."""
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}

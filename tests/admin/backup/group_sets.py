@@ -16,26 +16,26 @@ from bftkit.client.config import cluster_of
 from bftkit.host.config.loader import LimitsSection
 
 
-def write_groups(folder, groups=2, replicas=2):
+def write_groups(directory, groups=2, replicas=2):
     """Write a cluster in which each group has one member."""
     shape = {"replicas": replicas, "groups": groups, "replication": 1, "limits": LimitsSection(checkpoint_interval=8)}
-    write_testnet(folder, NewCluster(engine="raft", base_port=0, **shape))
-    return folder
+    write_testnet(directory, NewCluster(engine="raft", base_port=0, **shape))
+    return directory
 
 
 @asynccontextmanager
-async def _nodes(folder, groups):
+async def _nodes(directory, groups):
     async with AsyncExitStack() as stack:
         for group in groups:
-            (name,) = cluster_of(folder).groups[group].members
-            await (await stack.enter_async_context(Node.open(folder / name, Store(), group=group))).ready()
+            (name,) = cluster_of(directory).groups[group].members
+            await (await stack.enter_async_context(Node.open(directory / name, Store(), group=group))).ready()
         yield
 
 
 @contextmanager
-def in_thread(folder, *groups):
+def in_thread(directory, *groups):
     """Run some groups."""
-    with start_blocking_portal() as portal, portal.wrap_async_context_manager(_nodes(folder, groups)):
+    with start_blocking_portal() as portal, portal.wrap_async_context_manager(_nodes(directory, groups)):
         yield
 
 

@@ -48,7 +48,7 @@ async def test_an_idle_cluster_without_a_snapshot_is_saved_with_every_command(tm
     async with running(new_net(tmp_path / "net", engine, replicas)) as net:
         for _ in range(2):  # the snapshot of the first round is too old for the second
             height = await count(net)
-            saved = await save_backup(net.folder, file, PATIENT)
+            saved = await save_backup(net.directory, file, PATIENT)
             assert saved.height > height
             assert saved.is_complete
     assert file.stat().st_mode & 0o777 == 0o600
@@ -109,12 +109,12 @@ async def test_one_byzantine_member_cannot_spoil_a_backup(tmp_path, monkeypatch,
     monkeypatch.setattr(from_members, "INITIAL_CHUNK_TIMEOUT_S", 0.2)
     file = tmp_path / "backup"
     async with running(new_net(tmp_path / "net", "pbft", 4)) as net:
-        await save_backup(net.folder, file, PATIENT)
+        await save_backup(net.directory, file, PATIENT)
         while not net.nodes["n0"].runtime.parts().backups._held():
-            await save_backup(net.folder, file, PATIENT)
+            await save_backup(net.directory, file, PATIENT)
         await count(net)
         lie(net.nodes["n0"])
-        saved = await save_backup(net.folder, file, PATIENT)
+        saved = await save_backup(net.directory, file, PATIENT)
     assert "n0" not in saved.source
     async with running(restored_net(file, tmp_path / "new")) as new:
         assert await counted(new) == 1
@@ -140,7 +140,7 @@ async def test_a_member_that_offers_first_and_delivers_without_end_is_given_up(t
     async with running(new_net(tmp_path / "net", "pbft", 4)) as net:
         await count(net)
         with anyio.fail_after(60):
-            await save_backup(net.folder, tmp_path / "backup", PATIENT)
+            await save_backup(net.directory, tmp_path / "backup", PATIENT)
     assert is_lured
     assert list(tmp_path.glob("*backup*")) == [tmp_path / "backup"]
 
@@ -167,35 +167,35 @@ async def test_bytes_that_no_other_member_confirms_are_saved_only_from_a_named_m
         await count(net)
         forge_state(net.nodes["n0"])
         with pytest.raises(NotReady, match="no checkpoint certifies them"):
-            await save_backup(net.folder, file, PATIENT)
+            await save_backup(net.directory, file, PATIENT)
         assert list(tmp_path.glob("backup*")) == []
         options = replace(PATIENT, application=application)
-        saved = await save_from_member(net.folder, file, "n1", options)
+        saved = await save_from_member(net.directory, file, "n1", options)
         assert (saved.checked_by, saved.source != "n0") == ("application", True)
         before = file.read_bytes()
         with pytest.raises(Rejected, match="n0: its state differs from the certified one"):
-            await save_from_member(net.folder, file, "n0", options)
+            await save_from_member(net.directory, file, "n0", options)
         assert file.read_bytes() == before
 
 
 async def test_only_operators_get_the_state(tmp_path):
     async with running(new_net(tmp_path / "net")) as net:
         with pytest.raises(ConfigurationError, match="only operators"):
-            await save_backup(net.folder / "client", tmp_path / "backup", PATIENT)
-        saved = await save_backup(net.folder, tmp_path / "backup", PATIENT)
-        (operator,), first = read_operator_keys(net.folder), client_parts(net.folder)["settings"].genesis
+            await save_backup(net.directory / "client", tmp_path / "backup", PATIENT)
+        saved = await save_backup(net.directory, tmp_path / "backup", PATIENT)
+        (operator,), first = read_operator_keys(net.directory), client_parts(net.directory)["settings"].genesis
         of_another_client = replace(signed_snapshot_request(first, bytes(32), operator), height=saved.height, chunk=0)
-        async with Client.open(net.folder, open_timeout_s=60) as client:
+        async with Client.open(net.directory, open_timeout_s=60) as client:
             answers = await client.admin.ask(of_another_client, timeout=60)
             own = signed_snapshot_request(first, client.public_key, operator)
             for chunk in (1, 2):  # a download that leaves out the first chunk is recorded too, once
                 await client.admin.ask(replace(own, height=saved.height + 1, chunk=chunk), timeout=60)
         assert answers["n0"].refusal == Reason.invalid("the operator's signature is not valid")
-        (net.folder / "operator" / "signing.key").unlink()
-        write_signing_key(net.folder / "operator" / "signing.key", SigningKey.generate())
+        (net.directory / "operator" / "signing.key").unlink()
+        write_signing_key(net.directory / "operator" / "signing.key", SigningKey.generate())
         with pytest.raises(Rejected, match="only operators of the group"):
-            await save_backup(net.folder, tmp_path / "other", PATIENT)
-    lines = [line for path in (net.folder / "n0").rglob("audit/*") for line in path.read_bytes().splitlines()]
+            await save_backup(net.directory, tmp_path / "other", PATIENT)
+    lines = [line for path in (net.directory / "n0").rglob("audit/*") for line in path.read_bytes().splitlines()]
     outcomes = [msgspec.json.decode(line)["outcome"] for line in lines if b"snapshot.read" in line]
     assert outcomes[:3] == ["accepted", "refused", "accepted"]
     assert outcomes.count("accepted") == 2
@@ -204,17 +204,17 @@ async def test_only_operators_get_the_state(tmp_path):
 async def test_without_a_quorum_a_survivor_gives_its_newest_snapshot(tmp_path):
     async with running(new_net(tmp_path / "net", "raft", 3)) as net:
         with pytest.raises(Rejected, match="n0 has no snapshot yet"):
-            await save_from_member(net.folder, tmp_path / "left", "n0", PATIENT)
+            await save_from_member(net.directory, tmp_path / "left", "n0", PATIENT)
         await count(net)
-        saved = await save_backup(net.folder, tmp_path / "backup", PATIENT)
+        saved = await save_backup(net.directory, tmp_path / "backup", PATIENT)
         await count(net)
         for name in set(net.names) - {saved.source}:
             await net.stop(name)
-        left = await save_from_member(net.folder, tmp_path / "left", saved.source, PATIENT)
+        left = await save_from_member(net.directory, tmp_path / "left", saved.source, PATIENT)
         assert left.height >= saved.height
         assert not left.is_complete
         with pytest.raises(NotReady):
-            await save_backup(net.folder, tmp_path / "none", BackupOptions(timeout_s=0.3))
+            await save_backup(net.directory, tmp_path / "none", BackupOptions(timeout_s=0.3))
     assert BackupFile(tmp_path / "left").manifest.checkpoint.height == left.height
 
 
@@ -237,7 +237,7 @@ async def test_a_large_state_is_never_in_memory(tmp_path):
     async with running(net):
         tracemalloc.start()
         try:
-            saved = await save_backup(net.folder, tmp_path / "backup", PATIENT)
+            saved = await save_backup(net.directory, tmp_path / "backup", PATIENT)
             restored_net(tmp_path / "backup", tmp_path / "new", application="")
             _, peak = tracemalloc.get_traced_memory()
         finally:
@@ -250,8 +250,8 @@ async def test_one_member_cannot_pass_off_a_snapshot_whose_signers_may_all_be_ho
     file = tmp_path / "backup"
     async with running(new_net(tmp_path / "net", "pbft", 4)) as net:
         while not net.nodes["n0"].runtime.parts().backups._held():
-            await save_backup(net.folder, file, PATIENT)
-        await save_from_member(net.folder, file, "n0", PATIENT)
+            await save_backup(net.directory, file, PATIENT)
+        await save_from_member(net.directory, file, "n0", PATIENT)
         monkeypatch.setattr(from_members, "includes_correct_member", lambda *_: False)
         with pytest.raises(Rejected, match="may all be hostile"):
-            await save_from_member(net.folder, file, "n0", PATIENT)
+            await save_from_member(net.directory, file, "n0", PATIENT)

@@ -75,10 +75,10 @@ class FastClock(SystemClock):
         return super().wall_time() + self.ahead
 
 
-def new_cluster(folder: Path) -> Path:
+def new_cluster(directory: Path) -> Path:
     application, limits = f"{__name__}:Office", LimitsSection(checkpoint_interval=8)
-    write_testnet(folder, NewCluster(replicas=1, engine="raft", base_port=0, application=application, limits=limits))
-    return folder
+    write_testnet(directory, NewCluster(replicas=1, engine="raft", base_port=0, application=application, limits=limits))
+    return directory
 
 
 async def draw_numbers(node: Node) -> list[int]:
@@ -94,10 +94,10 @@ async def draw_numbers(node: Node) -> list[int]:
     ]
 
 
-async def lose_a_cluster(folder: Path) -> list[int]:
+async def lose_a_cluster(directory: Path) -> list[int]:
     """Save a backup in a directory; return numbers that the cluster has drawn after the backup."""
-    async with Node.open(new_cluster(folder / "old") / "n0", Office()) as node:
-        await save_backup(folder / "old", folder / "backup", PATIENT)
+    async with Node.open(new_cluster(directory / "old") / "n0", Office()) as node:
+        await save_backup(directory / "old", directory / "backup", PATIENT)
         return await draw_numbers(node)
 
 
@@ -117,9 +117,9 @@ def test_the_generation_is_above_that_of_every_group():
 async def test_numbers_rise_with_each_restore_and_a_subscriber_learns_of_it(tmp_path):
     old = await lose_a_cluster(tmp_path)
     for requested in (None, 2):
-        folder = new_cluster(tmp_path / f"new-{requested}")
-        restored = restore_backup(tmp_path / "backup", folder, generation=requested)
-        async with Node.open(folder / "n0", Office()) as node:
+        directory = new_cluster(tmp_path / f"new-{requested}")
+        restored = restore_backup(tmp_path / "backup", directory, generation=requested)
+        async with Node.open(directory / "n0", Office()) as node:
             assert await node.within(60).call(Office.own_generation) == restored.generation == (requested or 1)
             new = await draw_numbers(node)
             assert all(after > before for after, before in zip(new, old, strict=True))
@@ -139,13 +139,13 @@ async def test_numbers_rise_with_each_restore_and_a_subscriber_learns_of_it(tmp_
 
 async def test_the_gateway_reports_a_lost_history_and_serves_the_new_one(tmp_path):
     *_, earlier = await lose_a_cluster(tmp_path)
-    folder, later = new_cluster(tmp_path / "new"), 2 * GENERATION_SPAN + 1
-    start = restore_backup(tmp_path / "backup", folder).height
-    token = bearer(Tokens.of_client(folder).add("reader", Right))
+    directory, later = new_cluster(tmp_path / "new"), 2 * GENERATION_SPAN + 1
+    start = restore_backup(tmp_path / "backup", directory).height
+    token = bearer(Tokens.of_client(directory).add("reader", Right))
     async with (
-        Node.open(folder / "n0", Office()) as node,
-        Client.open(folder, sessions=0, open_timeout_s=60) as client,
-        site_of(folder, client) as site,
+        Node.open(directory / "n0", Office()) as node,
+        Client.open(directory, sessions=0, open_timeout_s=60) as client,
+        site_of(directory, client) as site,
     ):
         for route in ("/blocks/", "/blocks?after=", "/events?after="):
             for height in (earlier, later):
@@ -162,31 +162,32 @@ async def test_the_gateway_reports_a_lost_history_and_serves_the_new_one(tmp_pat
 
 
 def test_the_command_line_refuses_a_height_of_a_later_generation(tmp_path, capsys):
-    folder = new_cluster(tmp_path / "net")
-    with blocking.Node.open(folder / "n0", Office()):
-        assert run(["blocks", f"--cluster={folder}", f"--after={GENERATION_SPAN}", "--timeout=60"]) == CHECK_FAILED
+    directory = new_cluster(tmp_path / "net")
+    with blocking.Node.open(directory / "n0", Office()):
+        assert run(["blocks", f"--cluster={directory}", f"--after={GENERATION_SPAN}", "--timeout=60"]) == CHECK_FAILED
     assert "later generation" in capsys.readouterr().err
 
 
 @pytest.mark.full
 async def test_the_last_generation_has_observers_proofs_and_reconfigurations(tmp_path, capsys):
     *_, height = await lose_a_cluster(tmp_path)
-    folder = new_cluster(tmp_path / "new")
+    directory = new_cluster(tmp_path / "new")
     assert (
-        run(["snapshot", "restore", str(tmp_path / "backup"), str(folder), f"--generation={LAST_GENERATION}"]) == FINE
+        run(["snapshot", "restore", str(tmp_path / "backup"), str(directory), f"--generation={LAST_GENERATION}"])
+        == FINE
     )
-    async with Node.open(folder / "n0", Office()), Client.open(folder, open_timeout_s=60) as client:
-        new_observer(folder / "o", folder, [cluster_of(folder).members[0].peer_address], seeds_only=True)
-        async with ObserverNode.open(folder / "o", Office()) as observer:
+    async with Node.open(directory / "n0", Office()), Client.open(directory, open_timeout_s=60) as client:
+        new_observer(directory / "o", directory, [cluster_of(directory).members[0].peer_address], seeds_only=True)
+        async with ObserverNode.open(directory / "o", Office()) as observer:
             for reader in (client, observer):
                 with pytest.raises(HistoryLost):
                     await anext(reader.blocks(after=height))
         receipt = await client.submit(procedure_of(Office.remind).encode((), {}), timeout=60)
-        await save_backup(folder, tmp_path / "second", PATIENT)  # a proof needs a checkpoint
+        await save_backup(directory, tmp_path / "second", PATIENT)  # a proof needs a checkpoint
         await client.admin.prove(receipt, timeout=60)
-        async with Operator.open(folder) as operator:
+        async with Operator.open(directory) as operator:
             await operator.swap(SwapRequest(engine="raft", options={"election_timeout_ms": "777"}), timeout=60)
-        await anyio.to_thread.run_sync(run, ["cluster", "status", "--cluster", str(folder), "--timeout", "60"])
+        await anyio.to_thread.run_sync(run, ["cluster", "status", "--cluster", str(directory), "--timeout", "60"])
     assert f"Generation {LAST_GENERATION}:" in capsys.readouterr().out
 
 
@@ -196,10 +197,10 @@ async def test_leases_jobs_and_keys_work_after_a_reset_of_the_time(tmp_path):
         jobs = [await node.within(60).call(Queue.push, "mail", text) for text in "ab"]
         assert await call_with_key(node, b"key") is KeyState.LATE
         await save_backup(tmp_path / "old", tmp_path / "backup", PATIENT)
-    folder = new_cluster(tmp_path / "new")
+    directory = new_cluster(tmp_path / "new")
     for _ in range(2):  # an interrupted restore can be repeated
-        assert not restore_backup(tmp_path / "backup", folder, reset_time=True).time_ahead_ms
-    async with Node.open(folder / "n0", Office()) as node:
+        assert not restore_backup(tmp_path / "backup", directory, reset_time=True).time_ahead_ms
+    async with Node.open(directory / "n0", Office()) as node:
         call = node.within(60).call
         jobs.append(await call(Queue.push, "mail", "c"))
         assert [(job := await call(Queue.take, "mail", 600)) and job.number for _ in jobs] == jobs
@@ -227,9 +228,9 @@ async def test_a_time_that_is_ahead_is_reported_and_only_reset_on_request(tmp_pa
         assert 29 < metric.samples[0].value / 86_400 <= 30
     assert caplog.text.count("ahead of this node's clock") == 1
 
-    backup, folder = BackupFile(file), new_cluster(tmp_path / "other")
+    backup, directory = BackupFile(file), new_cluster(tmp_path / "other")
     file.write_bytes(replace(backup.manifest, saved_at=FastClock().wall_time()).encode() + b"".join(backup.chunks()))
-    before = contents(folder)
+    before = contents(directory)
     with pytest.raises(ConfigurationError, match="save the backup again"):
-        restore_backup(file, folder, reset_time=True)
-    assert contents(folder) == before
+        restore_backup(file, directory, reset_time=True)
+    assert contents(directory) == before

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from bftkit import Client, Node
 from bftkit.admin.backup.from_members import save_backup
 from bftkit.admin.backup.restore import restore_backup
-from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.operator import Operator, next_engine
 from bftkit.admin.proof_file import judge_proof
 from bftkit.admin.request_file import read_operator_keys
@@ -44,9 +44,9 @@ def anyio_backend():
 class Origin(NamedTuple):
     """A cluster that has counted to 3, and its backup, in which a reconfiguration is pending."""
 
-    folder: Path
+    directory: Path
     unused: Path
-    """A copy of that folder from before the first start."""
+    """A copy of that directory from before the first start."""
     file: Path
     height: int
     together: list[Receipt]
@@ -56,18 +56,22 @@ class Origin(NamedTuple):
 
 @pytest.fixture(scope="module")
 async def origin(tmp_path_factory, anyio_backend) -> Origin:
-    folder = tmp_path_factory.mktemp("origin")
-    net = new_net(folder / "net")
-    shutil.copytree(net.folder, folder / "unused")
-    async with running(net), Operator.open(net.folder) as operator, Client.open(net.folder, open_timeout_s=60) as first:
+    directory = tmp_path_factory.mktemp("origin")
+    net = new_net(directory / "net")
+    shutil.copytree(net.directory, directory / "unused")
+    async with (
+        running(net),
+        Operator.open(net.directory) as operator,
+        Client.open(net.directory, open_timeout_s=60) as first,
+    ):
         together = await first.submit_many([add(b"n", 1)] * 2, timeout=60)
-        async with Client.open(net.folder, open_timeout_s=60) as client:
+        async with Client.open(net.directory, open_timeout_s=60) as client:
             alone = await client.submit(add(b"n", 1), timeout=60)
             later = SwapRequest(engine="raft", options={"election_timeout_ms": "777"}, at=10_000)
             await operator.request_change(next_engine(later), later)
-            saved = await save_backup(net.folder, folder / "backup", PATIENT)
+            saved = await save_backup(net.directory, directory / "backup", PATIENT)
             proof = await client.admin.prove(alone, timeout=60)
-    return Origin(net.folder, folder / "unused", folder / "backup", saved.height, together, alone, proof)
+    return Origin(net.directory, directory / "unused", directory / "backup", saved.height, together, alone, proof)
 
 
 @pytest.mark.parametrize(
@@ -79,15 +83,15 @@ async def test_a_restored_cluster_continues_and_can_be_changed_and_saved(tmp_pat
     async with running(net):
         assert await count(net) > origin.height
     for name in net.names:
-        (net.folder / name / START_FILE).unlink()
-    async with running(net), Operator.open(net.folder) as operator:
+        (net.directory / name / START_FILE).unlink()
+    async with running(net), Operator.open(net.directory) as operator:
         assert not await operator.is_changing()
         await operator.swap(SwapRequest(engine=then), timeout=60)
-        ClusterFolder(net.folder).update(operator)
+        ClusterDirectory(net.directory).update(operator)
         await count(net)
-        await save_backup(net.folder, tmp_path / "second", PATIENT)
+        await save_backup(net.directory, tmp_path / "second", PATIENT)
     chain = ChainFile(operator.first, operator.links)
-    assert verify_chain_file(chain, net.folder / "genesis.toml").ok
+    assert verify_chain_file(chain, net.directory / "genesis.toml").ok
     async with running(restored_net(tmp_path / "second", tmp_path / "third")) as third:
         assert await counted(third) == 5
         assert (await third.nodes["n0"].status()).generation == 2
@@ -95,9 +99,9 @@ async def test_a_restored_cluster_continues_and_can_be_changed_and_saved(tmp_pat
 
 async def test_a_client_that_keeps_its_key_repeats_commands_exactly_once(tmp_path, origin):
     net = restored_net(origin.file, tmp_path / "new")
-    shutil.copy(origin.folder / "client/keys/signing.key", net.folder / "client/keys/signing.key")
+    shutil.copy(origin.directory / "client/keys/signing.key", net.directory / "client/keys/signing.key")
     session, sequence = origin.alone.command_id
-    async with running(net), Client.open(net.folder, open_timeout_s=60) as client:
+    async with running(net), Client.open(net.directory, open_timeout_s=60) as client:
         assert await client.repeating((session, sequence)).submit(add(b"n", 1), timeout=60) == origin.alone
         with pytest.raises(OutcomeUnknown, match="executed in another envelope"):
             await client.repeating(origin.together[1].command_id).submit(add(b"n", 1), timeout=60)
@@ -115,26 +119,26 @@ async def test_a_client_that_keeps_its_key_repeats_commands_exactly_once(tmp_pat
 
 async def test_no_signature_of_the_origin_is_valid_even_with_the_same_name_and_operator(tmp_path, origin):
     net = new_net(tmp_path / "new")
-    keys = [cluster_of(folder).operators.keys[0] for folder in (net.folder, origin.folder)]
-    for file in net.folder.rglob("genesis.toml"):
+    keys = [cluster_of(directory).operators.keys[0] for directory in (net.directory, origin.directory)]
+    for file in net.directory.rglob("genesis.toml"):
         file.write_text(file.read_text().replace(*keys))
-    assert restore_backup(origin.file, net.folder).has_dropped_change
-    old, new = (client_parts(folder)["settings"].genesis for folder in (origin.folder, net.folder))
+    assert restore_backup(origin.file, net.directory).has_dropped_change
+    old, new = (client_parts(directory)["settings"].genesis for directory in (origin.directory, net.directory))
     assert (old.config.cluster, old.config.operators) == (new.config.cluster, new.config.operators)
     assert old.domain() != new.domain()
     assert client_domain(old) != client_domain(new)
-    assert judge_proof(origin.proof, origin.folder / "genesis.toml").ok
-    assert not judge_proof(origin.proof, net.folder / "genesis.toml").ok
-    assert not judge_proof(replace(origin.proof, genesis=new), net.folder / "genesis.toml").ok
-    async with running(net), Operator.open(net.folder) as operator:
+    assert judge_proof(origin.proof, origin.directory / "genesis.toml").ok
+    assert not judge_proof(origin.proof, net.directory / "genesis.toml").ok
+    assert not judge_proof(replace(origin.proof, genesis=new), net.directory / "genesis.toml").ok
+    async with running(net), Operator.open(net.directory) as operator:
         with pytest.raises(Rejected, match="a signature is not valid"):
-            await operator.cancel_change(cancel(old, bytes(32), read_operator_keys(origin.folder)))
-        await operator.cancel_change(cancel(new, bytes(32), read_operator_keys(origin.folder)))
+            await operator.cancel_change(cancel(old, bytes(32), read_operator_keys(origin.directory)))
+        await operator.cancel_change(cancel(new, bytes(32), read_operator_keys(origin.directory)))
 
 
 async def test_a_damaged_or_truncated_file_changes_nothing(tmp_path, origin):
     net, data, file = new_net(tmp_path / "new"), origin.file.read_bytes(), tmp_path / "damaged"
-    before = contents(net.folder)
+    before = contents(net.directory)
     places = [*range(32), *range(32, len(data), 29), len(data) - 1]
     flipped = [data[:at] + bytes((data[at] ^ 1,)) + data[at + 1 :] for at in places]
     for damaged in (*flipped, *(data[:length] for length in places), data + b"\0"):
@@ -142,11 +146,11 @@ async def test_a_damaged_or_truncated_file_changes_nothing(tmp_path, origin):
         with pytest.raises(ConfigurationError, match=r"is not a usable backup: .*(damaged|truncated)"):
             BackupFile(file)
     with pytest.raises(ConfigurationError, match="is not a usable backup"):
-        restore_backup(file, net.folder)
+        restore_backup(file, net.directory)
     file.write_bytes(encode_preamble(MAGIC, VERSION + 1) + data[PREAMBLE_BYTES:])
     with pytest.raises(UnsupportedFormat, match="newer"):
-        restore_backup(file, net.folder)
-    assert contents(net.folder) == before
+        restore_backup(file, net.directory)
+    assert contents(net.directory) == before
 
 
 async def test_a_file_with_tiny_chunks_is_refused_before_they_fill_the_memory(tmp_path, origin):
@@ -164,7 +168,7 @@ async def test_a_cluster_with_lower_limits_is_refused_and_one_with_higher_ones_c
     with pytest.raises(ConfigurationError, match=r"max_row_bytes = 8388608, and the cluster in .* has 1000"):
         restored_net(origin.file, tmp_path / "low", limits=LimitsSection(max_row_bytes=1_000))
     net = restored_net(origin.file, tmp_path / "high", limits=LimitsSection(max_command_bytes=100_000))
-    async with running(net), Client.open(net.folder, open_timeout_s=60) as client:
+    async with running(net), Client.open(net.directory, open_timeout_s=60) as client:
         await client.submit(add(bytes(70_000), 1), timeout=60)
         assert await counted(net) == 3
 
@@ -181,12 +185,12 @@ async def test_an_altered_backup_is_refused_by_its_certificate_or_by_each_node(t
     head = MerkleTree(len(state), manifest.head.chunk_bytes, [sha256(state).digest()]).head
     file.write_bytes(replace(manifest, head=head).encode() + state)
     net = restored_net(file, tmp_path / "new")
-    start = net.folder / "n0" / START_FILE
+    start = net.directory / "n0" / START_FILE
     with pytest.raises(ConfigurationError, match=r"does not match \[start\] in the genesis file"):
-        await Node.open(str(net.folder / "n0"), KeyValue())
+        await Node.open(str(net.directory / "n0"), KeyValue())
     start.unlink()
     with pytest.raises(ConfigurationError, match="is missing: copy the backup there"):
-        await Node.open(str(net.folder / "n0"), KeyValue())
+        await Node.open(str(net.directory / "n0"), KeyValue())
     shutil.copy(origin.file, start)
     async with running(net):
         assert await counted(net) == 3
@@ -194,7 +198,7 @@ async def test_an_altered_backup_is_refused_by_its_certificate_or_by_each_node(t
 
 async def test_only_an_unused_cluster_of_the_same_application_takes_a_backup(tmp_path, origin):
     with pytest.raises(ConfigurationError, match="has run before"):
-        restore_backup(origin.file, origin.folder)
+        restore_backup(origin.file, origin.directory)
     with pytest.raises(ConfigurationError, match="needs new keys"):
         restore_backup(origin.file, origin.unused)
     with pytest.raises(ConfigurationError, match="holds no cluster"):
@@ -202,15 +206,15 @@ async def test_only_an_unused_cluster_of_the_same_application_takes_a_backup(tmp
     with pytest.raises(ConfigurationError, match=r"a state of KeyValue, and .* runs Store"):
         restored_net(origin.file, tmp_path / "other", application="")
     net = restored_net(origin.file, tmp_path / "new", "raft", 3)
-    complete = contents(net.folder)
+    complete = contents(net.directory)
     # As after a kill in the middle.
-    (net.folder / "n1" / START_FILE).unlink()
-    (net.folder / "genesis.toml").write_bytes(complete[net.folder / "genesis.toml"].partition(b"\n[start]")[0])
-    restore_backup(origin.file, net.folder)
-    assert contents(net.folder) == complete
-    shutil.rmtree(net.folder / "n2")
+    (net.directory / "n1" / START_FILE).unlink()
+    (net.directory / "genesis.toml").write_bytes(complete[net.directory / "genesis.toml"].partition(b"\n[start]")[0])
+    restore_backup(origin.file, net.directory)
+    assert contents(net.directory) == complete
+    shutil.rmtree(net.directory / "n2")
     with pytest.raises(ConfigurationError, match="n2 is missing"):
-        restore_backup(origin.file, net.folder)
+        restore_backup(origin.file, net.directory)
 
 
 class Versioned(KeyValue):
@@ -221,31 +225,31 @@ async def test_the_version_of_the_application_comes_along(tmp_path, monkeypatch)
     application = f"{__name__}:Versioned"
     net = new_net(tmp_path / "net", application=application)
     net.machines = {"n0": Versioned}
-    async with running(net), Operator.open(net.folder) as operator:
+    async with running(net), Operator.open(net.directory) as operator:
         await operator.upgrade(2, timeout=60)
-        await save_backup(net.folder, tmp_path / "backup", PATIENT)
+        await save_backup(net.directory, tmp_path / "backup", PATIENT)
     new = restored_net(tmp_path / "backup", tmp_path / "new", application=application)
     with monkeypatch.context() as older:
         older.setattr(Versioned, "application_version", 1)
         with pytest.raises(ConfigurationError, match="version 2 of Versioned, and 1 is installed"):
             restored_net(tmp_path / "backup", tmp_path / "older", application=application)
         with pytest.raises(ConfigurationError, match="runs version 1 of Versioned, not 2"):
-            await Node.open(str(new.folder / "n0"), Versioned())
-    async with Node.open(str(new.folder / "n0"), Versioned()) as node:
+            await Node.open(str(new.directory / "n0"), Versioned())
+    async with Node.open(str(new.directory / "n0"), Versioned()) as node:
         assert (await node.status()).application_version == 2
 
 
 async def test_a_state_machine_with_its_own_database_is_restored_and_restarts(tmp_path):
-    async def count_in(folder: Path, *, then_save: bool = False) -> bytes | None:
-        machine = DurableNumbers.in_folder(folder / "n0" / "data")
+    async def count_in(directory: Path, *, then_save: bool = False) -> bytes | None:
+        machine = DurableNumbers.in_dir(directory / "n0" / "data")
         with anyio.fail_after(60):
-            async with Node.open(str(folder / "n0"), machine) as node:
+            async with Node.open(str(directory / "n0"), machine) as node:
                 receipt = await node.submit(add(b"n", 1), timeout=60)
                 if then_save:
-                    await save_backup(folder, tmp_path / "backup", PATIENT)
+                    await save_backup(directory, tmp_path / "backup", PATIENT)
         machine.database.close()
         return result(receipt.result).value
 
-    await count_in(new_net(tmp_path / "net", application="").folder, then_save=True)
+    await count_in(new_net(tmp_path / "net", application="").directory, then_save=True)
     new = restored_net(tmp_path / "backup", tmp_path / "new", application="")
-    assert [await count_in(new.folder) for _ in range(2)] == [b"2", b"3"]
+    assert [await count_in(new.directory) for _ in range(2)] == [b"2", b"3"]

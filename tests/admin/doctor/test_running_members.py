@@ -21,9 +21,9 @@ REFUSAL = {"n3": MissingLink("the settings of epoch 0 differ (limits.max_session
 
 @pytest.fixture(scope="module")
 def net(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("doctor") / "net"
-    write_testnet(folder, NewCluster())
-    return folder
+    directory = tmp_path_factory.mktemp("doctor") / "net"
+    write_testnet(directory, NewCluster())
+    return directory
 
 
 def site_of(net, changes: dict[str, dict | None]) -> Site:

@@ -14,7 +14,7 @@ import pytest
 from bftkit import Client, NodeStatus, NotReady, Rejected, ShardedNode
 from bftkit.admin import NewMachine, Operator, ShardedOperator, SwapRequest
 from bftkit.admin.groups.moves import Mover
-from bftkit.admin.node_folder import read_node_file
+from bftkit.admin.node_dir import read_node_file
 from bftkit.cli.main import run
 from bftkit.core.epoch import EpochConfig
 from tests.node.groups.test_supervisor import PATIENCE_S, edit, state_of
@@ -35,8 +35,8 @@ class Machines:
         await self._run(f"testnet new {self.where} --base-port 0 {application} {options}", 0)
         shutil.copytree(self.where / "client", self.where.with_name("old-client"))
         async with anyio.create_task_group() as tasks:
-            for folder in self.where.glob("n?"):
-                tasks.start_soon(self.start, folder.name)
+            for directory in self.where.glob("n?"):
+                tasks.start_soon(self.start, directory.name)
         for node in self.nodes.values():
             await node.ready()
         await self.count()

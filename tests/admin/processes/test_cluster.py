@@ -9,7 +9,7 @@ import threading
 import msgspec
 import pytest
 
-from bftkit.admin.processes.cluster import PID_FILE, ProcessRecord, node_folders, read_record, record_of, stop_recorded
+from bftkit.admin.processes.cluster import PID_FILE, ProcessRecord, node_dirs, read_record, record_of, stop_recorded
 from bftkit.errors import ConfigurationError
 from bftkit.host.platform import can_fork, cpu_seconds, process_age_s
 
@@ -22,42 +22,42 @@ def sleeper():
     process.communicate()
 
 
-def node_folder(tmp_path, record):
-    folder = tmp_path / "n0"
-    folder.mkdir()
-    (folder / "bftkit.toml").touch()
-    (folder / PID_FILE).write_bytes(msgspec.json.encode(record))
-    return folder
+def node_dir(tmp_path, record):
+    directory = tmp_path / "n0"
+    directory.mkdir()
+    (directory / "bftkit.toml").touch()
+    (directory / PID_FILE).write_bytes(msgspec.json.encode(record))
+    return directory
 
 
 def test_a_record_knows_its_process(sleeper, tmp_path):
     record = record_of(sleeper.pid)
-    folder = node_folder(tmp_path, record)
-    assert read_record(folder) == record
+    directory = node_dir(tmp_path, record)
+    assert read_record(directory) == record
     sleeper.kill()
     sleeper.wait()
     assert not record.is_alive
-    assert read_record(folder) is None
+    assert read_record(directory) is None
 
 
 @pytest.mark.parametrize(("kill", "number"), [(False, signal.SIGTERM), (True, signal.SIGKILL)])
 def test_down_stops_the_recorded_processes(sleeper, tmp_path, kill, number):
-    folder = node_folder(tmp_path, record_of(sleeper.pid))
+    directory = node_dir(tmp_path, record_of(sleeper.pid))
     assert stop_recorded(tmp_path, kill=kill) == ["n0"]
     assert sleeper.wait(5) == -number
-    assert not (folder / PID_FILE).exists()
+    assert not (directory / PID_FILE).exists()
 
 
 def test_a_node_that_runs_is_stopped_though_its_group_has_removed_it(sleeper, tmp_path):
-    folder = node_folder(tmp_path, record_of(sleeper.pid))
-    (folder / "bftkit.toml").rename(folder / "bftkit.toml.removed")
+    directory = node_dir(tmp_path, record_of(sleeper.pid))
+    (directory / "bftkit.toml").rename(directory / "bftkit.toml.removed")
     assert stop_recorded(tmp_path) == ["n0"]
     assert sleeper.wait(5) == -signal.SIGTERM
 
 
 def test_a_later_process_with_the_same_id_is_left_alone(sleeper, tmp_path):
     record = record_of(sleeper.pid)
-    node_folder(tmp_path, ProcessRecord(record.pid, record.started - 1))
+    node_dir(tmp_path, ProcessRecord(record.pid, record.started - 1))
     assert stop_recorded(tmp_path) == []
     ProcessRecord(record.pid, record.started - 1).signal(signal.SIGKILL)
     assert sleeper.poll() is None
@@ -65,14 +65,14 @@ def test_a_later_process_with_the_same_id_is_left_alone(sleeper, tmp_path):
 
 @pytest.mark.parametrize("content", [b"", b"nonsense", b"{}"])
 def test_a_damaged_record_is_none(content, tmp_path):
-    folder = node_folder(tmp_path, ProcessRecord(1, 1))
-    (folder / PID_FILE).write_bytes(content)
-    assert read_record(folder) is None
+    directory = node_dir(tmp_path, ProcessRecord(1, 1))
+    (directory / PID_FILE).write_bytes(content)
+    assert read_record(directory) is None
 
 
-def test_a_folder_without_nodes_is_refused(tmp_path):
+def test_a_directory_without_nodes_is_refused(tmp_path):
     with pytest.raises(ConfigurationError, match="no nodes"):
-        node_folders(tmp_path)
+        node_dirs(tmp_path)
 
 
 def test_processor_time_and_age():

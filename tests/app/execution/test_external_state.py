@@ -152,8 +152,8 @@ class Store(SqliteKeyValue):
 class Lone:
     """A group of one, whose state machine is opened anew with each of its lives."""
 
-    def __init__(self, folder: Path) -> None:
-        self.path = folder / "state.sqlite"
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / "state.sqlite"
         self.store: Store | None = None
         self.cluster = Cluster.in_memory(1, self.open, engine="solo", limits=Limits(checkpoint_interval=2))
         self.cluster.tuning = ReplicaTuning(snapshot_positions=4)

@@ -9,7 +9,7 @@ import pytest
 
 from bftkit import Client, Cluster, ConfigurationError, Node, caller, genesis, load_engine, load_engines, now
 from bftkit.admin.backup.from_members import save_backup
-from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.member_changes import join
 from bftkit.admin.operator import Operator
 from bftkit.app.execution import first_state
@@ -153,19 +153,19 @@ async def test_it_does_not_run_after_a_snapshot_a_join_or_a_restore(tmp_path):
     RUNS.clear()
     async with (
         running(net),
-        Client.open(net.folder, open_timeout_s=60) as client,
-        Operator.open(net.folder) as operator,
+        Client.open(net.directory, open_timeout_s=60) as client,
+        Operator.open(net.directory) as operator,
     ):
         assert await client.within(60).call(Mint.mint, 1) == 6
         await operator.refresh()
-        folder = ClusterFolder(net.folder)
-        await join(operator, folder, folder.new_member(operator.genesis.config, "n1"), "", ChangeConditions(), 60)
+        directory = ClusterDirectory(net.directory)
+        await join(operator, directory, directory.new_member(operator.genesis.config, "n1"), "", ChangeConditions(), 60)
         await net.start("n1")
         await net.stop("n0")
         await net.start("n0")
         assert await client.within(60).call(Mint.mint, 1) == 7
         await equal(client, 2)
-        await save_backup(net.folder, tmp_path / "backup", PATIENT)
+        await save_backup(net.directory, tmp_path / "backup", PATIENT)
     assert RUNS == ["Mint"]
     restored = restored_net(tmp_path / "backup", tmp_path / "restored", **settings)
     restored.machines = {"n0": Mint}
@@ -186,14 +186,14 @@ async def test_a_state_machine_with_its_own_database_gets_its_genesis_once():
 
 
 async def test_a_mistake_in_the_file_can_be_corrected_after_a_failed_start(tmp_path):
-    folder = new_net(tmp_path / "net", application=MINT, genesis_arguments={"supply": 5}).folder / "n0"
-    file = folder / "genesis.toml"
+    directory = new_net(tmp_path / "net", application=MINT, genesis_arguments={"supply": 5}).directory / "n0"
+    file = directory / "genesis.toml"
     right = file.read_text()
     file.write_text(right.replace("supply = 5", "supply = 0"))
     with pytest.raises(ConfigurationError, match="ZeroDivisionError"):
-        await Node.open(folder, Mint())
+        await Node.open(directory, Mint())
     file.write_text(right)
-    async with Node.open(folder, Mint()) as node:
+    async with Node.open(directory, Mint()) as node:
         assert await node.within(60).call(Mint.total) == 5
 
 

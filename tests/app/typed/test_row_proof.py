@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from bftkit import Cluster, NotProved, RowProof, blocking
-from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.member_changes import join, leave
 from bftkit.admin.operator import Operator
 from bftkit.app.typed.keys import encode_key
@@ -90,9 +90,9 @@ async def test_only_a_table_has_rows():
 @pytest.mark.network
 async def test_the_genesis_file_suffices_across_changes_of_engine_and_members(tmp_path):
     net = BankNet(tmp_path / "net", "pbft", 4)
-    genesis = shutil.copy(net.folder / "n0/genesis.toml", tmp_path)
-    async with running(net), net.client() as client, Operator.open(net.folder, timeout=PATIENCE_S) as operator:
-        folder = ClusterFolder(net.folder)
+    genesis = shutil.copy(net.directory / "n0/genesis.toml", tmp_path)
+    async with running(net), net.client() as client, Operator.open(net.directory, timeout=PATIENCE_S) as operator:
+        directory = ClusterDirectory(net.directory)
         await client.within(PATIENCE_S).call(Bank.open, 100, "note")
 
         async def check(balance: int, *provers: Any) -> None:
@@ -104,17 +104,17 @@ async def test_the_genesis_file_suffices_across_changes_of_engine_and_members(tm
         await operator.swap(SwapRequest(engine="hotstuff"), timeout=PATIENCE_S)
         await check(1, client, net.nodes["n1"])
         before_growth = RowProof.load(tmp_path / "proof", Bank.accounts)
-        member = folder.new_member(operator.genesis.config, "n4")
-        assert (await join(operator, folder, member, "", ChangeConditions(), PATIENCE_S)).live
+        member = directory.new_member(operator.genesis.config, "n4")
+        assert (await join(operator, directory, member, "", ChangeConditions(), PATIENCE_S)).live
         await (await net.start("n4")).ready()
         await check(await deposit(client), client, net.nodes["n4"])
         await operator.refresh()
-        assert (await leave(operator, folder, "n0", ChangeConditions(), PATIENCE_S)).live
+        assert (await leave(operator, directory, "n0", ChangeConditions(), PATIENCE_S)).live
         await check(await deposit(client), client, net.nodes["n4"])
         async with net.client() as newcomer:
             await check(3, newcomer)
     assert before_growth.verify(genesis) == Account("note", 1)
-    for anchor in (net.folder, net.folder / "client", net.folder / "client/chain.json"):
+    for anchor in (net.directory, net.directory / "client", net.directory / "client/chain.json"):
         assert RowProof.load(tmp_path / "proof", Bank.accounts).verify(anchor) == Account("note", 3)
         with pytest.raises(NotProved, match="request a new proof"):
             before_growth.verify(anchor)
@@ -143,22 +143,22 @@ async def test_a_lying_member_is_passed_over(tmp_path, lie):
         await deposit(client, 2 * INTERVAL)
         for _ in range(2):
             proof = await client.prove(Bank.accounts, 0, timeout=PATIENCE_S)
-            assert proof.verify(net.folder / "n0") == Account("x" * 200, 1 + 2 * INTERVAL)
+            assert proof.verify(net.directory / "n0") == Account("x" * 200, 1 + 2 * INTERVAL)
         assert lies
 
 
 @pytest.fixture(scope="module")
 async def proved(tmp_path_factory, anyio_backend) -> Path:
-    """A folder with a stopped cluster, and proofs of a row and of an absence from the command line."""
-    folder = tmp_path_factory.mktemp("proofs")
-    net = BankNet(folder / "net")
+    """A directory with a stopped cluster, and proofs of a row and of an absence from the command line."""
+    directory = tmp_path_factory.mktemp("proofs")
+    net = BankNet(directory / "net")
     async with running(net), net.client() as client:
         await client.within(PATIENCE_S).call(Bank.open, 100, "x" * 200)
         await deposit(client, 2)
         for name, key in (("row", "0"), ("absence", "100")):
-            words = ["prove", "--row", "accounts", key, "--out", str(folder / name), "--cluster", str(net.folder)]
+            words = ["prove", "--row", "accounts", key, "--out", str(directory / name), "--cluster", str(net.directory)]
             assert await anyio.to_thread.run_sync(run, [*words, "--timeout", "60"]) == FINE
-    return folder
+    return directory
 
 
 def verdict(capsys, file: Path, genesis: Path, *more: str) -> tuple[int, str]:
@@ -174,7 +174,7 @@ async def test_the_command_line_verifies_a_row_and_an_absence(proved, capsys, tm
         assert (code, text.startswith("accounts[0] is "), "balance" in text) == (FINE, True, True)
     code, text = verdict(capsys, proved / "absence", genesis)
     assert (code, text.startswith("accounts[100] has no row")) == (FINE, True)
-    code, text = verdict(capsys, proved / "row", BankNet(tmp_path / "other").folder / "n0/genesis.toml")
+    code, text = verdict(capsys, proved / "row", BankNet(tmp_path / "other").directory / "n0/genesis.toml")
     assert (code, text.startswith("not proved")) == (CHECK_FAILED, True)
 
 
@@ -228,9 +228,9 @@ async def test_no_change_of_the_file_proves_anything_false(proved, tmp_path, nam
 def test_blocking_nodes_and_clients_prove_rows(tmp_path):
     net = BankNet(tmp_path / "net")
     with (
-        blocking.Node.open(net.folder / "n0", Bank()) as node,
-        blocking.Client.open(net.folder, open_timeout_s=PATIENCE_S) as client,
+        blocking.Node.open(net.directory / "n0", Bank()) as node,
+        blocking.Client.open(net.directory, open_timeout_s=PATIENCE_S) as client,
     ):
         client.within(PATIENCE_S).call(Bank.open, 1, "note")
         for prover in (node, client):
-            assert prover.prove(Bank.accounts, 0, timeout=PATIENCE_S).verify(net.folder / "n0") == Account("note")
+            assert prover.prove(Bank.accounts, 0, timeout=PATIENCE_S).verify(net.directory / "n0") == Account("note")

@@ -34,7 +34,7 @@ from bftkit import (
 from bftkit.admin import ChangeConditions, NotProved, Operator
 from bftkit.admin.backup.compare_program import compare_program
 from bftkit.admin.backup.from_members import save_backup
-from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.member_changes import learn
 from bftkit.admin.observers import new_observer
 from bftkit.app.typed.machine import TypedMachine, interface_of
@@ -188,7 +188,7 @@ async def by_all_paths(directory: Path, pair):
     (old, row), (new, new_row) = program(pair[0]), program(pair[1])
     net, backup = new_net(directory / "net", application=""), directory / "backup"
     net.machines["n0"] = old
-    async with running(net), Client.open(net.folder) as client, Operator.open(net.folder) as operator:
+    async with running(net), Client.open(net.directory) as client, Operator.open(net.directory) as operator:
         await client.within(WAIT_S).call(old.put, row(**pair[2]))
         with meeting(*pair, may_lack=True) as check:
             check(await client.within(WAIT_S).call(new.get))
@@ -201,20 +201,20 @@ async def by_all_paths(directory: Path, pair):
         await client.within(WAIT_S).call(old.put, row(**pair[2]))
         proof = await client.prove(old.rows, 0, timeout=WAIT_S)
         with meeting(*pair, may_lack=True) as check:
-            check(RowProof.decode(proof.encode(), new.rows).verify(net.folder))
-        await save_backup(net.folder, backup, PATIENT)
-        new_observer(directory / "o1", net.folder, [cluster_of(net.folder).members[0].client_address])
+            check(RowProof.decode(proof.encode(), new.rows).verify(net.directory))
+        await save_backup(net.directory, backup, PATIENT)
+        new_observer(directory / "o1", net.directory, [cluster_of(net.directory).members[0].client_address])
         await read_from(ObserverNode.open(directory / "o1", first := old()), first)
         with meeting(*pair) as check:
             check(await read_from(ObserverNode.open(directory / "o1", second := new()), second))
-        files = ClusterFolder(net.folder)
+        files = ClusterDirectory(net.directory)
         await learn(operator, files, files.new_member(operator.genesis.config, "n1", "", "", others={}), "", WAIT_S)
         with meeting(*pair) as check:  # joins by a state transfer
-            check(await read_from(Node.open(net.folder / "n1", joiner := new()), joiner))
+            check(await read_from(Node.open(net.directory / "n1", joiner := new()), joiner))
     for each in (net, restored_net(backup, directory / "restored", application="")):
         with meeting(*pair) as check:
             assert not (found := compare_program(TypedMachine(new()), None, backup).differences) or pair[0] != pair[1]
-            check(await read_from(Node.open(each.folder / "n0", started := new()), started))
+            check(await read_from(Node.open(each.directory / "n0", started := new()), started))
             assert not found
 
 
@@ -249,15 +249,15 @@ class LockedRooms(Rooms):
 async def upgrade_with_latecomers(directory: Path):
     net = new_net(directory / "net", "pbft", 4, application="")
     net.machines, net.names = dict.fromkeys(net.names, Rooms), net.names[:3]
-    new_observer(directory / "o1", net.folder, [cluster_of(net.folder).members[0].client_address])
-    async with running(net), Client.open(net.folder) as client, Operator.open(net.folder) as operator:
+    new_observer(directory / "o1", net.directory, [cluster_of(net.directory).members[0].client_address])
+    async with running(net), Client.open(net.directory) as client, Operator.open(net.directory) as operator:
         calls = client.within(WAIT_S)
         for name in net.names:
             await calls.call(LockedRooms.book, 1)
             await net.stop(name)
             net.machines[name] = LockedRooms
             if name == "n1":
-                for file in (net.folder / name).glob("data/state/*.sqlite*"):
+                for file in (net.directory / name).glob("data/state/*.sqlite*"):
                     file.unlink()  # it builds the first state again, with the new program
             await net.start(name)
         with pytest.raises(Rejected, match=r"cluster upgrade.*argument note of book exists in this client but not"):
@@ -272,10 +272,10 @@ async def upgrade_with_latecomers(directory: Path):
         await calls.call(LockedRooms.book, 0, "late")
         await calls.call(Rooms.book, 2)
         assert await calls.call(Locks.acquire, "door", "ann", 60)
-        for kind, place in 2 * [(ObserverNode, directory / "o1"), (Node, net.folder / "n3")]:
+        for kind, place in 2 * [(ObserverNode, directory / "o1"), (Node, net.directory / "n3")]:
             assert await read_from(kind.open(place, rooms := LockedRooms()), rooms) == "late"
         with pytest.raises(BftkitError, match=r"locks\.leases exists in the deployed schema"):
-            await read_from(Node.open(net.folder / "n3", old := Rooms()), old)
+            await read_from(Node.open(net.directory / "n3", old := Rooms()), old)
 
 
 @pytest.mark.full
@@ -294,7 +294,7 @@ async def test_an_upgrade_needs_its_schema_on_every_member():
         async with running(net):
             await net.nodes["n0"].within(WAIT_S).call(Rooms.book, 1)
         net.machines["n0"] = LockedRooms
-        async with running(net), Operator.open(net.folder) as operator:
+        async with running(net), Operator.open(net.directory) as operator:
             for node in net.nodes.values():
                 await node.ready()
             change = await operator.plan(lambda config: with_application_version(config, 2), ChangeConditions())
@@ -314,13 +314,13 @@ async def observe_with_other_schemas(directory: Path, caplog):
     net = new_net(directory / "net", application="")
     net.machines["n0"] = Rooms
     for name in ("newer", "wrong"):
-        new_observer(directory / name, net.folder, [cluster_of(net.folder).members[0].client_address])
+        new_observer(directory / name, net.directory, [cluster_of(net.directory).members[0].client_address])
     async with running(net):
         call = net.nodes["n0"].within(WAIT_S).call
         await call(Rooms.book, 0)
         async with ObserverNode.open(directory / "newer", newer := LockedRooms()):
             await until(lambda: "schema differs from the group's, so it is waiting" in caplog.text)
-            await save_backup(net.folder, directory / "backup", PATIENT)
+            await save_backup(net.directory, directory / "backup", PATIENT)
             await call(Rooms.book, 1)
             await until(lambda: 1 in newer.rows)
         with pytest.raises(ConfigurationError, match=r"rows.*(str.*int|int.*str)"):

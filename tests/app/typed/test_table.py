@@ -109,14 +109,14 @@ STEPS = st.lists(st.tuples(st.sampled_from(VERBS), KEYS, st.sampled_from([0, 3_0
 class AgainstDictionary(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
-        self.folder, self.snapshots = TemporaryDirectory(), 0
+        self.directory, self.snapshots = TemporaryDirectory(), 0
         self.shop = Hosted(Shop, self.open())
         self.twin = Shop()
         """Is called directly, and is never committed or restarted."""
         self.model = SortedDictionary()
 
     def open(self):
-        return SqliteDatabase(f"{self.folder.name}/{self.snapshots}")
+        return SqliteDatabase(f"{self.directory.name}/{self.snapshots}")
 
     @rule(steps=STEPS)
     def succeed(self, steps):
@@ -161,7 +161,7 @@ class AgainstDictionary(RuleBasedStateMachine):
             assert self.shop.machine.state_root() == TypedMachine(self.twin).state_root()
         finally:
             self.shop.database.close()
-            self.folder.cleanup()
+            self.directory.cleanup()
 
 
 TestAgainstDictionary = pytest.mark.full(AgainstDictionary.TestCase)

@@ -393,7 +393,7 @@ def test_the_report_of_a_large_field_cannot_change_a_result():
     assert node.run(depth_reached(use)) == node.run(depth_reached(use))
 
 
-NAMES = """check apply apply_batch query snapshot restore state_root digests in_folder make_command make_query rows
+NAMES = """check apply apply_batch query snapshot restore state_root digests in_dir make_command make_query rows
 application application_name application_version name program interface close commit state keys values fields""".split()  # noqa: SIM905
 
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from bftkit.admin.processes.cluster import node_folders, read_record
+from bftkit.admin.processes.cluster import node_dirs, read_record
 from bftkit.cli.bench import run as verb
 from bftkit.cli.main import FINE, run
 
@@ -57,7 +57,7 @@ def test_a_kill_hits_the_leader_and_no_other_of_sixteen(measure, tmp_path, monke
         if event["event"] == "look":
             leaders.update(status.get("leader") for status in event["status"])
         if event["event"] == "progress":
-            down.update(each.name for each in node_folders(next(tmp_path.glob("*/net"))) if not read_record(each))
+            down.update(each.name for each in node_dirs(next(tmp_path.glob("*/net"))) if not read_record(each))
 
     monkeypatch.setattr(verb, "_show", watch)
     found = measure(f"--engine raft --replicas 16 --network five-regions --seconds 6 --dir {tmp_path}", "kill:leader@1")

@@ -16,7 +16,7 @@ from tests.bench.report.reader import Reader
 
 @pytest.fixture(autouse=True)
 def plans(monkeypatch, tmp_path):
-    """What `bench run` has measured, with invented figures and in an empty folder."""
+    """What `bench run` has measured, with invented figures and in an empty directory."""
     found = []
 
     def run_once(plan, on_event, directory):
@@ -40,9 +40,9 @@ def test_the_command_of_a_result_repeats_it_and_overwrites_nothing(csv, plans, c
 
 @pytest.mark.full
 def test_a_saved_result_gives_the_same_files_without_measuring(plans, capsys):
-    def into(folder):
-        Path(folder).mkdir()
-        return ["--json", "--plots", folder, "--html", f"{folder}/page.html", "--csv", f"{folder}/runs.csv"]
+    def into(directory):
+        Path(directory).mkdir()
+        return ["--json", "--plots", directory, "--html", f"{directory}/page.html", "--csv", f"{directory}/runs.csv"]
 
     assert run(["bench", "run", *into("first")]) == FINE
     Path("saved.json").write_text(saved := capsys.readouterr().out, "utf-8")

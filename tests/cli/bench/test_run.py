@@ -87,7 +87,7 @@ def test_a_report_is_written_beside_the_table(measured, tmp_path, capsys):
         (["--engine", "pbft,hotstuff", "--replicas", "3"], "hotstuff needs at least 4 members, not 3"),
         (["--engine", "raft,nonsense"], "nonsense"),
         (["--outstanding", "0,6400"], "at least 1"),
-        (["--html", "no/such/folder/report.html"], "no/such/folder does not exist"),
+        (["--html", "no/such/directory/report.html"], "no/such/directory does not exist"),
         (["--callers", "1,0"], "at least 1"),
         (["--callers", "2", "--outstanding", "5"], "--outstanding does not apply with --callers"),
     ],

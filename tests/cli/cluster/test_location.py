@@ -1,4 +1,4 @@
-"""`--cluster` with a folder or an address, and `--client`."""
+"""`--cluster` with a directory or an address, and `--client`."""
 
 import json
 import re
@@ -16,7 +16,7 @@ from bftkit.host.config.addresses import address_hints
 
 
 @pytest.fixture(autouse=True)
-def empty_folder(tmp_path, monkeypatch):
+def empty_dir(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("BFTKIT_CLUSTER", raising=False)
     monkeypatch.delenv("BFTKIT_CLIENT", raising=False)
@@ -25,7 +25,7 @@ def empty_folder(tmp_path, monkeypatch):
 @click.command()
 @cluster_option
 def locate(cluster):
-    return str(cluster.folder), cluster.address
+    return str(cluster.directory), cluster.address
 
 
 @pytest.mark.parametrize(
@@ -44,12 +44,12 @@ def locate(cluster):
         ("", {"CLIENT": "mine"}, [], ("mine", "")),
     ],
 )
-def test_which_folder_and_address_count(arguments, environment, clients, found, monkeypatch):
+def test_which_directory_and_address_count(arguments, environment, clients, found, monkeypatch):
     for name, value in environment.items():
         monkeypatch.setenv(f"BFTKIT_{name}", value)
-    for folder in map(Path, clients):
-        folder.mkdir(parents=True)
-        (folder / "client.toml").touch()
+    for directory in map(Path, clients):
+        directory.mkdir(parents=True)
+        (directory / "client.toml").touch()
     assert locate.main(arguments.split(), standalone_mode=False) == found
 
 
@@ -92,7 +92,7 @@ def test_one_address_leads_to_the_cluster(capsys):
         assert "is not accepted on this connection" not in str(answer("cluster status"))
         assert answer(f"call get colour --cluster {for_members} --client old")["result"] == "blue"
 
-        # The addresses in the folder would work, but the user may mean another cluster.
+        # The addresses in the directory would work, but the user may mean another cluster.
         nowhere = f"127.0.0.1:{next(dead)}"
         assert f"{nowhere}: cannot connect" in answer(f"submit put a b --cluster {nowhere}", UNREACHABLE)["error"]
         assert for_clients in answer(f"submit put a b --cluster {for_clients} --client other", UNREACHABLE)["error"]

@@ -41,57 +41,57 @@ def test_invalid_arguments_are_refused(arguments, capsys):
     assert capsys.readouterr().err
 
 
-def test_no_folder_is_written_for_a_new_member_if_the_cluster_is_down(tmp_path, capsys):
+def test_no_directory_is_written_for_a_new_member_if_the_cluster_is_down(tmp_path, capsys):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     assert run(["cluster", "add", "n4", "--cluster", str(tmp_path / "net")]) == UNREACHABLE
     assert "was not reached" in capsys.readouterr().err
     assert not (tmp_path / "net" / "n4").exists()
 
 
-def test_keys_new_writes_the_key_to_the_nodes_folder(tmp_path, capsys):
+def test_keys_new_writes_the_key_to_the_nodes_directory(tmp_path, capsys):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
-    folder = tmp_path / "net" / "n1"
+    directory = tmp_path / "net" / "n1"
     for number in (1, 2):
-        assert run(["keys", "new", str(folder), "--json"]) == FINE
+        assert run(["keys", "new", str(directory), "--json"]) == FINE
         made = json.loads(capsys.readouterr().out)
-        assert made["file"] == str(folder / "keys" / f"consensus-{number}.key")
-        assert read_rotated_keys(folder / "keys")[-1].public_key.hex() == made["public_key"]
+        assert made["file"] == str(directory / "keys" / f"consensus-{number}.key")
+        assert read_rotated_keys(directory / "keys")[-1].public_key.hex() == made["public_key"]
 
 
 @pytest.mark.anyio
 async def test_adding_a_learner_again_returns_at_once_and_says_to_start_it(tmp_path, capsys):
     async with loopback_net(tmp_path) as net:
-        add = ["cluster", "add", "n4", "--cluster", str(net.folder)]
+        add = ["cluster", "add", "n4", "--cluster", str(net.directory)]
         assert await anyio.to_thread.run_sync(run, add) == FINE
         assert "it becomes a member as soon as it holds the state" in capsys.readouterr().out
         with anyio.fail_after(60):
             assert await anyio.to_thread.run_sync(run, add) == FINE
         first, following, _ = capsys.readouterr().out.splitlines()
         assert first == "n4 is already a learner, and a reconfiguration is in progress"
-        assert following == f"next: bftkit node run {net.folder / 'n4'}"
+        assert following == f"next: bftkit node run {net.directory / 'n4'}"
 
 
 @pytest.mark.anyio
 async def test_a_member_on_another_host_of_a_cluster_on_loopback_gets_a_warning(tmp_path, capsys):
     async with loopback_net(tmp_path) as net:
         # A dry run dials no new member.
-        add = ["cluster", "add", "n4", "--dry-run", "--cluster", str(net.folder), "--peer-address"]
+        add = ["cluster", "add", "n4", "--dry-run", "--cluster", str(net.directory), "--peer-address"]
         for host, is_warned in (("db4.test", True), ("127.0.0.4", False)):
             assert await anyio.to_thread.run_sync(run, [*add, host]) == FINE
             assert ("all members have loopback addresses" in capsys.readouterr().err) is is_warned
 
 
 @pytest.mark.anyio
-async def test_a_change_succeeds_although_the_folder_cannot_be_updated(tmp_path, capsys):
+async def test_a_change_succeeds_although_the_directory_cannot_be_updated(tmp_path, capsys):
     async with loopback_net(tmp_path, replicas=5) as net:
-        chain, where = net.folder / "client" / "chain.json", ["--cluster", str(net.folder), "--json"]
+        chain, where = net.directory / "client" / "chain.json", ["--cluster", str(net.directory), "--json"]
         chain.mkdir()
         for words in (["keys", "rotate", "n2"], ["cluster", "remove", "n4"]):
             assert await anyio.to_thread.run_sync(run, [*words, *where]) == FINE
             told = capsys.readouterr()
             assert json.loads(told.out)["live"]
             assert f"has changed, but its local directory could not be updated: {chain} cannot be written" in told.err
-        assert not (net.folder / "n4" / "bftkit.toml").exists(), "it is retired all the same"
+        assert not (net.directory / "n4" / "bftkit.toml").exists(), "it is retired all the same"
         del net.nodes["n4"]
 
         add = ["cluster", "add", "n5", *where]
@@ -99,7 +99,7 @@ async def test_a_change_succeeds_although_the_folder_cannot_be_updated(tmp_path,
         assert json.loads(capsys.readouterr().out)["error"].startswith("n5 was added to the group")
         chain.rmdir()
         assert await anyio.to_thread.run_sync(run, add) == FINE
-        assert json.loads(capsys.readouterr().out)["folder"] == str(net.folder / "n5")
+        assert json.loads(capsys.readouterr().out)["directory"] == str(net.directory / "n5")
 
 
 @pytest.mark.parametrize(
@@ -116,15 +116,15 @@ def test_a_new_member_gets_the_default_ports(given, completed):
 
 
 @pytest.mark.anyio
-async def test_a_member_that_has_left_gets_no_certificate_although_the_folder_does_not_know(
+async def test_a_member_that_has_left_gets_no_certificate_although_the_directory_does_not_know(
     tmp_path, capsys, monkeypatch
 ):
     monkeypatch.setattr("bftkit.admin.certificates.ASK_S", 60)  # this machine may be slow
     async with loopback_net(tmp_path, replicas=5) as net:
-        stale = shutil.copytree(net.folder, tmp_path / "stale", ignore=shutil.ignore_patterns("data"))
-        assert await anyio.to_thread.run_sync(run, ["cluster", "remove", "n4", "--cluster", str(net.folder)]) == FINE
+        stale = shutil.copytree(net.directory, tmp_path / "stale", ignore=shutil.ignore_patterns("data"))
+        assert await anyio.to_thread.run_sync(run, ["cluster", "remove", "n4", "--cluster", str(net.directory)]) == FINE
         del net.nodes["n4"]
-        for _ in ("with its folder", "without it"):
+        for _ in ("with its directory", "without it"):
             capsys.readouterr()
             assert await anyio.to_thread.run_sync(run, ["certs", "renew", "--cluster", str(stale), "--json"]) == FINE
             renewed = json.loads(capsys.readouterr().out)["renewed"]
@@ -137,8 +137,8 @@ async def test_a_running_member_is_not_given_a_key_that_it_lacks(tmp_path, capsy
     monkeypatch.setattr("bftkit.admin.member_changes.KEY_TRIES", 1)
     monkeypatch.setattr("bftkit.admin.operator.ANSWER_S", 60)
     async with loopback_net(tmp_path) as net:
-        assert run(["keys", "new", str(net.folder / "n1")]) == FINE
-        rotate = ["keys", "rotate", "--public-key", capsys.readouterr().out.strip(), "--cluster", str(net.folder)]
+        assert run(["keys", "new", str(net.directory / "n1")]) == FINE
+        rotate = ["keys", "rotate", "--public-key", capsys.readouterr().out.strip(), "--cluster", str(net.directory)]
         for way in ([], ["--dry-run"], ["--out", str(tmp_path / "request")]):
             assert await anyio.to_thread.run_sync(run, [*rotate, "n2", *way]) == CHECK_FAILED
             assert "n2 does not have the key" in capsys.readouterr().err
@@ -151,9 +151,9 @@ async def test_a_running_member_is_not_given_a_key_that_it_lacks(tmp_path, capsy
 @pytest.mark.anyio
 async def test_a_dry_run_fails_like_the_rotation_if_the_keys_are_elsewhere(tmp_path, capsys):
     async with loopback_net(tmp_path) as net:
-        rotate = ["keys", "rotate", "n1", "--cluster", str(net.folder)]
+        rotate = ["keys", "rotate", "n1", "--cluster", str(net.directory)]
         assert await anyio.to_thread.run_sync(run, [*rotate, "--dry-run"]) == FINE
-        (net.folder / "n1/bftkit.toml").unlink()
+        (net.directory / "n1/bftkit.toml").unlink()
         for way in ([], ["--dry-run"]):
             assert await anyio.to_thread.run_sync(run, [*rotate, *way]) == USAGE
             assert "--public-key" in capsys.readouterr().err

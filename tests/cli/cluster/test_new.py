@@ -1,4 +1,4 @@
-"""`cluster new`: a folder for each machine, and the files that bring it there."""
+"""`cluster new`: a directory for each machine, and the files that bring it there."""
 
 import json
 import re
@@ -17,8 +17,8 @@ from bftkit.plugins import load_engines
 MEMBERS = ["db1=db1.example.org", "db2=192.0.2.7:7000", "db3=[2001:db8::3]", "db4=127.0.0.1:7000"]
 
 
-def new(folder: Path, members: list[str], *more: str) -> int:
-    return run(["cluster", "new", str(folder), *(word for one in members for word in ("--member", one)), *more])
+def new(directory: Path, members: list[str], *more: str) -> int:
+    return run(["cluster", "new", str(directory), *(word for one in members for word in ("--member", one)), *more])
 
 
 @pytest.fixture
@@ -33,14 +33,14 @@ def prod(tmp_path, capsys):
     return tmp_path / "prod"
 
 
-def test_the_folder_of_a_machine_needs_no_other(prod, tmp_path):
+def test_the_directory_of_a_machine_needs_no_other(prod, tmp_path):
     alone = shutil.move(prod / "db2", tmp_path / "elsewhere")
     shutil.rmtree(prod)
     assert run(["config", "check", str(alone)]) == FINE
     assert load_node_config(alone, load_engines()).genesis.cluster.id == "prod"
 
 
-def test_no_private_key_is_in_two_folders(prod):
+def test_no_private_key_is_in_two_directories(prod):
     keys = [path.read_bytes() for path in prod.rglob("*.key")]
     assert len(set(keys)) == len(keys) == 2 * len(MEMBERS) + 5
     assert not list((prod / "container").rglob("*.key"))
@@ -52,7 +52,7 @@ def test_nodes_listen_on_all_interfaces_unless_their_address_is_loopback(prod):
     assert listen == ["0.0.0.0:27100", "0.0.0.0:7000", "[::]:27100", ""]
 
 
-def test_the_page_names_each_folder_with_its_machine_and_ports(prod):
+def test_the_page_names_each_directory_with_its_machine_and_ports(prod):
     page = (prod / "README.md").read_text(encoding="utf-8")
     assert "| `db2` | 192.0.2.7 | 7000 | 7001 |" in page
     for name in re.findall(r"^\| `([\w.]+)` \|", page, re.MULTILINE):

@@ -88,7 +88,7 @@ def answer_with(monkeypatch, statuses):
         yield SimpleNamespace(admin=SimpleNamespace(status=status, explain=explain))
 
     monkeypatch.setattr(Client, "open", connected)
-    monkeypatch.setattr("bftkit.cli.cluster.status.groups_in", lambda folder: range(0))
+    monkeypatch.setattr("bftkit.cli.cluster.status.groups_in", lambda directory: range(0))
 
 
 def test_a_cluster_without_replicas_is_unreachable(tmp_path, capsys, monkeypatch):
@@ -121,7 +121,7 @@ def test_a_submit_without_an_answer_does_not_advise_to_submit_again(tmp_path, ca
     assert "safe" not in printed
 
 
-def test_a_missing_cluster_folder_is_a_configuration_error(tmp_path, capsys, monkeypatch):
+def test_a_missing_cluster_directory_is_a_configuration_error(tmp_path, capsys, monkeypatch):
     monkeypatch.setenv("BFTKIT_CLUSTER", str(tmp_path))
     assert run(["cluster", "status"]) == USAGE
     assert "client.toml" in capsys.readouterr().err

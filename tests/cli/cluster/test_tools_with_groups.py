@@ -42,8 +42,8 @@ def checks(line, code):
     return {each["code"]: (each["status"], each["evidence"]) for each in document(line, code)["checks"]}
 
 
-def values_in(folder):
-    with in_thread(Path(folder), 0, 1), Client.open(folder, open_timeout_s=60) as client:
+def values_in(directory):
+    with in_thread(Path(directory), 0, 1), Client.open(directory, open_timeout_s=60) as client:
         return [client.within(60).call(Dict.get, key) for key in KEYS]
 
 
@@ -97,7 +97,7 @@ def test_a_group_that_is_down_fails_each_verb_and_hides_no_other(net):
     assert json.loads((net / "last-backup.json").read_text())["file"].endswith("new")
     write_groups(Path("clone"))
     assert "lacks group 0" in refusal("snapshot restore part clone")
-    assert document("snapshot save part --from-folder net/n0 --replay")["missing"] == []
+    assert document("snapshot save part --from-dir net/n0 --replay")["missing"] == []
     assert "--allow-uncertified" in refusal("snapshot restore part clone")
     text("snapshot restore part clone --allow-uncertified")
     assert values_in("clone") == ["last", "last"]

@@ -52,15 +52,15 @@ def test_a_tidy_package_is_written(name, capsys):
         *((name, "is not a valid name") for name in ("", "Big", "1st", "a/b", "..", "a b", "a-", "é", "a\n", "a" * 33)),
         ("raft", "the engine 'raft' is already installed"),
         ("taken", "the package bftkit_taken already exists"),
-        *((name, f"{name} already exists") for name in ("folder", "file", "link")),
+        *((name, f"{name} already exists") for name in ("directory", "file", "link")),
     ],
 )
 def test_a_bad_or_taken_name_changes_nothing(name, reason, capsys, tmp_path, monkeypatch):
-    Path("folder").mkdir()
-    Path("folder/bftkit_taken.py").touch()
+    Path("directory").mkdir()
+    Path("directory/bftkit_taken.py").touch()
     Path("file").touch()
     Path("link").symlink_to("nowhere")
-    monkeypatch.syspath_prepend(tmp_path / "folder")
+    monkeypatch.syspath_prepend(tmp_path / "directory")
     before = sorted(Path().rglob("*"))
     assert run(["engine", "new", name, "--json"]) == USAGE
     assert reason in json.loads(capsys.readouterr().out)["error"]

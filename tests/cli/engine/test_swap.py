@@ -30,7 +30,7 @@ from tests.admin.backup.clusters import new_net, running
     ],
 )
 def test_invalid_options_are_refused(arguments, tmp_path, capsys):
-    # Without arguments at fault, it is the folder.
+    # Without arguments at fault, it is the directory.
     assert run(["engine", "swap", "hotstuff", "--cluster", str(tmp_path), *arguments]) == USAGE
     assert capsys.readouterr().err
 
@@ -47,7 +47,7 @@ def test_a_cluster_that_is_down_is_unreachable(tmp_path, capsys):
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_a_change_reports_the_tolerance_and_writes_the_anchor_once_old_keys_are_a_quorum(tmp_path, capsys):
     async def report(*words: str) -> dict:
-        line = [*words, "--cluster", str(net.folder), "--timeout", "120", "--json"]
+        line = [*words, "--cluster", str(net.directory), "--timeout", "120", "--json"]
         assert await anyio.to_thread.run_sync(run, line) == 0
         return json.loads(capsys.readouterr().out)
 
@@ -61,5 +61,5 @@ async def test_a_change_reports_the_tolerance_and_writes_the_anchor_once_old_key
         last = await report("engine", "swap", "pbft")
         assert last["tolerance"]["anchor_epoch"] == predicted["anchor_epoch"] == 1
         assert len(read_chain(Path(last["trust_anchor"])).links) == 4
-    new_observer(tmp_path / "o1", net.folder, ["127.0.0.1:1"])
+    new_observer(tmp_path / "o1", net.directory, ["127.0.0.1:1"])
     assert len(read_chain(tmp_path / "o1/chain.json").links) == 4

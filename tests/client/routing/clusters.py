@@ -17,17 +17,19 @@ def key_in(group, groups=2, prefix="k"):
 KEYS = key_in(0), key_in(1)
 
 
-def write_two_groups(folder):
+def write_two_groups(directory):
     """Write a cluster of two machines, each of which is the only member of a group."""
-    write_testnet(folder, NewCluster(replicas=2, groups=2, replication=1, engine="raft", base_port=0))
-    return folder
+    write_testnet(directory, NewCluster(replicas=2, groups=2, replication=1, engine="raft", base_port=0))
+    return directory
 
 
 @asynccontextmanager
-async def running(folder, *groups, application=Store):
+async def running(directory, *groups, application=Store):
     async with AsyncExitStack() as stack:
         for group in groups:
-            (name,) = cluster_of(folder).groups[group].members
-            node = await stack.enter_async_context(Node.open(folder / name / "bftkit.toml", application(), group=group))
+            (name,) = cluster_of(directory).groups[group].members
+            node = await stack.enter_async_context(
+                Node.open(directory / name / "bftkit.toml", application(), group=group)
+            )
             await node.ready()
         yield

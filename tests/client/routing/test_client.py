@@ -22,12 +22,12 @@ def anyio_backend(request):
 
 
 @pytest.fixture
-def folder(tmp_path):
+def directory(tmp_path):
     return write_two_groups(tmp_path / "net")
 
 
-async def test_calls_watches_and_proofs_go_to_the_group_of_the_key(folder):
-    async with running(folder, 0, 1), Client.open(folder) as client:
+async def test_calls_watches_and_proofs_go_to_the_group_of_the_key(directory):
+    async with running(directory, 0, 1), Client.open(directory) as client:
         for group, key in enumerate(KEYS):
             async with aclosing(client.watch(Dict.get, key)) as values:
                 assert await anext(values) is None
@@ -36,10 +36,10 @@ async def test_calls_watches_and_proofs_go_to_the_group_of_the_key(folder):
             assert await client.group(group).call(Dict.scan) == {key: "v"}
             assert client.group_of(key) == client.group(1).group_of(key) == group
         assert await client.within(30).query_all(Dict.size) == [1, 1]
-        assert (await client.prove(Dict.entries, KEYS[1])).verify(folder) == "v"
+        assert (await client.prove(Dict.entries, KEYS[1])).verify(directory) == "v"
         absence = await client.group(0).prove(Dict.entries, KEYS[1])
         with pytest.raises(NotProved, match="belongs to group 1"):
-            absence.verify(folder)
+            absence.verify(directory)
         with pytest.raises(Rejected, match="belongs to group 1"):
             await client.group(0).submit(encode_call(Dict.put, KEYS[1], "lost"))
         for call in (client.call(Dict.scan), client.submit(b"x"), client.newest_height(), anext(client.blocks())):
@@ -52,22 +52,22 @@ async def test_calls_watches_and_proofs_go_to_the_group_of_the_key(folder):
         await client.call(Dict.get, KEYS[1])
 
 
-async def test_a_group_that_is_down_blocks_no_other_and_is_used_when_it_comes(folder):
+async def test_a_group_that_is_down_blocks_no_other_and_is_used_when_it_comes(directory):
     with pytest.raises(NotReady, match="none of the 2 groups"):
-        await Client.open(folder, open_timeout_s=0.05)
-    async with running(folder, 1), Client.open(folder, open_timeout_s=3_600) as client:
+        await Client.open(directory, open_timeout_s=0.05)
+    async with running(directory, 1), Client.open(directory, open_timeout_s=3_600) as client:
         await client.call(Dict.put, KEYS[1], "v")
         with pytest.raises(NotReady, match="group 0 was not reached"):
             await client.within(0.05).call(Dict.put, KEYS[0], "never sent")
         with pytest.raises(NotReady, match="group 0 was not reached"):
             await scan(client.within(0.05))
-        async with running(folder, 0):
+        async with running(directory, 0):
             assert await client.within(60).call(Dict.swap, KEYS[0], None, "v") is None
 
 
-async def test_resubmit_finds_the_group_of_an_id(folder):
-    async with running(folder, 0, 1):
-        client = await Client.open(folder)
+async def test_resubmit_finds_the_group_of_an_id(directory):
+    async with running(directory, 0, 1):
+        client = await Client.open(directory)
         for key in KEYS:
             await client.call(Dict.put, key, key)
     async with AsyncExitStack() as stack:
@@ -84,22 +84,22 @@ async def test_resubmit_finds_the_group_of_an_id(folder):
             await client.group(0).resubmit(ids[1])
         with pytest.raises(ConfigurationError, match="name one"):
             await client.resubmit(tuple(ids[1]))
-        async with running(folder, 0, 1):
+        async with running(directory, 0, 1):
             for key, command_id in zip(KEYS, ids, strict=True):
                 assert key.encode() in (await client.resubmit(command_id, timeout=60)).result
 
 
-async def test_an_address_must_answer_for_some_group_only(folder):
-    async with running(folder, 0, 1):
-        async with Client.open(folder, address=cluster_of(folder).members[1].peer_address) as client:
+async def test_an_address_must_answer_for_some_group_only(directory):
+    async with running(directory, 0, 1):
+        async with Client.open(directory, address=cluster_of(directory).members[1].peer_address) as client:
             assert await client.within(60).query_all(Dict.size) == [0, 0]
         with pytest.raises(NotReady, match=r"127\.0\.0\.1:1\b"):
-            await Client.open(folder, address="127.0.0.1:1")
+            await Client.open(directory, address="127.0.0.1:1")
 
 
-async def test_the_blocking_client_routes_too(folder):
+async def test_the_blocking_client_routes_too(directory):
     def use():
-        with blocking.Client.open(folder) as client:
+        with blocking.Client.open(directory) as client:
             client.call(Dict.put, KEYS[1], "v")
             assert next(client.watch(Dict.get, KEYS[1])) == "v"
             assert client.query_all(Dict.size) == client.within(30).query_all(Dict.size) == [0, 1]
@@ -109,16 +109,16 @@ async def test_the_blocking_client_routes_too(folder):
         with pytest.raises(NotReady, match="closed"):
             own.call(Dict.size)
 
-    async with running(folder, 0, 1):
+    async with running(directory, 0, 1):
         await anyio.to_thread.run_sync(use)
 
 
-def test_the_genesis_file_is_read_once_for_all_groups(folder):
+def test_the_genesis_file_is_read_once_for_all_groups(directory):
     with patch("bftkit.client.config.load_genesis", wraps=load_genesis) as reading:
-        assert len(Client.open(folder).groups) == 2
+        assert len(Client.open(directory).groups) == 2
     assert reading.call_count == 1
 
 
-def test_an_address_needs_a_port_for_each_group(folder):
+def test_an_address_needs_a_port_for_each_group(directory):
     with pytest.raises(ConfigurationError, match="group 1 would be at"):
-        Client.open(folder, address="127.0.0.1:65535")
+        Client.open(directory, address="127.0.0.1:65535")

@@ -20,12 +20,16 @@ def anyio_backend():
 
 
 @pytest.fixture
-def folder(tmp_path):
+def directory(tmp_path):
     return write_two_groups(tmp_path / "net")
 
 
-async def test_the_gateway_routes_by_key_and_by_path(folder):
-    async with running(folder, 0, 1), Client.open(folder, sessions=0) as client, site_of(folder, client) as site:
+async def test_the_gateway_routes_by_key_and_by_path(directory):
+    async with (
+        running(directory, 0, 1),
+        Client.open(directory, sessions=0) as client,
+        site_of(directory, client) as site,
+    ):
         get, post, token = site.http.get, site.http.post, {"Authorization": site.http.headers.pop("authorization")}
         for group, key in enumerate(KEYS):
             async with (
@@ -71,28 +75,28 @@ async def test_the_gateway_routes_by_key_and_by_path(folder):
         assert described["schema"]["properties"]["groups"]["items"]["required"] == list(answers[0])
 
 
-async def test_the_gateway_serves_one_group_while_another_is_down(folder):
-    async with running(folder, 1), Client.open(folder, sessions=0) as client:
-        async with site_of(folder, client) as site:
+async def test_the_gateway_serves_one_group_while_another_is_down(directory):
+    async with running(directory, 1), Client.open(directory, sessions=0) as client:
+        async with site_of(directory, client) as site:
             assert (await site.http.post("/commands/delete", json={"key": KEYS[1]})).json()["group"] == 1
-        async with site_of(folder, client, timeout_s=0.2) as site:
+        async with site_of(directory, client, timeout_s=0.2) as site:
             assert code_of(await site.http.get("/groups/all/queries/size")) == (503, "unavailable")
 
 
-def test_the_verbs_route_by_key_and_by_option(folder, capsys):
-    def verb(words, status=FINE, where=f"--cluster={folder}"):
+def test_the_verbs_route_by_key_and_by_option(directory, capsys):
+    def verb(words, status=FINE, where=f"--cluster={directory}"):
         assert run([*words.split(), where, "--json"]) == status
         return json.loads(capsys.readouterr().out)
 
-    file, genesis = folder / "row.json", f"--genesis={folder / 'genesis.toml'}"
-    with start_blocking_portal() as portal, portal.wrap_async_context_manager(running(folder, 1)):
+    file, genesis = directory / "row.json", f"--genesis={directory / 'genesis.toml'}"
+    with start_blocking_portal() as portal, portal.wrap_async_context_manager(running(directory, 1)):
         receipt = verb(f"submit put {KEYS[1]} v")
         assert receipt["group"] == 1
         verb("call size --timeout=0.2", UNREACHABLE)
-        with portal.wrap_async_context_manager(running(folder, 0)):
+        with portal.wrap_async_context_manager(running(directory, 0)):
             assert verb(f"call delete {KEYS[0]}")["group"] == 0
-            elsewhere = f"--cluster={cluster_of(folder).members[0].peer_address}"
-            assert verb(f"query get {KEYS[1]} --client={folder}", where=elsewhere)["result"] == '"v"'
+            elsewhere = f"--cluster={cluster_of(directory).members[0].peer_address}"
+            assert verb(f"query get {KEYS[1]} --client={directory}", where=elsewhere)["result"] == '"v"'
             assert [each["result"] for each in verb("call size")["groups"]] == [0, 1]
             verb(f"prove --row entries {KEYS[1]} --group=0 --out={file}")
         assert "belongs to group 1" in verb(f"verify {file}", CHECK_FAILED, genesis)["problem"]

@@ -95,11 +95,11 @@ def test_only_members_of_a_sharded_cluster_compare_shard_by():
 @pytest.mark.anyio
 @pytest.mark.network
 async def test_a_node_does_not_start_with_another_shard_by(tmp_path):
-    folder = write_two_groups(tmp_path / "net")
-    async with running(folder, 1, application=notes_by("author")):
+    directory = write_two_groups(tmp_path / "net")
+    async with running(directory, 1, application=notes_by("author")):
         pass
     with pytest.raises(ConfigurationError, match="has shard_by='author' in the deployed"):
-        async with running(folder, 1, application=notes_by("title")):
+        async with running(directory, 1, application=notes_by("title")):
             pass
 
 

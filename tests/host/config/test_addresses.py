@@ -5,9 +5,9 @@ import pytest
 
 from bftkit.host.config.addresses import own_addresses
 from bftkit.host.config.loader import NodeSection, load_node_config, render_genesis
-from tests.host.config.test_loader import ENGINES, folder, genesis, member, only_problem
+from tests.host.config.test_loader import ENGINES, directory, genesis, member, only_problem
 
-__all__ = ["folder"]
+__all__ = ["directory"]
 
 
 @pytest.mark.parametrize(
@@ -38,15 +38,15 @@ def test_defaults(keys, expected):
         ('[peers]\ndb.one = "db:1"', "peers.db", "quote names that contain a dot"),
     ],
 )
-def test_wrong_addresses_are_reported_at_their_key(folder, lines, key, words):
-    problem = only_problem(folder, node=f'[node]\nname = "n0"\n{lines}')
+def test_wrong_addresses_are_reported_at_their_key(directory, lines, key, words):
+    problem = only_problem(directory, node=f'[node]\nname = "n0"\n{lines}')
     assert problem.key == key
     assert words in problem.message
 
 
-def test_a_genesis_needs_no_addresses_but_a_node_needs_its_own(folder):
+def test_a_genesis_needs_no_addresses_but_a_node_needs_its_own(directory):
     members = tuple(member(number, peer_address="", client_address="") for number in range(4))
     text = render_genesis(msgspec.structs.replace(genesis(), members=members))
-    assert "n0 has no address" in only_problem(folder, genesis=text).message
-    (folder / "bftkit.toml").write_text('[node]\nname = "n0"\naddress = "db:1"\n[peers]\nn1 = "other:1"')
-    assert load_node_config(folder, ENGINES).peers == {"n1": "other:1"}
+    assert "n0 has no address" in only_problem(directory, genesis=text).message
+    (directory / "bftkit.toml").write_text('[node]\nname = "n0"\naddress = "db:1"\n[peers]\nn1 = "other:1"')
+    assert load_node_config(directory, ENGINES).peers == {"n1": "other:1"}

@@ -1,4 +1,4 @@
-"""Members with different settings refuse each other, so a check of their folder compares them."""
+"""Members with different settings refuse each other, so a check of their directory compares them."""
 
 from __future__ import annotations
 

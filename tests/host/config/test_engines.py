@@ -5,9 +5,9 @@ from datetime import UTC, datetime
 import pytest
 
 from bftkit.host.config.loader import load_genesis, render_genesis
-from tests.host.config.test_loader import ENGINES, GENESIS, folder, genesis, only_problem
+from tests.host.config.test_loader import ENGINES, GENESIS, directory, genesis, only_problem
 
-__all__ = ["folder"]
+__all__ = ["directory"]
 
 SCHEDULE = """
 [[epochs]]
@@ -21,9 +21,9 @@ engine_options = {{timeout_ms = 300}}
 """
 
 
-def test_a_schedule_loads_as_it_stands(folder):
-    (folder / "genesis.toml").write_text(GENESIS + SCHEDULE.format("raft", "allow_downgrade = true"))
-    first, second = load_genesis(folder / "genesis.toml", ENGINES).epochs
+def test_a_schedule_loads_as_it_stands(directory):
+    (directory / "genesis.toml").write_text(GENESIS + SCHEDULE.format("raft", "allow_downgrade = true"))
+    first, second = load_genesis(directory / "genesis.toml", ENGINES).epochs
     assert (first.from_height, first.engine, first.engine_options, first.allow_downgrade) == (100, "raft", {}, True)
     assert (second.from_height, second.engine_options) == (200, {"timeout_ms": 300})
 
@@ -45,17 +45,17 @@ def test_a_schedule_loads_as_it_stands(folder):
         ("pbft", "from_hight = 3", "epochs[0].from_hight", "unknown key", "error"),
     ],
 )
-def test_problems_of_a_schedule_are_reported(folder, engine, more, key, word, severity):
-    problem = only_problem(folder, genesis=GENESIS + SCHEDULE.format(engine, more))
+def test_problems_of_a_schedule_are_reported(directory, engine, more, key, word, severity):
+    problem = only_problem(directory, genesis=GENESIS + SCHEDULE.format(engine, more))
     assert (problem.key, problem.severity) == (key, severity)
     assert word in problem.message
     assert problem.line > GENESIS.count("\n")
 
 
-def test_heights_of_a_schedule_ascend(folder):
+def test_heights_of_a_schedule_ascend(directory):
     text = GENESIS + SCHEDULE.format("pbft", "").replace("100", "200")
-    assert only_problem(folder, genesis=text).message.startswith("200 does not follow 200")
-    assert "at least 2" in only_problem(folder, genesis=text.replace("200", "1", 1)).message
+    assert only_problem(directory, genesis=text).message.startswith("200 does not follow 200")
+    assert "at least 2" in only_problem(directory, genesis=text.replace("200", "1", 1)).message
 
 
 @pytest.mark.parametrize(
@@ -68,24 +68,24 @@ def test_heights_of_a_schedule_ascend(folder):
         ("", "epochs[0]", "lacks from_height, from_time or from_slot"),
     ],
 )
-def test_an_entry_is_for_a_height_or_for_a_time(folder, moment, key, word):
+def test_an_entry_is_for_a_height_or_for_a_time(directory, moment, key, word):
     text = GENESIS + SCHEDULE.format("pbft", "").replace("from_height = 100", moment)
     if key is None:
-        (folder / "genesis.toml").write_text(text)
-        assert load_genesis(folder / "genesis.toml", ENGINES).epochs[0].from_time == datetime(
+        (directory / "genesis.toml").write_text(text)
+        assert load_genesis(directory / "genesis.toml", ENGINES).epochs[0].from_time == datetime(
             2030, 1, 31, 12, tzinfo=UTC
         )
         return
-    problem = only_problem(folder, genesis=text)
+    problem = only_problem(directory, genesis=text)
     assert problem.key == key
     assert word in problem.message
 
 
-def test_times_of_a_schedule_ascend(folder):
+def test_times_of_a_schedule_ascend(directory):
     text = GENESIS + SCHEDULE.format("pbft", "")
     text = text.replace("from_height = 100", "from_time = 2030-01-31T12:00:00Z")
     text = text.replace("from_height = 200", "from_time = 2030-01-31T12:00:00+02:00")
-    assert "does not follow 2030-01-31 12:00:00+00:00" in only_problem(folder, genesis=text).message
+    assert "does not follow 2030-01-31 12:00:00+00:00" in only_problem(directory, genesis=text).message
 
 
 SLOTS = """
@@ -106,23 +106,23 @@ slots_per_epoch = 32
         (SLOTS.replace("Z", ""), "from_height = 100", "slots.origin", "time zone is required"),
     ],
 )
-def test_a_slot_in_which_no_engine_can_take_over_is_reported(folder, slots, entry, key, word):
+def test_a_slot_in_which_no_engine_can_take_over_is_reported(directory, slots, entry, key, word):
     text = GENESIS + slots + SCHEDULE.format("pbft", "").replace("from_height = 100", entry)
-    problem = only_problem(folder, genesis=text)
+    problem = only_problem(directory, genesis=text)
     assert problem.key == key
     assert word in problem.message
 
 
-def test_slots_and_times_of_a_schedule_ascend(folder):
+def test_slots_and_times_of_a_schedule_ascend(directory):
     text = GENESIS + SLOTS + SCHEDULE.format("pbft", "").replace("from_height = 100", "from_slot = 64")
-    (folder / "genesis.toml").write_text(text)
-    assert [entry.from_slot for entry in load_genesis(folder / "genesis.toml", ENGINES).epochs] == [64, None]
+    (directory / "genesis.toml").write_text(text)
+    assert [entry.from_slot for entry in load_genesis(directory / "genesis.toml", ENGINES).epochs] == [64, None]
     text = text.replace("from_height = 200", "from_time = 2030-01-31T12:12:48Z")
-    assert "does not follow 2030-01-31 12:12:48+00:00" in only_problem(folder, genesis=text).message
+    assert "does not follow 2030-01-31 12:12:48+00:00" in only_problem(directory, genesis=text).message
 
 
-def test_a_group_too_small_for_a_scheduled_engine_is_warned(folder):
+def test_a_group_too_small_for_a_scheduled_engine_is_warned(directory):
     text = render_genesis(genesis(3, engine="raft")) + SCHEDULE.format("raft", "")
-    problem = only_problem(folder, genesis=text)
+    problem = only_problem(directory, genesis=text)
     assert (problem.key, problem.severity) == ("epochs[1].engine", "warning")
     assert "you need 4" in problem.message

@@ -2,7 +2,7 @@
 
 import pytest
 
-from bftkit.admin.node_folder import data_folder
+from bftkit.admin.node_dir import data_dir
 from bftkit.admin.observers import new_observer
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.errors import ConfigurationError
@@ -13,10 +13,10 @@ from bftkit.plugins import load_engines
 
 @pytest.fixture(scope="module")
 def net(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("net")
-    write_testnet(folder, NewCluster())
-    new_observer(folder / "o1", folder, ["db:1"], address="o1:1")
-    return folder
+    directory = tmp_path_factory.mktemp("net")
+    write_testnet(directory, NewCluster())
+    new_observer(directory / "o1", directory, ["db:1"], address="o1:1")
+    return directory
 
 
 def test_variables_take_the_place_of_keys(net, monkeypatch):
@@ -31,7 +31,7 @@ def test_variables_take_the_place_of_keys(net, monkeypatch):
     }.items():
         monkeypatch.setenv(f"BFTKIT_{name}", text)
     config, observer = load_node_config(net / "n0", load_engines()), load_observer_file(net / "o1")
-    assert config.node.data == str(data_folder(net / "n0")) == str(net / "n0" / "7")
+    assert config.node.data == str(data_dir(net / "n0")) == str(net / "n0" / "7")
     assert (config.runtime.workers, config.audit.enabled, config.peers) == (7, False, {"n1": "db:1"})
     assert config.history.max_bytes == observer.history.max_bytes == "all"
     assert observer.observer.seeds == ("a:1", "b:2")
@@ -64,7 +64,7 @@ def test_one_underscore_in_place_of_two_is_a_warning(net, monkeypatch):
     assert load_observer_file(net / "o1").observer.seeds == ("db:1",)
 
 
-def test_has_run_is_refused_where_groups_arrive_with_empty_folders(tmp_path, monkeypatch):
+def test_has_run_is_refused_where_groups_arrive_with_empty_directories(tmp_path, monkeypatch):
     write_testnet(tmp_path, NewCluster(groups=2))
     monkeypatch.setenv("BFTKIT_NODE__HAS_RUN", "true")
     with pytest.raises(ConfigurationError, match="not supported in sharded clusters"):

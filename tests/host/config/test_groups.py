@@ -1,4 +1,4 @@
-"""The files of a sharded cluster give each group its own members, ports, folder and genesis."""
+"""The files of a sharded cluster give each group its own members, ports, directory and genesis."""
 
 from pathlib import Path
 
@@ -25,7 +25,7 @@ from bftkit.plugins import load_engine, load_engines
 SHARDED = NewCluster(replicas=4, groups=4, replication=3, engine="raft", base_port=20_000)
 
 
-def test_no_two_nodes_share_a_port_or_a_folder(tmp_path: Path):
+def test_no_two_nodes_share_a_port_or_a_directory(tmp_path: Path):
     genesis = write_testnet(tmp_path, SHARDED)
     machines = [load_node_config(tmp_path / member.name, load_engines()) for member in genesis.members]
     nodes = [group_config(machine, group) for machine in machines for group in range(4)]

@@ -5,8 +5,8 @@ import socket
 import pytest
 
 from bftkit import ConfigurationError, Rejected
-from bftkit.admin.cluster_folder import check_addresses
-from bftkit.admin.node_folder import listen_for
+from bftkit.admin.cluster_dir import check_addresses
+from bftkit.admin.node_dir import listen_for
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.host.config.schema import is_wildcard, split_address
 from bftkit.host.network.listener import host_and_port

@@ -85,8 +85,8 @@ NODE = render_node(NodeFile(node=NodeSection(name="n0")))
 
 
 @pytest.fixture
-def folder(tmp_path):
-    """A folder with everything in order."""
+def directory(tmp_path):
+    """A directory with everything in order."""
     (tmp_path / "keys").mkdir()
     for name in ("consensus.key", "certificate.key", "certificate.pem", "authority.pem"):
         (tmp_path / "keys" / name).write_bytes(b"x")
@@ -96,63 +96,63 @@ def folder(tmp_path):
     return tmp_path
 
 
-def problems_in(folder, *, node=NODE, genesis=GENESIS, engines=ENGINES):
+def problems_in(directory, *, node=NODE, genesis=GENESIS, engines=ENGINES):
     """Return what is wrong, as (key, message) pairs."""
-    (folder / "genesis.toml").write_text(genesis)
-    (folder / "bftkit.toml").write_text(node)
-    return check_files([folder / "bftkit.toml"], engines)
+    (directory / "genesis.toml").write_text(genesis)
+    (directory / "bftkit.toml").write_text(node)
+    return check_files([directory / "bftkit.toml"], engines)
 
 
-def only_problem(folder, **files):
-    (problem,) = problems_in(folder, **files)
+def only_problem(directory, **files):
+    (problem,) = problems_in(directory, **files)
     return problem
 
 
-def test_valid_files_load(folder):
-    config = load_node_config(folder / "bftkit.toml", ENGINES)
+def test_valid_files_load(directory):
+    config = load_node_config(directory / "bftkit.toml", ENGINES)
     assert config.node.name == "n0"
     assert config.genesis.cluster.id == "testnet"
     assert len(config.genesis.members) == 4
     assert config.warnings == ()
-    assert check_files([folder], ENGINES) == []
+    assert check_files([directory], ENGINES) == []
 
 
-def test_paths_are_relative_to_the_file(folder, monkeypatch):
-    monkeypatch.chdir(folder.parent)
-    config = load_node_config(Path(folder.name) / "bftkit.toml", ENGINES)
-    assert config.path == str(folder / "bftkit.toml")
-    assert config.node.data == str(folder / "data")
-    assert config.node.genesis == str(folder / "genesis.toml")
-    assert config.keys.consensus == str(folder / "keys" / "consensus.key")
+def test_paths_are_relative_to_the_file(directory, monkeypatch):
+    monkeypatch.chdir(directory.parent)
+    config = load_node_config(Path(directory.name) / "bftkit.toml", ENGINES)
+    assert config.path == str(directory / "bftkit.toml")
+    assert config.node.data == str(directory / "data")
+    assert config.node.genesis == str(directory / "genesis.toml")
+    assert config.keys.consensus == str(directory / "keys" / "consensus.key")
 
 
-def test_rendered_files_load_as_the_same_settings(folder):
+def test_rendered_files_load_as_the_same_settings(directory):
     written = msgspec.structs.replace(genesis(7, min_faults=2, group=3), limits=LimitsSection(checkpoint_interval=9))
-    (folder / "genesis.toml").write_text(render_genesis(written))
-    loaded = load_genesis(folder / "genesis.toml", ENGINES)
+    (directory / "genesis.toml").write_text(render_genesis(written))
+    loaded = load_genesis(directory / "genesis.toml", ENGINES)
     assert loaded == msgspec.structs.replace(written, engine_options={"timeout_ms": 1000, "window": 256})
-    (folder / "genesis.toml").write_text(render_genesis(loaded))
-    assert load_genesis(folder / "genesis.toml", ENGINES) == loaded
+    (directory / "genesis.toml").write_text(render_genesis(loaded))
+    assert load_genesis(directory / "genesis.toml", ENGINES) == loaded
 
 
-def test_options_get_their_defaults_and_their_type(folder):
-    (folder / "genesis.toml").write_text(GENESIS.replace("[engine_options]", "[engine_options]\nwindow = 9"))
-    loaded = load_genesis(folder / "genesis.toml", ENGINES)
+def test_options_get_their_defaults_and_their_type(directory):
+    (directory / "genesis.toml").write_text(GENESIS.replace("[engine_options]", "[engine_options]\nwindow = 9"))
+    loaded = load_genesis(directory / "genesis.toml", ENGINES)
     assert loaded.engine_options == {"timeout_ms": 1000, "window": 9}
     assert engine_options(loaded, ENGINES["pbft"]) == Options(window=9)
     with pytest.raises(ConfigurationError, match="window"):
         engine_options(msgspec.structs.replace(loaded, engine_options={"window": "9"}), ENGINES["pbft"])
 
 
-def test_an_epoch_starts_from_a_genesis_file(folder):
-    loaded = load_genesis(folder / "genesis.toml", ENGINES)
+def test_an_epoch_starts_from_a_genesis_file(directory):
+    loaded = load_genesis(directory / "genesis.toml", ENGINES)
     config = epoch_config(loaded, ENGINES["pbft"], epoch=1)
     assert (config.cluster, config.engine, config.engine_version, config.epoch) == ("testnet", "pbft", "1", 1)
     assert config.membership().public_key(2) == b"\x03" * 32
     assert msgspec.msgpack.decode(config.options, type=Options) == Options()
 
 
-def test_five_mistakes_are_reported_together(folder):
+def test_five_mistakes_are_reported_together(directory):
     text = (
         GENESIS.replace('engine = "pbft"', 'engine = "pbtf"')
         .replace("checkpoint_interval = 128", 'checkpoint_interval = "128"')
@@ -160,7 +160,7 @@ def test_five_mistakes_are_reported_together(folder):
         .replace('name = "n2"', 'name = "n1"')
         .replace("04" * 32, "zz" * 32)
     )
-    found = problems_in(folder, genesis=text)
+    found = problems_in(directory, genesis=text)
     assert {problem.key for problem in found} == {
         "cluster.engine",
         "limits.checkpoint_interval",
@@ -179,7 +179,7 @@ def test_five_mistakes_are_reported_together(folder):
     assert suggestions["limits.max_comand_bytes"] == 'did you mean "max_command_bytes"?'
     assert suggestions["members[2].name"].startswith("it is already members[1].name on line")
     with pytest.raises(ConfigurationError) as caught:
-        load_node_config(folder / "bftkit.toml", ENGINES)
+        load_node_config(directory / "bftkit.toml", ENGINES)
     assert set(found) == set(caught.value.problems)
     assert "^^^^^^^^^^^^^^^^" in str(caught.value)
 
@@ -223,46 +223,46 @@ def test_all_mistakes_are_reported_together(tmp_path_factory, chosen):
         (["ab" * 32], 0, "operators.threshold", "at least 1"),
     ],
 )
-def test_invalid_operators_are_reported(folder, keys, threshold, key, word):
+def test_invalid_operators_are_reported(directory, keys, threshold, key, word):
     operators = OperatorsSection(keys=tuple(keys), threshold=threshold)
-    problem = only_problem(folder, genesis=render_genesis(msgspec.structs.replace(genesis(), operators=operators)))
+    problem = only_problem(directory, genesis=render_genesis(msgspec.structs.replace(genesis(), operators=operators)))
     assert problem.key == key
     assert word in problem.message
 
 
-def test_the_first_epoch_knows_its_operators(folder):
+def test_the_first_epoch_knows_its_operators(directory):
     operators = OperatorsSection(keys=("AB" * 32, "cd" * 32), threshold=2)
-    (folder / "genesis.toml").write_text(render_genesis(msgspec.structs.replace(genesis(), operators=operators)))
-    config = epoch_config(load_genesis(folder / "genesis.toml", ENGINES), ENGINES["pbft"], epoch=0)
+    (directory / "genesis.toml").write_text(render_genesis(msgspec.structs.replace(genesis(), operators=operators)))
+    config = epoch_config(load_genesis(directory / "genesis.toml", ENGINES), ENGINES["pbft"], epoch=0)
     assert config.operators == Operators((b"\xab" * 32, b"\xcd" * 32), 2)
 
 
-def test_an_operators_key_is_private_and_may_be_left_out(folder):
-    assert load_node_config(folder / "bftkit.toml", ENGINES).keys.operator == ""
+def test_an_operators_key_is_private_and_may_be_left_out(directory):
+    assert load_node_config(directory / "bftkit.toml", ENGINES).keys.operator == ""
     node = NODE.replace('operator = ""', 'operator = "operator.key"')
-    assert "there is no file" in only_problem(folder, node=node).message
-    (folder / "operator.key").write_bytes(b"x")
-    (folder / "operator.key").chmod(0o644)
-    assert only_problem(folder, node=node).suggestion == f"chmod 600 {folder / 'operator.key'}"
-    (folder / "operator.key").chmod(0o600)
-    assert problems_in(folder, node=node) == []
+    assert "there is no file" in only_problem(directory, node=node).message
+    (directory / "operator.key").write_bytes(b"x")
+    (directory / "operator.key").chmod(0o644)
+    assert only_problem(directory, node=node).suggestion == f"chmod 600 {directory / 'operator.key'}"
+    (directory / "operator.key").chmod(0o600)
+    assert problems_in(directory, node=node) == []
 
 
 # --- Structure ---------------------------------------------------------------------------------------------------
 
 
-def test_missing_keys_and_tables_are_named(folder):
+def test_missing_keys_and_tables_are_named(directory):
     text = GENESIS.replace('id = "testnet"', "").replace('name = "n3"', "")
-    assert {problem.message for problem in problems_in(folder, genesis=text)} == {
+    assert {problem.message for problem in problems_in(directory, genesis=text)} == {
         '[cluster] lacks the key "id"',
         '[[members]] lacks the key "name"',
     }
-    found = problems_in(folder, node="[runtime]\n")
+    found = problems_in(directory, node="[runtime]\n")
     assert 'the file lacks the table "node"' in {problem.message for problem in found}
 
 
-def test_unknown_tables_are_refused(folder):
-    problem = only_problem(folder, node=NODE.replace("[metrics]", "[metric]").replace('\naddress = ""', ""))
+def test_unknown_tables_are_refused(directory):
+    problem = only_problem(directory, node=NODE.replace("[metrics]", "[metric]").replace('\naddress = ""', ""))
     assert (problem.key, problem.suggestion) == ("metric", 'did you mean "metrics"?')
     assert problem.source == "[metric]"
 
@@ -282,48 +282,50 @@ def test_unknown_tables_are_refused(folder):
         ('[node]\nname = "n0"\ndata = ""', "a path must not be empty"),
     ],
 )
-def test_values_of_the_wrong_kind(folder, text, message):
-    assert message in only_problem(folder, node=text).message
+def test_values_of_the_wrong_kind(directory, text, message):
+    assert message in only_problem(directory, node=text).message
 
 
-def test_members_must_be_an_array(folder):
+def test_members_must_be_an_array(directory):
     text = GENESIS[: GENESIS.index("[[members]]")] + "[members]\nx = 1\n"
-    assert "must be an array of tables, each starting with [[members]]" in problems_in(folder, genesis=text)[0].message
+    assert (
+        "must be an array of tables, each starting with [[members]]" in problems_in(directory, genesis=text)[0].message
+    )
 
 
-def test_options_that_the_engine_does_not_know_are_refused(folder):
+def test_options_that_the_engine_does_not_know_are_refused(directory):
     text = GENESIS.replace("[engine_options]", "[engine_options]\ntimeout = 5\nwindow = 1.5")
-    found = {problem.key: problem for problem in problems_in(folder, genesis=text)}
+    found = {problem.key: problem for problem in problems_in(directory, genesis=text)}
     assert set(found) == {"engine_options.timeout", "engine_options.window"}
     assert found["engine_options.timeout"].suggestion == 'did you mean "timeout_ms"?'
 
 
-def test_a_problem_found_by_the_engine_is_reported_at_the_key(folder):
-    problem = only_problem(folder, genesis=GENESIS.replace("[engine_options]", "[engine_options]\nwindow = 9999"))
+def test_a_problem_found_by_the_engine_is_reported_at_the_key(directory):
+    problem = only_problem(directory, genesis=GENESIS.replace("[engine_options]", "[engine_options]\nwindow = 9999"))
     assert problem.key == "engine_options.window"
     assert "window must not exceed timeout_ms" in problem.message
 
 
-def test_a_command_must_fit_into_a_batch(folder):
-    problem = only_problem(folder, genesis=GENESIS.replace("max_batch_bytes = 524288", "max_batch_bytes = 2048"))
+def test_a_command_must_fit_into_a_batch(directory):
+    problem = only_problem(directory, genesis=GENESIS.replace("max_batch_bytes = 524288", "max_batch_bytes = 2048"))
     assert problem.key == "limits.max_command_bytes"
 
 
 @pytest.mark.parametrize(
     ("text", "line"), [("[node]\nname = \n", 2), ("[node\n", 1), ('[node]\nname = "n0', 2), ("a = 1\na = 2\n", 2)]
 )
-def test_a_mistake_of_syntax_has_a_place(folder, text, line):
-    problem = only_problem(folder, node=text)
+def test_a_mistake_of_syntax_has_a_place(directory, text, line):
+    problem = only_problem(directory, node=text)
     assert problem.message.startswith("invalid TOML: ")
     assert problem.line == line
     assert problem.source == text.split("\n")[line - 1]
 
 
-def test_files_that_cannot_be_read(folder, tmp_path):
+def test_files_that_cannot_be_read(directory, tmp_path):
     (problem,) = check_files([tmp_path / "nothing.toml"], ENGINES)
     assert "cannot be read" in problem.message
-    (folder / "bftkit.toml").write_bytes(b"\xff\xfe")
-    (problem,) = check_files([folder / "bftkit.toml"], ENGINES)
+    (directory / "bftkit.toml").write_bytes(b"\xff\xfe")
+    (problem,) = check_files([directory / "bftkit.toml"], ENGINES)
     assert "not UTF-8" in problem.message
     with pytest.raises(ConfigurationError, match="cannot be read"):
         load_genesis(tmp_path / "nothing.toml", ENGINES)
@@ -339,64 +341,64 @@ def test_no_bytes_make_the_loader_fail(tmp_path_factory, data):
 # --- The node and its keys ---------------------------------------------------------------------------------------
 
 
-def test_the_node_must_be_a_member(folder):
-    problem = only_problem(folder, node=NODE.replace('name = "n0"', 'name = "n7"'))
+def test_the_node_must_be_a_member(directory):
+    problem = only_problem(directory, node=NODE.replace('name = "n0"', 'name = "n7"'))
     assert problem.key == "node.name"
     assert 'no member "n7"' in problem.message
 
 
-def test_the_genesis_must_be_there(folder):
-    problem = only_problem(folder, node=NODE.replace('genesis = "genesis.toml"', 'genesis = "../x.toml"'))
+def test_the_genesis_must_be_there(directory):
+    problem = only_problem(directory, node=NODE.replace('genesis = "genesis.toml"', 'genesis = "../x.toml"'))
     assert problem.key == "node.genesis"
 
 
 @pytest.mark.parametrize("mode", [0o644, 0o604, 0o620])
 @pytest.mark.parametrize("name", ["consensus", "tls_key"])
-def test_private_keys_are_for_their_owner_only(folder, name, mode):
-    file = folder / "keys" / {"consensus": "consensus.key", "tls_key": "certificate.key"}[name]
+def test_private_keys_are_for_their_owner_only(directory, name, mode):
+    file = directory / "keys" / {"consensus": "consensus.key", "tls_key": "certificate.key"}[name]
     file.chmod(mode)
-    problem = only_problem(folder)
+    problem = only_problem(directory)
     assert problem.key == f"keys.{name}"
     assert problem.suggestion == f"chmod 600 {file}"
 
 
-def test_certificates_may_be_read_by_all(folder):
-    (folder / "keys" / "certificate.pem").chmod(0o644)
-    (folder / "keys" / "authority.pem").chmod(0o644)
-    assert problems_in(folder) == []
+def test_certificates_may_be_read_by_all(directory):
+    (directory / "keys" / "certificate.pem").chmod(0o644)
+    (directory / "keys" / "authority.pem").chmod(0o644)
+    assert problems_in(directory) == []
 
 
-def test_without_tls_only_the_consensus_key_is_needed(folder):
+def test_without_tls_only_the_consensus_key_is_needed(directory):
     for name in ("consensus.key", "certificate.key", "certificate.pem", "authority.pem"):
-        (folder / "keys" / name).unlink()
-    assert {problem.key for problem in problems_in(folder)} == {
+        (directory / "keys" / name).unlink()
+    assert {problem.key for problem in problems_in(directory)} == {
         "keys.consensus",
         "keys.tls_key",
         "keys.tls_certificate",
         "keys.authority",
     }
     insecure = render_node(NodeFile(node=NodeSection(name="n0"), runtime=RuntimeSection(insecure=True)))
-    assert only_problem(folder, node=insecure).key == "keys.consensus"
+    assert only_problem(directory, node=insecure).key == "keys.consensus"
 
 
-# --- Folders -----------------------------------------------------------------------------------------------------
+# --- Directories -----------------------------------------------------------------------------------------------------
 
 
-def test_a_folder_stands_for_the_files_in_it(folder):
-    (folder / "bftkit.toml").rename(folder / "keys" / "bftkit.toml")
-    found = check_files([folder], ENGINES)
-    assert {problem.file for problem in found} == {str(folder / "keys" / "bftkit.toml")}
+def test_a_directory_stands_for_the_files_in_it(directory):
+    (directory / "bftkit.toml").rename(directory / "keys" / "bftkit.toml")
+    found = check_files([directory], ENGINES)
+    assert {problem.file for problem in found} == {str(directory / "keys" / "bftkit.toml")}
     assert "node.genesis" in {problem.key for problem in found}
 
 
-def test_an_empty_folder_is_a_problem(tmp_path):
+def test_an_empty_directory_is_a_problem(tmp_path):
     (problem,) = check_files([tmp_path], ENGINES)
     assert "contains no bftkit.toml" in problem.message
 
 
-def test_a_mistake_in_the_genesis_is_reported_once(folder):
-    (folder / "genesis.toml").write_text(GENESIS.replace("group = 0", "group = -1"))
-    assert len(check_files([folder, folder / "genesis.toml", folder / "bftkit.toml"], ENGINES)) == 1
+def test_a_mistake_in_the_genesis_is_reported_once(directory):
+    (directory / "genesis.toml").write_text(GENESIS.replace("group = 0", "group = -1"))
+    assert len(check_files([directory, directory / "genesis.toml", directory / "bftkit.toml"], ENGINES)) == 1
 
 
 def test_a_file_that_does_not_parse_has_no_content(tmp_path):
@@ -427,13 +429,13 @@ def test_invalid_addresses_are_refused(address):
         split_address(address)
 
 
-def test_limits_that_no_frame_holds_are_refused(folder):
+def test_limits_that_no_frame_holds_are_refused(directory):
     large = GENESIS.replace("max_batch_bytes = 524288", "max_batch_bytes = 4000000")
-    assert only_problem(folder, genesis=large).key == "limits.max_batch_bytes"
+    assert only_problem(directory, genesis=large).key == "limits.max_batch_bytes"
     large = large.replace("max_command_bytes = 65536", "max_command_bytes = 2000000")
-    assert [problem.key for problem in problems_in(folder, genesis=large)] == [
+    assert [problem.key for problem in problems_in(directory, genesis=large)] == [
         "limits.max_batch_bytes",
         "limits.max_command_bytes",
     ]
     exact = GENESIS.replace("max_command_bytes = 65536", "max_command_bytes = 524288")
-    assert only_problem(folder, genesis=exact).key == "limits.max_command_bytes"
+    assert only_problem(directory, genesis=exact).key == "limits.max_command_bytes"

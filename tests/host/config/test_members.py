@@ -5,9 +5,18 @@ import pytest
 
 from bftkit.core.quorum import FaultModel
 from bftkit.host.config.loader import load_node_config, render_genesis
-from tests.host.config.test_loader import ENGINES, GENESIS, Engine, folder, genesis, member, only_problem, problems_in
+from tests.host.config.test_loader import (
+    ENGINES,
+    GENESIS,
+    Engine,
+    directory,
+    genesis,
+    member,
+    only_problem,
+    problems_in,
+)
 
-__all__ = ["folder"]
+__all__ = ["directory"]
 
 
 @pytest.mark.parametrize(
@@ -26,16 +35,16 @@ __all__ = ["folder"]
         ({"public_key": "04" * 31}, "members[3].public_key", "not 62"),
     ],
 )
-def test_invalid_members_are_reported(folder, changes, key, word):
+def test_invalid_members_are_reported(directory, changes, key, word):
     broken = msgspec.structs.replace(genesis(), members=(*map(member, range(3)), member(3, **changes)))
-    problem = only_problem(folder, genesis=render_genesis(broken))
+    problem = only_problem(directory, genesis=render_genesis(broken))
     assert problem.key == key
     assert word in problem.message
 
 
-def test_keys_that_differ_in_case_are_the_same(folder):
+def test_keys_that_differ_in_case_are_the_same(directory):
     twins = (*map(member, range(3)), member(3, public_key="AB" * 32), member(4, public_key="ab" * 32))
-    problem = only_problem(folder, genesis=render_genesis(msgspec.structs.replace(genesis(), members=twins)))
+    problem = only_problem(directory, genesis=render_genesis(msgspec.structs.replace(genesis(), members=twins)))
     assert problem.key == "members[4].public_key"
 
 
@@ -56,39 +65,39 @@ def test_keys_that_differ_in_case_are_the_same(folder):
         ("raft", 1, -1, "error", "must be at least 0"),
     ],
 )
-def test_the_number_of_members_must_fit_the_faults(folder, engine, replicas, min_faults, severity, word):
+def test_the_number_of_members_must_fit_the_faults(directory, engine, replicas, min_faults, severity, word):
     text = render_genesis(genesis(replicas, engine=engine, min_faults=min_faults))
-    found = problems_in(folder, genesis=text)
+    found = problems_in(directory, genesis=text)
     assert [problem.severity for problem in found] == ([severity] if severity else [])
     assert all(word in problem.message for problem in found)
     if severity == "warning":
-        assert load_node_config(folder / "bftkit.toml", ENGINES).warnings == tuple(found)
+        assert load_node_config(directory / "bftkit.toml", ENGINES).warnings == tuple(found)
 
 
-def test_weights_that_could_stop_the_group_are_refused(folder):
+def test_weights_that_could_stop_the_group_are_refused(directory):
     """Between the turns of a member that leads half the time no two others lead in succession."""
     heavy = msgspec.structs.replace(genesis(engine="chain"), members=(member(0, weight=8), *map(member, (1, 2, 3))))
     engines = {
         "chain": Engine(FaultModel.BYZANTINE, consecutive_leaders_needed=lambda options: options.timeout_ms // 500)
     }
-    (problem,) = problems_in(folder, genesis=render_genesis(heavy), engines=engines)
+    (problem,) = problems_in(directory, genesis=render_genesis(heavy), engines=engines)
     assert (problem.key, problem.severity) == ("members[0].weight", "error")
     assert "3, 1, 1, 1 instead" in problem.message
 
 
-def test_checkpoints_that_are_too_far_apart_for_the_engine_are_refused(folder):
+def test_checkpoints_that_are_too_far_apart_for_the_engine_are_refused(directory):
     engines = {"pbft": Engine(FaultModel.BYZANTINE, longest_interval=100)}
-    (problem,) = problems_in(folder, engines=engines)
+    (problem,) = problems_in(directory, engines=engines)
     assert (problem.key, problem.severity) == ("limits.checkpoint_interval", "error")
     assert problem.message == "4 members need checkpoints more often"
 
 
-def test_a_member_without_a_weight_has_the_default(folder):
+def test_a_member_without_a_weight_has_the_default(directory):
     text = "\n".join(line for line in GENESIS.splitlines() if not line.startswith("weight"))
-    assert problems_in(folder, genesis=text) == []
-    assert [member.weight for member in load_node_config(folder / "bftkit.toml", ENGINES).genesis.members] == [1] * 4
+    assert problems_in(directory, genesis=text) == []
+    assert [member.weight for member in load_node_config(directory / "bftkit.toml", ENGINES).genesis.members] == [1] * 4
 
 
-def test_a_group_without_members_is_refused(folder):
+def test_a_group_without_members_is_refused(directory):
     text = "members = []\n" + GENESIS[: GENESIS.index("[[members]]")]
-    assert any("at least one member" in problem.message for problem in problems_in(folder, genesis=text))
+    assert any("at least one member" in problem.message for problem in problems_in(directory, genesis=text))

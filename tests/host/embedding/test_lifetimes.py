@@ -25,11 +25,11 @@ def make(request: pytest.FixtureRequest, tmp_path: Path) -> Make:
     def node() -> Node:
         key = SigningKey.generate()
         member = Member("n0", key.public_key)
-        folder = tmp_path / key.public_key.hex()
+        directory = tmp_path / key.public_key.hex()
         setup = NodeSetup(
             name="n0",
             key=key,
-            data=folder,
+            data=directory,
             tls=None,
             members=(member,),
             addresses={"n0": "127.0.0.1:0"},

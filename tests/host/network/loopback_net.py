@@ -22,10 +22,10 @@ from tests.machines import KeyValue
 class LoopbackNet:
     """Nodes by name; each may be stopped and started again."""
 
-    def __init__(self, folder: Path, cluster: NewCluster) -> None:
-        self.folder = folder
-        write_testnet(folder, cluster)
-        self.names = sorted(path.parent.name for path in folder.glob("*/bftkit.toml"))
+    def __init__(self, directory: Path, cluster: NewCluster) -> None:
+        self.directory = directory
+        write_testnet(directory, cluster)
+        self.names = sorted(path.parent.name for path in directory.glob("*/bftkit.toml"))
         self.nodes: dict[str, Node] = {}
         self.adapt: CustomizeComponents | None = None
         self.machines: dict[str, type[Application]] = {}
@@ -37,7 +37,9 @@ class LoopbackNet:
 
     async def start(self, name: str) -> Node:
         """Start a node and wait until it listens."""
-        node = Node.open(str(self.folder / name / "bftkit.toml"), self.machines.get(name, KeyValue)(), adapt=self.adapt)
+        node = Node.open(
+            str(self.directory / name / "bftkit.toml"), self.machines.get(name, KeyValue)(), adapt=self.adapt
+        )
         await self._tasks.start(self._host, node)
         self.nodes[name] = node
         return node
@@ -82,7 +84,7 @@ class LoopbackNet:
 
 @asynccontextmanager
 async def loopback_net(
-    folder: Path,
+    directory: Path,
     engine: str = "pbft",
     replicas: int = 4,
     *,
@@ -94,7 +96,9 @@ async def loopback_net(
     The block begins once all links are up: a quorum serves earlier, and the last member would miss the first messages.
     Operators wait for every member that is connected: all live in this program, and are as slow as it is.
     """
-    net = LoopbackNet(folder / "net", NewCluster(replicas=replicas, engine=engine, base_port=0, insecure=True, **more))
+    net = LoopbackNet(
+        directory / "net", NewCluster(replicas=replicas, engine=engine, base_port=0, insecure=True, **more)
+    )
     net.machines = machines or {}
     with pytest.MonkeyPatch.context() as patient:
         patient.setattr(operator, "ANSWER_S", 60.0)

@@ -47,8 +47,8 @@ def free_address():
 class Cluster:
     """The keys, addresses and certificates of some members."""
 
-    def __init__(self, folder, names=("n0", "n1", "n2"), *, secure=True):
-        self.folder = folder
+    def __init__(self, directory, names=("n0", "n1", "n2"), *, secure=True):
+        self.directory = directory
         self.secure = secure
         self.authority = create_authority("demo")
         self.keys = {name: SigningKey.generate() for name in names}
@@ -59,9 +59,9 @@ class Cluster:
         """Return credentials on disk, made by this cluster's authority or another."""
         if not self.secure:
             return None
-        folder = self.folder / f"{len(list(self.folder.iterdir()))}-{role}-{name}"
-        write_credentials(issue(authority or self.authority, role, name), folder)
-        return read_credentials(folder)
+        directory = self.directory / f"{len(list(self.directory.iterdir()))}-{role}-{name}"
+        write_credentials(issue(authority or self.authority, role, name), directory)
+        return read_credentials(directory)
 
     def identity(self, name, **changes):
         """Return a hello factory of a member, with some fields changed."""

@@ -148,8 +148,8 @@ async def test_a_certificate_of_another_authority(cluster):
 async def test_an_expired_certificate(cluster):
     async with under_attack(cluster) as victim:
         then = datetime.now(UTC) - timedelta(days=2)
-        write_credentials(issue(cluster.authority, "node", "n0", now=then, valid_days=1), cluster.folder / "expired")
-        files = read_credentials(cluster.folder / "expired", now=then)
+        write_credentials(issue(cluster.authority, "node", "n0", now=then, valid_days=1), cluster.directory / "expired")
+        files = read_credentials(cluster.directory / "expired", now=then)
         told = await try_to_connect(cluster, victim, name="n0", files=files)
         assert "this side's certificate has expired" in told
         assert f"expires on {files.expires_at:%Y-%m-%d}" in told

@@ -27,15 +27,15 @@ AUTHORITY = create_authority("demo")
 NEW = issue(AUTHORITY, "node", "n0")
 
 
-def watch_in(folder: Path, users=(), days: int = 100) -> CertificateWatch:
-    write_credentials(issue(AUTHORITY, "node", "n0", valid_days=days), folder)
-    return CertificateWatch(read_credentials(folder), users, SystemClock())
+def watch_in(directory: Path, users=(), days: int = 100) -> CertificateWatch:
+    write_credentials(issue(AUTHORITY, "node", "n0", valid_days=days), directory)
+    return CertificateWatch(read_credentials(directory), users, SystemClock())
 
 
-def overwrite(folder: Path, credentials: Credentials) -> None:
-    (folder / CERTIFICATE_KEY_FILE).write_bytes(credentials.key_pem)
-    (folder / CERTIFICATE_FILE).write_bytes(credentials.certificate_pem)
-    (folder / AUTHORITY_FILE).write_bytes(credentials.authority_pem)
+def overwrite(directory: Path, credentials: Credentials) -> None:
+    (directory / CERTIFICATE_KEY_FILE).write_bytes(credentials.key_pem)
+    (directory / CERTIFICATE_FILE).write_bytes(credentials.certificate_pem)
+    (directory / AUTHORITY_FILE).write_bytes(credentials.authority_pem)
 
 
 async def test_a_long_lived_certificate_causes_no_warning(tmp_path):

@@ -52,9 +52,9 @@ def files_of(tmp_path, authority):
     """Return a function that writes credentials to disk."""
 
     def make(role, name, issuer=None, valid_at=None, **options):
-        folder = tmp_path / f"{role}-{name}-{len(list(tmp_path.iterdir()))}"
-        write_credentials(issue(issuer or authority, role, name, **options), folder)
-        return read_credentials(folder, now=valid_at)
+        directory = tmp_path / f"{role}-{name}-{len(list(tmp_path.iterdir()))}"
+        write_credentials(issue(issuer or authority, role, name, **options), directory)
+        return read_credentials(directory, now=valid_at)
 
     return make
 
@@ -266,30 +266,30 @@ def test_an_unknown_role_is_refused(authority):
 
 
 def test_files_are_private_and_never_replaced(authority, tmp_path):
-    folder = tmp_path / "n0"
-    write_credentials(issue(authority, "node", "n0"), folder)
-    write_signing_key(folder / "consensus.key", SigningKey.generate())
-    modes = {path.name: path.stat().st_mode & 0o777 for path in folder.iterdir()}
+    directory = tmp_path / "n0"
+    write_credentials(issue(authority, "node", "n0"), directory)
+    write_signing_key(directory / "consensus.key", SigningKey.generate())
+    modes = {path.name: path.stat().st_mode & 0o777 for path in directory.iterdir()}
     assert modes[CERTIFICATE_KEY_FILE] == modes["consensus.key"] == 0o600
-    assert folder.stat().st_mode & 0o777 == 0o700
-    before = (folder / CERTIFICATE_KEY_FILE).read_bytes()
+    assert directory.stat().st_mode & 0o777 == 0o700
+    before = (directory / CERTIFICATE_KEY_FILE).read_bytes()
     with pytest.raises(ConfigurationError, match="already exists"):
-        write_credentials(issue(authority, "node", "n0"), folder)
-    assert (folder / CERTIFICATE_KEY_FILE).read_bytes() == before
+        write_credentials(issue(authority, "node", "n0"), directory)
+    assert (directory / CERTIFICATE_KEY_FILE).read_bytes() == before
 
 
 @pytest.mark.parametrize("mode", [0o644, 0o604, 0o660, 0o620, 0o602, 0o601])
 def test_a_private_file_with_open_permissions_is_refused_with_the_remedy(authority, tmp_path, mode):
-    folder = tmp_path / "n0"
-    write_credentials(issue(authority, "node", "n0"), folder)
-    files = read_credentials(folder)
-    key = folder / CERTIFICATE_KEY_FILE
+    directory = tmp_path / "n0"
+    write_credentials(issue(authority, "node", "n0"), directory)
+    files = read_credentials(directory)
+    key = directory / CERTIFICATE_KEY_FILE
     key.chmod(mode)
-    for use in (lambda: read_credentials(folder), lambda: server_context(files), lambda: client_context(files)):
+    for use in (lambda: read_credentials(directory), lambda: server_context(files), lambda: client_context(files)):
         with pytest.raises(ConfigurationError, match=f"chmod 600 {key}"):
             use()
     key.chmod(0o400)
-    assert read_credentials(folder).name == "n0"
+    assert read_credentials(directory).name == "n0"
 
 
 def test_an_authority_round_trips_through_its_files(authority, tmp_path):

@@ -142,9 +142,9 @@ def test_clients_with_other_credentials_or_another_genesis_make_other_claims_and
 
 
 @asynccontextmanager
-async def port_for_clients(folder):
+async def port_for_clients(directory):
     """Yield a listener whose clock stands still, its refusals, and a function that makes a client's authenticator."""
-    cluster, refusals = Cluster(folder, ("n0",)), Refusals()
+    cluster, refusals = Cluster(directory, ("n0",)), Refusals()
 
     def endpoint(name, role, authority=None):
         files = cluster.files(role, name, authority)

@@ -227,9 +227,9 @@ async def test_a_few_addresses_that_keep_failing_leave_the_budget_of_new_clients
 
 
 @asynccontextmanager
-async def port_with_a_stopped_clock(folder, tuning=QUICK):
+async def port_with_a_stopped_clock(directory, tuning=QUICK):
     """Yield the listener of n1, its refusals, and the authenticator of n0."""
-    cluster, refusals = Cluster(folder, ("n0", "n1")), Refusals()
+    cluster, refusals = Cluster(directory, ("n0", "n1")), Refusals()
     member, victim = (
         Authenticator(cluster.identity(name), cluster.members, credentials=cluster.files("node", name), tuning=tuning)
         for name in cluster.members

@@ -96,7 +96,7 @@ async def test_modified_bytes_are_an_error(cluster):
 async def test_a_refused_client_receives_the_reason(cluster):
     near, far = pipes()
     client_files = cluster.files("node", "n0")
-    other = Cluster(cluster.folder, ("n0",))
+    other = Cluster(cluster.directory, ("n0",))
     other.authority = create_authority("demo")
     client = TlsStream(near, client_context(client_files), server_side=False)
     server = TlsStream(far, server_context(other.files("node", "n1")), server_side=True)

@@ -1,4 +1,4 @@
-"""Data folders that a node has written: they are opened for reading, or refused."""
+"""Data directories that a node has written: they are opened for reading, or refused."""
 
 import pytest
 
@@ -10,10 +10,10 @@ from bftkit.host.storage.existing import open_existing
 from bftkit.host.storage.files import FileStorage
 from bftkit.host.storage.wal.log import Log
 from bftkit.testing.sim.workload import Sum
-from tests.host.storage.folder_tree import tree
+from tests.host.storage.dir_tree import tree
 
 
-def test_only_a_folder_with_a_log_is_opened(tmp_path):
+def test_only_a_directory_with_a_log_is_opened(tmp_path):
     assert open_existing(tmp_path / "data") is None
     assert not (tmp_path / "data").exists()
     Log.open(FileStorage(tmp_path / "data"), "log", bytes(32)).close()
@@ -24,7 +24,7 @@ def test_only_a_folder_with_a_log_is_opened(tmp_path):
 
 @pytest.mark.parametrize("with_old_key", [True, False])
 @pytest.mark.parametrize("database", ["LMDB", "SQLite"])
-def test_a_folder_with_its_log_in_a_database_is_refused_and_untouched(tmp_path, database, with_old_key, capsys):
+def test_a_directory_with_its_log_in_a_database_is_refused_and_untouched(tmp_path, database, with_old_key, capsys):
     """A new log beside it would be one without the votes that the node has cast."""
     write_testnet(tmp_path, NewCluster(replicas=1, engine="solo", base_port=0))
     node, kind = tmp_path / "n0", database.lower()

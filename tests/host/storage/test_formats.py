@@ -1,7 +1,7 @@
-"""Data folders of format 3 and later are read; those of format 2 and of later releases are refused in words.
+"""Data directories of format 3 and later are read; those of format 2 and of later releases are refused in words.
 
-Each folder below `formats` was written by `formats/record.py`, in the version of the formats that it is named after.
-The tests also record a folder with the current code.
+Each directory below `formats` was written by `formats/record.py`, in the version of the formats that it is named after.
+The tests also record a directory with the current code.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from bftkit.protocol.wire.auth import SignatureVerifier
 from bftkit.replication.replica.outputs import Execute
 from bftkit.replication.replica.recovery import LoggedRecord
 from bftkit.replication.replica.settings import ReplicaSettings
-from tests.host.storage.folder_tree import tree
+from tests.host.storage.dir_tree import tree
 from tests.host.storage.formats.record import (
-    DATA_FOLDER,
+    DATA_DIR,
     EXPECTED_FILE,
     GENESIS_FILE,
     MEMBER,
@@ -50,11 +50,11 @@ UNPUBLISHED = Path(__file__).parent / "formats" / "2"
 RELEASED = sorted(path for path in UNPUBLISHED.parent.iterdir() if path.name.isdecimal() and path != UNPUBLISHED)
 
 
-def start(folder: Path) -> Expected:
-    """Start from a data folder, execute what the snapshot does not hold, and say where that leads."""
-    genesis = msgspec.msgpack.decode((folder / GENESIS_FILE).read_bytes(), type=Genesis)
+def start(directory: Path) -> Expected:
+    """Start from a data directory, execute what the snapshot does not hold, and say where that leads."""
+    genesis = msgspec.msgpack.decode((directory / GENESIS_FILE).read_bytes(), type=Genesis)
     settings = ReplicaSettings.of(MEMBER, genesis, load_engine(genesis.config.engine))
-    storage = FileStorage(folder / DATA_FOLDER)
+    storage = FileStorage(directory / DATA_DIR)
     application = RecordedSum()
     executor = Executor(application, genesis, SignatureVerifier().verify)
     with open_log(storage, LOG_DIRECTORY, identity_of(genesis, MEMBER), None) as log:
@@ -83,27 +83,27 @@ def recorded(request, tmp_path_factory) -> Path:
 
 
 @pytest.fixture
-def folder(recorded, tmp_path) -> Path:
+def directory(recorded, tmp_path) -> Path:
     """A copy of what a version has left."""
     return Path(shutil.copytree(recorded, tmp_path / "node"))
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("with_snapshots", [True, False])
-def test_the_data_of_every_format_is_read(folder, with_snapshots):
+def test_the_data_of_every_format_is_read(directory, with_snapshots):
     if not with_snapshots:
-        shutil.rmtree(folder / DATA_FOLDER / SNAPSHOT_DIRECTORY)
-    expected = msgspec.json.decode((folder / EXPECTED_FILE).read_bytes(), type=Expected)
-    assert start(folder) == expected
+        shutil.rmtree(directory / DATA_DIR / SNAPSHOT_DIRECTORY)
+    expected = msgspec.json.decode((directory / EXPECTED_FILE).read_bytes(), type=Expected)
+    assert start(directory) == expected
 
 
 @pytest.mark.parametrize("pattern", ["log/*.log", "log/mark.*", "snapshots/*"])
-def test_the_error_about_a_newer_format_is_clear(folder, pattern):
-    for path in (folder / DATA_FOLDER).glob(pattern):
+def test_the_error_about_a_newer_format_is_clear(directory, pattern):
+    for path in (directory / DATA_DIR).glob(pattern):
         content = path.read_bytes()
         path.write_bytes(encode_preamble(content[:8], 99) + content[PREAMBLE_BYTES:])
     with pytest.raises(UnsupportedFormat, match=r"has format 99 of [\w' ]+, newer than .* use the version of bftkit"):
-        start(folder)
+        start(directory)
 
 
 @pytest.mark.anyio
@@ -122,9 +122,9 @@ async def test_a_node_changes_nothing_in_data_of_another_format(tmp_path, versio
 
 
 @pytest.mark.parametrize("pattern", ["*/*", "log/*.log", "log/mark.*", "snapshots/*"])
-def test_a_folder_of_format_2_is_refused_and_untouched(tmp_path, pattern, capsys):
+def test_a_directory_of_format_2_is_refused_and_untouched(tmp_path, pattern, capsys):
     write_testnet(tmp_path, NewCluster(replicas=1, engine="solo", base_port=0))
-    for file in (UNPUBLISHED / DATA_FOLDER).glob(pattern):
+    for file in (UNPUBLISHED / DATA_DIR).glob(pattern):
         copy = tmp_path / "n0" / file.relative_to(UNPUBLISHED)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, copy)

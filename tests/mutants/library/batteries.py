@@ -24,8 +24,8 @@ def _mutant(name: str, breaks: str, target: str, old: str, new: str, *hunts: Hun
 
 
 def _with_a_node() -> None:
-    with TemporaryDirectory() as folder:
-        write_testnet(net := Path(folder) / "net", NewCluster(replicas=1, engine="raft", base_port=0))
+    with TemporaryDirectory() as directory:
+        write_testnet(net := Path(directory) / "net", NewCluster(replicas=1, engine="raft", base_port=0))
         with Node.open(str(net / "n0/bftkit.toml"), Store()) as node:
             test_blocking_lock.test_a_block_is_told_to_stop_and_its_lease_stays_until_it_has(node)
 

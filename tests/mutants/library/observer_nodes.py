@@ -12,11 +12,11 @@ from tests.node.observing import test_observer_node as tests
 
 def _mutant(name: str, breaks: str, target: str, make: Callable[[Any], Any], test: Any) -> Mutant:
     @wraps(test)
-    async def in_a_folder() -> None:
-        with TemporaryDirectory() as folder:
-            await test(Path(folder))
+    async def in_a_dir() -> None:
+        with TemporaryDirectory() as directory:
+            await test(Path(directory))
 
-    return Mutant(f"observer node: {name}", breaks, f"bftkit.{target}", make, fails(in_a_folder))
+    return Mutant(f"observer node: {name}", breaks, f"bftkit.{target}", make, fails(in_a_dir))
 
 
 MUTANTS = (

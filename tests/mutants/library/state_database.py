@@ -37,8 +37,8 @@ def _in_cluster(test: Callable[..., Any], **arguments: Any) -> GroupTest:
     """Return a hunt by a test of a cluster on files; a node that fails counts as a finding."""
 
     def run() -> None:
-        with TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
-            fixtures = {"tmp_path": Path(folder), "monkeypatch": patch}
+        with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
+            fixtures = {"tmp_path": Path(directory), "monkeypatch": patch}
             used = {name: value for name, value in fixtures.items() if name in signature(test).parameters}
             try:
                 anyio.run(lambda: test(**used, **arguments))

@@ -70,8 +70,8 @@ def _look_at_neighbours() -> str | None:
 
 
 def _a_recursion_ends_at_the_same_depth() -> None:
-    with TemporaryDirectory() as folder:
-        test_transaction.test_a_recursion_ends_at_the_same_depth_with_warm_and_cold_caches("read", Path(folder))
+    with TemporaryDirectory() as directory:
+        test_transaction.test_a_recursion_ends_at_the_same_depth_with_warm_and_cold_caches("read", Path(directory))
 
 
 def _an_edit_is_named(edit: str) -> None:

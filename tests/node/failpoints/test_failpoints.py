@@ -190,9 +190,9 @@ def test_a_node_killed_during_its_first_start_can_start_again(tmp_path):
     cluster.names.remove("n3")
     with cluster:
         for place in ("node.before_first_start", "node.after_first_start"):
-            forget(cluster.folder / "n3")
+            forget(cluster.directory / "n3")
             assert cluster.dies_at(place), f"{place} is never passed"
-        (cluster.folder / "n3.log").unlink()
+        (cluster.directory / "n3.log").unlink()
         cluster.start("n3")
         assert wait_for(lambda: '"ready"' in cluster.log("n3"))
 
@@ -209,7 +209,7 @@ OF_REAL_NODES += ["audit.after_write", "wal.before_read", "node.after_listen"]
 @pytest.mark.slow
 def test_the_other_failpoints_kill_real_nodes_which_recover(tmp_path, part):
     async def submit_something() -> None:
-        async with Client.open(cluster.folder) as client:
+        async with Client.open(cluster.directory) as client:
             await client.submit(b"key 1", timeout=60)
 
     with ArmedCluster(tmp_path, application="bftkit.batteries.sqlite_kv:SqliteKeyValue") as cluster:
@@ -222,7 +222,7 @@ def test_the_other_failpoints_kill_real_nodes_which_recover(tmp_path, part):
         cluster.start("n3")
         assert wait_for(lambda: '"ready"' in cluster.log("n3"))
         assert '"failpoints"' in cluster.log("n3"), "the log of a node with an armed failpoint says so"
-        assert run(["audit", "verify", str(cluster.folder)]) == FINE
+        assert run(["audit", "verify", str(cluster.directory)]) == FINE
 
 
 OF_THE_DATABASE = [name for name in NOT_SIMULATED if name.startswith("database.")]
@@ -234,7 +234,7 @@ OF_THE_DATABASE = [name for name in NOT_SIMULATED if name.startswith("database."
 @pytest.mark.slow
 def test_the_failpoints_of_the_database_kill_real_nodes_which_recover(tmp_path, part):
     async def put(key: str) -> int:
-        async with Client.open(cluster.folder) as client:
+        async with Client.open(cluster.directory) as client:
             await client.within(60).call(Dict.put, key, "value")
             return await client.within(60).call(Dict.size)
 
@@ -246,19 +246,19 @@ def test_the_failpoints_of_the_database_kill_real_nodes_which_recover(tmp_path, 
             anyio.run(put, place)
             if place.endswith("_fsync"):
                 # No snapshot is due in so short a run, but a database that is written anew is synced, too.
-                shutil.rmtree(cluster.folder / "n3" / "data" / STATE_DIRECTORY)
+                shutil.rmtree(cluster.directory / "n3" / "data" / STATE_DIRECTORY)
             assert cluster.dies_at(place), f"{place} is never passed"
-        (cluster.folder / "n3.log").unlink()
+        (cluster.directory / "n3.log").unlink()
         cluster.start("n3")
         assert wait_for(lambda: '"ready"' in cluster.log("n3"))
         cluster.kill("n0")  # now every quorum needs the recovered node
         assert anyio.run(put, "last") == len(places) + 1
 
 
-def forget(folder) -> None:
-    """Empty the data folder of a node that has never reached a peer."""
-    subprocess.run(["rm", "-rf", str(folder / "data")], check=True)
-    (folder / "data").mkdir(mode=0o700)
+def forget(directory) -> None:
+    """Empty the data directory of a node that has never reached a peer."""
+    subprocess.run(["rm", "-rf", str(directory / "data")], check=True)
+    (directory / "data").mkdir(mode=0o700)
 
 
 def wait_for(condition, seconds: float = 60) -> bool:

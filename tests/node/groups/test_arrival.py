@@ -42,10 +42,10 @@ class Story:
             text = text.replace(member.public_key, key.public_key.hex())
         for file in where.rglob("genesis.toml"):
             file.write_text(text)
-        self.where, self.folder = where, where / "n3"
-        (self.folder / "keys/consensus.key").unlink()
-        write_signing_key(self.folder / "keys/consensus.key", KEYS[3])
-        self.data = self.folder / "data/group-0"
+        self.where, self.directory = where, where / "n3"
+        (self.directory / "keys/consensus.key").unlink()
+        write_signing_key(self.directory / "keys/consensus.key", KEYS[3])
+        self.data = self.directory / "data/group-0"
         self.data.mkdir()
         self.first = self.newest = self.place().chain.genesis
         self.links: tuple[EpochTransition, ...] = ()
@@ -57,7 +57,7 @@ class Story:
         self.newest = self.links[-1].genesis()
 
     def config(self, group: int = 0) -> NodeConfig:
-        return group_config(load_node_config(self.folder, load_engines()), group)
+        return group_config(load_node_config(self.directory, load_engines()), group)
 
     def place(self, group: int = 0) -> GroupPlacement:
         """Return what the machine knows after a restart."""
@@ -69,8 +69,8 @@ class Story:
 
 @contextmanager
 def told() -> Iterator[Story]:
-    with TemporaryDirectory() as folder:
-        yield Story(Path(folder))
+    with TemporaryDirectory() as directory:
+        yield Story(Path(directory))
 
 
 def test_an_old_chain_does_not_bring_back_a_machine_that_has_left():
@@ -80,9 +80,9 @@ def test_an_old_chain_does_not_bring_back_a_machine_that_has_left():
         assert not story.place().admits(story.offer(LEARNS))
         assert not is_placed(story.config())
         with pytest.raises(ConfigurationError, match="does not run on machine"):
-            node_parts(story.folder, group=0)
+            node_parts(story.directory, group=0)
         assert story.place().admits(story.offer(LEARNS_AGAIN))
-        assert node_parts(story.folder, group=0).settings.epoch == LEARNS_AGAIN
+        assert node_parts(story.directory, group=0).settings.epoch == LEARNS_AGAIN
 
 
 def test_a_member_without_its_data_is_not_started():
@@ -144,5 +144,5 @@ async def test_a_long_chain_arrives_in_parts_and_only_from_an_operator(tmp_path:
         await story.place().wait_until_placed(listens.set)
         tasks.cancel_scope.cancel()
     assert refused
-    assert node_parts(story.folder, group=0).chain == story.links
-    assert [*story.folder.rglob("log")] == [story.folder / "data/left/group-0-epoch-3/log"]
+    assert node_parts(story.directory, group=0).chain == story.links
+    assert [*story.directory.rglob("log")] == [story.directory / "data/left/group-0-epoch-3/log"]

@@ -24,13 +24,13 @@ PATIENCE_S = 100
 pytestmark = [pytest.mark.anyio, pytest.mark.processes, pytest.mark.timeout(300)]
 
 
-def write(folder: Path, *, groups: int = 3, workers: int = 2, replicas: int = 1, **settings) -> Path:
-    """Write a cluster; return the folder of its first machine, where the groups 0 and 2 share a worker."""
+def write(directory: Path, *, groups: int = 3, workers: int = 2, replicas: int = 1, **settings) -> Path:
+    """Write a cluster; return the directory of its first machine, where the groups 0 and 2 share a worker."""
     settings = {"application": "tests.node.groups.troubled:Troubled", "engine": "raft", "base_port": 0} | settings
-    write_testnet(folder, NewCluster(replicas=replicas, groups=groups, **settings))
-    for machine in folder.glob("n?"):
+    write_testnet(directory, NewCluster(replicas=replicas, groups=groups, **settings))
+    for machine in directory.glob("n?"):
         edit(machine, 'workers = "auto"', f"workers = {workers}")
-    return folder / "n0"
+    return directory / "n0"
 
 
 def edit(machine: Path, old: str, new: str) -> None:

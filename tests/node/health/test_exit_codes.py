@@ -34,7 +34,7 @@ async def code_of_start(member: Path, words: str) -> int:
 
 
 @pytest.mark.anyio
-async def test_a_busy_port_and_a_locked_folder(member):
+async def test_a_busy_port_and_a_locked_directory(member):
     own = load_node_config(member, load_engines()).genesis.members[0]
     with socket.create_server(split_address(own.peer_address)):
         assert await code_of_start(member, "in use") == 1

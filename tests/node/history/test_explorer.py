@@ -36,7 +36,7 @@ with open(sys.argv[2], "r+b", buffering=0) as file, blocking.Client.open(sys.arg
 @pytest.mark.parametrize(("engine", "members"), [("raft", 3), ("pbft", 4), ("hotstuff", 4)])
 async def test_an_explorer_follows_from_height_0_is_killed_and_resumes(tmp_path: Path, engine, members):
     cluster = ProcessCluster(tmp_path, engine=engine, replicas=members, application="tests.node.history.diary:Diary")
-    for file in cluster.folder.glob("n*/bftkit.toml"):
+    for file in cluster.directory.glob("n*/bftkit.toml"):
         file.write_text(file.read_text().replace("\nmax_bytes = 0", '\nmax_bytes = "all"'))
     (output := tmp_path / "blocks.txt").touch()
     notes, heights = 0, [0]
@@ -48,7 +48,7 @@ async def test_an_explorer_follows_from_height_0_is_killed_and_resumes(tmp_path:
         notes, heights[0] = notes + 1, max(heights[0], receipt.height)
 
     async def explore_until(height: int) -> None:
-        with subprocess.Popen([sys.executable, "-c", EXPLORER, cluster.folder, output]) as explorer:
+        with subprocess.Popen([sys.executable, "-c", EXPLORER, cluster.directory, output]) as explorer:
             try:
                 with anyio.fail_after(PATIENCE_S + BLOCKS / 50):
                     while output.read_bytes().count(b"\n") < height:
@@ -58,7 +58,7 @@ async def test_an_explorer_follows_from_height_0_is_killed_and_resumes(tmp_path:
                 explorer.kill()
 
     with cluster:
-        async with Client.open(cluster.folder, open_timeout_s=PATIENCE_S) as client:
+        async with Client.open(cluster.directory, open_timeout_s=PATIENCE_S) as client:
             await write_until(BLOCKS // 2)
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(write_until, BLOCKS)

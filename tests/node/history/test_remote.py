@@ -31,30 +31,30 @@ def anyio_backend():
 
 
 class Net:
-    def __init__(self, folder: Path, stack: AsyncExitStack) -> None:
-        self.folder, self.stack, self.nodes = folder, stack, dict[str, Node]()
+    def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
+        self.directory, self.stack, self.nodes = directory, stack, dict[str, Node]()
 
     async def start(self, name: str) -> None:
         def adapt(parts):
             parts.settings.tuning = TUNING
             return parts
 
-        self.nodes[name] = await self.stack.enter_async_context(Node.open(self.folder / name, Diary(), adapt=adapt))
+        self.nodes[name] = await self.stack.enter_async_context(Node.open(self.directory / name, Diary(), adapt=adapt))
 
-    async def client(self, folder: Path | str | None = None) -> Client:
-        return await self.stack.enter_async_context(Client.open(folder or self.folder, open_timeout_s=PATIENCE_S))
+    async def client(self, directory: Path | str | None = None) -> Client:
+        return await self.stack.enter_async_context(Client.open(directory or self.directory, open_timeout_s=PATIENCE_S))
 
 
 @asynccontextmanager
 async def running(members: int, engine: str):
     with TemporaryDirectory() as temporary:
-        folder, limits = Path(temporary, "net"), LimitsSection(checkpoint_interval=4)
+        directory, limits = Path(temporary, "net"), LimitsSection(checkpoint_interval=4)
         write_testnet(
-            folder, NewCluster(base_port=0, replicas=members, engine=engine, limits=limits, application=DIARY)
+            directory, NewCluster(base_port=0, replicas=members, engine=engine, limits=limits, application=DIARY)
         )
         async with AsyncExitStack() as stack:
-            net = Net(folder, stack)
-            for file in sorted(folder.glob("n*/bftkit.toml")):
+            net = Net(directory, stack)
+            for file in sorted(directory.glob("n*/bftkit.toml")):
                 file.write_text(file.read_text().replace("\nmax_bytes = 0", '\nmax_bytes = "all"'))
                 await net.start(file.parent.name)
             yield net
@@ -92,7 +92,7 @@ async def test_a_reader_misses_nothing_across_a_state_transfer_three_engines_and
         with pytest.raises(HistoryTrimmed):  # so it has fetched the state
             await take(net.nodes["n0"].emitted(Noted), len(events))
         for engine in ("hotstuff", "raft"):
-            async with Operator.open(net.folder, timeout=PATIENCE_S) as operator:
+            async with Operator.open(net.directory, timeout=PATIENCE_S) as operator:
                 await operator.swap(SwapRequest(engine=engine, allow_downgrade=True), timeout=PATIENCE_S)
             await note(2)
         for node in net.nodes.values():
@@ -149,9 +149,12 @@ async def test_a_member_neither_forges_nor_hides_a_block():
 
 async def test_only_a_reader_gets_blocks_and_proofs_also_after_a_renewal():
     async with running(1, "raft") as net:
-        folders = [add_client(net.folder, "shop").folder, add_client(net.folder, "explorer", is_reader=True).folder]
-        renew(net.folder, ["shop", "explorer"])
-        shop, explorer = [await net.client(folder) for folder in folders]
+        directories = [
+            add_client(net.directory, "shop").directory,
+            add_client(net.directory, "explorer", is_reader=True).directory,
+        ]
+        renew(net.directory, ["shop", "explorer"])
+        shop, explorer = [await net.client(directory) for directory in directories]
         receipt = await shop.submit(encode_call(Diary.note), timeout=PATIENCE_S)
         assert await take(shop.watch(Diary.page, "a"), 1) == [None]
         for read in (
@@ -169,12 +172,12 @@ async def test_only_a_reader_gets_blocks_and_proofs_also_after_a_renewal():
 def test_threads_and_the_command_line_follow_a_cluster(tmp_path, capsys):
     def bftkit(line: str):
         capsys.readouterr()
-        assert run([*line.split(), "--cluster", str(folder), "--json"]) == FINE
+        assert run([*line.split(), "--cluster", str(directory), "--json"]) == FINE
         return json.loads(capsys.readouterr().out)
 
-    write_testnet(folder := tmp_path / "net", NewCluster(base_port=0, replicas=1, engine="raft", application=DIARY))
-    with blocking.Node.open(folder / "n0", Diary()):
-        with blocking.Client.open(folder, open_timeout_s=PATIENCE_S) as client:
+    write_testnet(directory := tmp_path / "net", NewCluster(base_port=0, replicas=1, engine="raft", application=DIARY))
+    with blocking.Node.open(directory / "n0", Diary()):
+        with blocking.Client.open(directory, open_timeout_s=PATIENCE_S) as client:
             texts = client.watch(Diary.page, "a")
             assert next(texts) is None
             client.call(Diary.write, "a", "blue")

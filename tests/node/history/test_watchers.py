@@ -1,4 +1,4 @@
-"""On real processes with PBFT: idle watchers. It prints processor times; `test_in_memory.py` judges by counts."""
+"""On real processes with PBFT: idle watchers. It prints CPU times; `test_in_memory.py` judges by counts."""
 
 import os
 import sys
@@ -24,12 +24,12 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.processes,
     pytest.mark.timeout(900),
-    pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="it reads the processor time from /proc"),
+    pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="it reads the CPU time from /proc"),
 ]
 
 
 def processor_s(cluster: ProcessCluster) -> list[float]:
-    """Return the processor time of each member so far."""
+    """Return the CPU time of each member so far."""
     stats = [Path(f"/proc/{process.pid}/stat").read_text() for process in cluster._running.values()]
     return [sum(map(int, stat.rpartition(")")[2].split()[11:13])) / os.sysconf("SC_CLK_TCK") for stat in stats]
 
@@ -39,7 +39,7 @@ def files_of(cluster: ProcessCluster) -> dict[Path, tuple[int, int]]:
 
     SQLite's shared memory holds no data and is never synced; its readers set their marks in it.
     """
-    files = (file for file in cluster.folder.glob("n*/data/**/*") if file.is_file() and file.suffix != ".sqlite-shm")
+    files = (file for file in cluster.directory.glob("n*/data/**/*") if file.is_file() and file.suffix != ".sqlite-shm")
     return {file: (file.stat().st_size, file.stat().st_mtime_ns) for file in files}
 
 
@@ -47,7 +47,7 @@ def files_of(cluster: ProcessCluster) -> dict[Path, tuple[int, int]]:
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_idle_watchers_cause_no_write_and_notice_their_own_key(tmp_path: Path):
     async def write_cost() -> float:
-        """Return the processor time of all members for one write, in seconds."""
+        """Return the CPU time of all members for one write, in seconds."""
         costs = []
         for turn in range(ROUNDS):
             before = sum(processor_s(cluster))
@@ -71,8 +71,8 @@ async def test_idle_watchers_cause_no_write_and_notice_their_own_key(tmp_path: P
     seen: list[str | None] = []
     with ProcessCluster(tmp_path, application="bftkit.batteries.store:Store") as cluster:
         async with (
-            Client.open(cluster.folder, open_timeout_s=PATIENCE_S) as writer,
-            Client.open(cluster.folder, open_timeout_s=PATIENCE_S) as watcher,
+            Client.open(cluster.directory, open_timeout_s=PATIENCE_S) as writer,
+            Client.open(cluster.directory, open_timeout_s=PATIENCE_S) as watcher,
             anyio.create_task_group() as tasks,
         ):
             cost = await write_cost()

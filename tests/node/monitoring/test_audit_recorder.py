@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.member_changes import join
 from bftkit.admin.operator import Operator
 from bftkit.cli.main import FINE, run
@@ -45,7 +45,7 @@ def anyio_backend() -> str:
 
 
 def log_of(net: LoopbackNet, name: str) -> list[dict]:
-    files = sorted((net.folder / name / "data" / "audit").glob("*.jsonl"))
+    files = sorted((net.directory / name / "data" / "audit").glob("*.jsonl"))
     return [json.loads(line) for file in files for line in file.read_text().splitlines()]
 
 
@@ -60,13 +60,13 @@ async def all_in_epoch(net: LoopbackNet, epoch: int) -> None:
 
 
 async def test_an_engine_swap_and_a_new_member_are_recorded(tmp_path, capsys):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
         key = operator.first.config.operators.keys[0].hex()
         assert (await operator.swap(SwapRequest(engine="hotstuff"))).live
         await all_in_epoch(net, 1)
-        folder = ClusterFolder(net.folder)
-        added = folder.new_member(operator.genesis.config, "n4")
-        assert (await join(operator, folder, added, "", ChangeConditions(), 30)).live
+        directory = ClusterDirectory(net.directory)
+        added = directory.new_member(operator.genesis.config, "n4")
+        assert (await join(operator, directory, added, "", ChangeConditions(), 30)).live
         await net.start("n4")
         await all_in_epoch(net, 3)
         head = net.nodes["n1"].runtime.audit.head() or {}
@@ -97,18 +97,18 @@ async def test_an_engine_swap_and_a_new_member_are_recorded(tmp_path, capsys):
             ("admin", "operator"),
         ]
     assert told(log_of(net, "n4"), AuditAction.STARTED)[0]["anchor"]["epoch"] == 2
-    chain = str(net.folder / "client" / "chain.json")
-    assert run(["audit", "verify", str(net.folder), "--chain", chain, "--noted", head.digest, "--json"]) == FINE
+    chain = str(net.directory / "client" / "chain.json")
+    assert run(["audit", "verify", str(net.directory), "--chain", chain, "--noted", head.digest, "--json"]) == FINE
     assert len(json.loads(capsys.readouterr().out)["logs"]) == 5
 
 
 async def test_a_restarted_node_records_the_changes_that_it_has_missed(tmp_path):
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
         await net.stop("n3")
         assert (await operator.swap(SwapRequest(engine="hotstuff", allow_missing=True))).live
         await all_in_epoch(net, 1)
         await net.stop("n0")
-        (file,) = (net.folder / "n0" / "data" / "audit").glob("*.jsonl")
+        (file,) = (net.directory / "n0" / "data" / "audit").glob("*.jsonl")
         file.write_text(file.read_text().partition("\n")[0] + "\n")
         for name in ("n0", "n3"):
             await net.start(name)
@@ -116,7 +116,7 @@ async def test_a_restarted_node_records_the_changes_that_it_has_missed(tmp_path)
     for name in ("n0", "n3"):
         entries = log_of(net, name)
         assert len(told(entries, AuditAction.CHANGE_ORDERED)) == len(told(entries, AuditAction.EPOCH_BEGUN)) == 1
-    assert run(["audit", "verify", str(net.folder)]) == FINE
+    assert run(["audit", "verify", str(net.directory)]) == FINE
 
 
 async def test_file_changes_and_refusals_are_recorded_with_their_actor(tmp_path):
@@ -132,7 +132,7 @@ async def test_file_changes_and_refusals_are_recorded_with_their_actor(tmp_path)
         proposer = proposer_of(node, has_key=False)
         await proposer.propose_edit(EngineProposal(engine="raft", why=""))
         await net.stop("n0")
-        genesis = net.folder / "n0" / "genesis.toml"
+        genesis = net.directory / "n0" / "genesis.toml"
         genesis.write_text(genesis.read_text() + "\n")
         await net.start("n0")
     entries = log_of(net, "n0")

@@ -117,7 +117,7 @@ async def test_the_page_has_every_documented_metric(tmp_path) -> None:
     (port,) = choose_ports(0, 1)
     write_signer(tmp_path / "s0", tmp_path / "net/n0", "tls")
     nodes = [node_parts(str(tmp_path / "net" / f"n{index}" / "bftkit.toml")) for index in range(4)]
-    nodes[0].metrics_address = f"127.0.0.1:{port}"
+    nodes[0].metrics_address, nodes[0].workers = f"127.0.0.1:{port}", 1
     async with anyio.create_task_group() as tasks:
 
         async def run(index: int) -> None:

@@ -75,7 +75,7 @@ async def members(net, engine="raft", replicas=1, adapt=None, **sizes):
 
 
 def observer(net, name, source=None, application=Notes):
-    """Return an observer that follows only another one, or the first member; its folder is written if it is missing."""
+    """Return an observer that follows only another one, or the first member; create it if it is missing."""
     if not (net / name).exists():
         seed = source.address if source else cluster_of(net).members[0].peer_address
         new_observer(net / name, net, [seed], seeds_only=True)
@@ -190,7 +190,7 @@ async def test_a_client_never_reads_an_older_state_than_it_has_seen(tmp_path):
 
 async def test_rights_and_revocations_hold_at_observers(tmp_path):
     async with members(tmp_path), observer(tmp_path, "o1") as first, observer(tmp_path, "o2", first) as last:
-        shop = add_client(tmp_path, "shop").folder
+        shop = add_client(tmp_path, "shop").directory
         async with Client.open(shop, observer=first.address) as client:
             await client.call(Notes.put, "sky", "blue")
             for ask in (
@@ -298,7 +298,7 @@ def test_config_check_finds_a_mistake_in_an_observers_file(tmp_path):
         ("o1", {"group": 3}, "not sharded"),
     ],
 )
-def test_a_folder_that_could_not_run_is_not_written(tmp_path, name, options, words):
+def test_a_directory_that_could_not_run_is_not_written(tmp_path, name, options, words):
     write_testnet(tmp_path, NewCluster(base_port=0))
     with pytest.raises(ConfigurationError, match=words):
         new_observer(tmp_path / name, tmp_path, ["127.0.0.1:1"], **options)

@@ -108,12 +108,12 @@ async def test_a_request_is_proposed_until_it_is_answered_or_replaced(tmp_path, 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_a_request_during_another_change_is_proposed_after_it(tmp_path, reads, monkeypatch, logged):
     monkeypatch.setattr(operator_module, "SCHEDULED_S", 0.05)
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
-        operator_key = read_signing_key(net.folder / "operator" / "signing.key")
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
+        operator_key = read_signing_key(net.directory / "operator" / "signing.key")
         await net.stop("n0")
         net.adapt = lambda parts: msgspec.structs.replace(parts, operators=(operator_key,))
         node = await net.start("n0")
-        path = net.folder / "n0" / "genesis.toml"
+        path = net.directory / "n0" / "genesis.toml"
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(watch_genesis_file, path, proposer_of(node, has_key=True).propose_edit)
             tomorrow = datetime.now(UTC) + timedelta(days=1)

@@ -113,14 +113,14 @@ async def test_the_group_goes_on_with_the_engine_from_its_height_on(tmp_path, mo
     monkeypatch.setattr(schedule_module, "POLL_S", 0.01)
     monkeypatch.setattr(schedule_module, "RETRY_S", 0.01)
     async with loopback_net(tmp_path) as net:
-        operator = read_signing_key(net.folder / "operator" / "signing.key")
+        operator = read_signing_key(net.directory / "operator" / "signing.key")
         await net.stop("n0")
         net.adapt = lambda parts: msgspec.structs.replace(parts, operators=(operator,))
         node = await net.start("n0")
-        path = net.folder / "n0" / "genesis.toml"
+        path = net.directory / "n0" / "genesis.toml"
         entry = '\n[[epochs]]\nfrom_height = {}\nengine = "{}"\nengine_options = {{view_timeout_ms = {}}}\n'
         path.write_text(path.read_text() + entry.format(30, "hotstuff", 700) + entry.format(40, "hotstuff", 800))
-        async with anyio.create_task_group() as tasks, Client.open(net.folder) as client:
+        async with anyio.create_task_group() as tasks, Client.open(net.directory) as client:
             tasks.start_soon(keep_schedule, path, proposer_of(node, has_key=True))
             while node.runtime.settings.epoch < 2:
                 await client.within(120).submit(put(b"k", b"v"))
@@ -136,14 +136,14 @@ async def test_the_group_goes_on_with_the_engine_from_its_height_on(tmp_path, mo
 async def test_an_entry_for_the_present_engine_does_not_hold_up_the_next_one(tmp_path, monkeypatch):
     monkeypatch.setattr(schedule_module, "POLL_S", 0.01)
     async with loopback_net(tmp_path) as net:
-        operator = read_signing_key(net.folder / "operator" / "signing.key")
+        operator = read_signing_key(net.directory / "operator" / "signing.key")
         await net.stop("n0")
         net.adapt = lambda parts: msgspec.structs.replace(parts, operators=(operator,))
         node = await net.start("n0")
-        path = net.folder / "n0" / "genesis.toml"
+        path = net.directory / "n0" / "genesis.toml"
         entry = '\n[[epochs]]\nfrom_height = {}\nengine = "{}"\n'
         path.write_text(path.read_text() + entry.format(5, "pbft") + entry.format(60, "hotstuff"))
-        async with anyio.create_task_group() as tasks, Client.open(net.folder) as client:
+        async with anyio.create_task_group() as tasks, Client.open(net.directory) as client:
             tasks.start_soon(keep_schedule, path, proposer_of(node, has_key=True))
             while node.runtime.settings.epoch < 1:
                 await client.within(120).submit(put(b"k", b"v"))
@@ -156,11 +156,11 @@ async def test_an_entry_for_the_present_engine_does_not_hold_up_the_next_one(tmp
 async def test_a_useless_entry_for_a_height_does_not_hide_one_for_a_time(tmp_path, monkeypatch, engine):
     monkeypatch.setattr(schedule_module, "POLL_S", 0.01)
     async with loopback_net(tmp_path) as net:
-        operator = read_signing_key(net.folder / "operator" / "signing.key")
+        operator = read_signing_key(net.directory / "operator" / "signing.key")
         await net.stop("n0")
         net.adapt = lambda parts: msgspec.structs.replace(parts, operators=(operator,))
         node = await net.start("n0")
-        path = net.folder / "n0" / "genesis.toml"
+        path = net.directory / "n0" / "genesis.toml"
         ahead = f'[[epochs]]\nfrom_height = 1000\nengine = "{engine}"\n'
         now = f'[[epochs]]\nfrom_time = {datetime.now(UTC).isoformat()}\nengine = "hotstuff"\n'
         path.write_text(f"{path.read_text()}\n{ahead}{now}")
@@ -178,7 +178,7 @@ async def test_a_node_without_a_key_logs_the_command_for_a_missed_entry(tmp_path
     async with loopback_net(tmp_path) as net:
         path = tmp_path / "genesis.toml"
         path.write_text('[[epochs]]\nfrom_height = 3\nengine = "hotstuff"\n')
-        async with anyio.create_task_group() as tasks, Client.open(net.folder) as client:
+        async with anyio.create_task_group() as tasks, Client.open(net.directory) as client:
             tasks.start_soon(keep_schedule, path, proposer_of(net.nodes["n0"], has_key=False))
             while (await client.within(120).submit(put(b"k", b"v"))).height < 4:
                 pass
@@ -200,12 +200,12 @@ async def test_a_node_without_a_key_logs_the_command_for_a_missed_entry(tmp_path
 async def test_an_entry_that_was_taken_back_is_proposed_again(tmp_path, monkeypatch, logged):
     for name in ("POLL_S", "RETRY_S"):
         monkeypatch.setattr(schedule_module, name, 0.01)
-    async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
-        operator_key = read_signing_key(net.folder / "operator" / "signing.key")
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
+        operator_key = read_signing_key(net.directory / "operator" / "signing.key")
         await net.stop("n0")
         net.adapt = lambda parts: msgspec.structs.replace(parts, operators=(operator_key,))
         node = await net.start("n0")
-        path, time = net.folder / "n0" / "genesis.toml", datetime.now(UTC) + timedelta(seconds=50)
+        path, time = net.directory / "n0" / "genesis.toml", datetime.now(UTC) + timedelta(seconds=50)
         path.write_text(path.read_text() + f'\n[[epochs]]\nfrom_time = {time.isoformat()}\nengine = "hotstuff"\n')
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(keep_schedule, path, proposer_of(node, has_key=True))
@@ -226,14 +226,14 @@ async def test_an_entry_that_was_taken_back_is_proposed_again(tmp_path, monkeypa
 async def test_the_group_goes_on_with_the_engine_from_its_time_on(tmp_path, monkeypatch, moment):
     monkeypatch.setattr(schedule_module, "POLL_S", 0.01)
     async with loopback_net(tmp_path) as net:
-        operator = read_signing_key(net.folder / "operator" / "signing.key")
+        operator = read_signing_key(net.directory / "operator" / "signing.key")
         await net.stop("n0")
         net.adapt = lambda parts: msgspec.structs.replace(parts, operators=(operator,))
         node = await net.start("n0")
-        path, time = net.folder / "n0" / "genesis.toml", datetime.now(UTC) + timedelta(seconds=1)
+        path, time = net.directory / "n0" / "genesis.toml", datetime.now(UTC) + timedelta(seconds=1)
         entry = moment.format(time=time.isoformat(), origin=(time - timedelta(seconds=2)).isoformat())
         path.write_text(f'{path.read_text()}\n{entry}\nengine = "hotstuff"\n')
-        async with anyio.create_task_group() as tasks, Client.open(net.folder) as client:
+        async with anyio.create_task_group() as tasks, Client.open(net.directory) as client:
             tasks.start_soon(keep_schedule, path, proposer_of(node, has_key=True))
             while node.runtime.settings.epoch < 1:
                 await client.within(120).submit(put(b"k", b"v"))

@@ -25,14 +25,14 @@ def anyio_backend():
 
 
 async def command(net: LoopbackNet, *words: object) -> int:
-    """Run a command in the cluster's folder, beside the nodes of this process."""
-    line = [*map(str, words), "--cluster", str(net.folder)]
+    """Run a command in the cluster's directory, beside the nodes of this process."""
+    line = [*map(str, words), "--cluster", str(net.directory)]
     return await anyio.to_thread.run_sync(run, line)
 
 
 async def sign_and_submit(net: LoopbackNet, file: object) -> int:
     """Add the second signature to a request, hand it in, and make room for the next one."""
-    second = net.folder / "operator-2" / "signing.key"
+    second = net.directory / "operator-2" / "signing.key"
     assert await command(net, "engine", "sign", file, "--key", second, "--yes") == FINE
     outcome = await command(net, "engine", "submit", file)
     Path(str(file)).unlink()
@@ -47,11 +47,11 @@ async def test_every_change_can_be_signed_by_several_operators_in_turn(tmp_path,
         for verb in (("cluster", "remove", "n4"), ("cluster", "weigh", "n1", 2), ("keys", "rotate", "n2")):
             assert await command(net, *verb, "--out", file) == FINE
             assert await sign_and_submit(net, file) == FINE
-        assert not (net.folder / "n4" / "bftkit.toml").exists(), "no node can start from it any more"
-        known = read_chain(net.folder / "client" / CHAIN_FILE).links[-1].config
+        assert not (net.directory / "n4" / "bftkit.toml").exists(), "no node can start from it any more"
+        known = read_chain(net.directory / "client" / CHAIN_FILE).links[-1].config
         await until(lambda: net.nodes["n0"].runtime.settings.epoch == 3)
         assert known == net.nodes["n0"].runtime.settings.genesis.config, "clients begin with the keys of today"
-        third = read_signing_key(net.folder / "operator-3" / "signing.key")
+        third = read_signing_key(net.directory / "operator-3" / "signing.key")
         assert await command(net, "cluster", "operators", third.public_key.hex(), "--out", file) == FINE
         assert await sign_and_submit(net, file) == FINE
         await until(lambda: net.nodes["n0"].runtime.settings.epoch == 4)
@@ -63,19 +63,19 @@ async def test_every_change_can_be_signed_by_several_operators_in_turn(tmp_path,
         assert changed.operators.keys == (third.public_key,)
         assert await command(net, "cluster", "weigh", "n1", 1) == CHECK_FAILED
         assert "is not an operator key" in capsys.readouterr().err
-        shutil.copy(net.folder / "operator-3" / "signing.key", net.folder / "operator" / "new.key")
+        shutil.copy(net.directory / "operator-3" / "signing.key", net.directory / "operator" / "new.key")
         assert await command(net, "cluster", "weigh", "n1", 1) == FINE, "one key there is an operator's"
 
 
 async def test_a_request_file_is_not_overwritten(tmp_path, capsys):
-    """Where a file or its folder stands in the way, nothing is asked for, and no key is made."""
+    """Where a file or its directory stands in the way, nothing is asked for, and no key is made."""
     async with loopback_net(tmp_path, operators=2) as net:
         (file := tmp_path / "request.json").write_text("signed by others")
         for place, reason in ((file, "already exists"), (tmp_path / "none" / "request.json", "does not exist")):
             assert await command(net, "keys", "rotate", "n1", "--out", place) != FINE
             assert reason in " ".join(capsys.readouterr().err.replace("│", " ").split())
         assert file.read_text() == "signed by others"
-        assert not list((net.folder / "n1").rglob("consensus-*.key"))
+        assert not list((net.directory / "n1").rglob("consensus-*.key"))
 
 
 async def test_unsafe_weights_are_refused_before_the_first_signature(tmp_path, capsys):
@@ -89,7 +89,7 @@ async def test_a_new_member_joins_with_two_requests(tmp_path):
         file = tmp_path / "request.json"
         assert await command(net, "cluster", "add", "n4", "--out", file) == FINE
         assert await sign_and_submit(net, file) == FINE
-        assert not (net.folder / "n4" / "bftkit.toml").exists()
+        assert not (net.directory / "n4" / "bftkit.toml").exists()
         assert await command(net, "cluster", "add", "n4", "--out", file) == FINE
         await net.start("n4")
         assert await sign_and_submit(net, file) == FINE
@@ -102,7 +102,7 @@ async def test_a_pending_change_is_cancelled_with_the_same_threshold(tmp_path, c
         await net.stop("n3")
         file, other = tmp_path / "request.json", tmp_path / "back.json"
         assert await command(net, "engine", "swap", "hotstuff", "--out", file) == FINE
-        second = net.folder / "operator-2" / "signing.key"
+        second = net.directory / "operator-2" / "signing.key"
         assert await command(net, "engine", "sign", file, "--key", second, "--yes") == FINE
         assert await command(net, "engine", "submit", file, "--timeout", 0.5) == CHECK_FAILED
         assert "the change may still take effect" in capsys.readouterr().err

@@ -75,21 +75,21 @@ def test_an_incomplete_bundle_is_overwritten():
 def test_an_incomplete_or_damaged_bundle_is_refused(tmp_path):
     with pytest.raises(ConfigurationError, match="not a directory"):
         Bundle.open(tmp_path / "nothing")
-    folder = tmp_path / keep_bundle(FileStorage(tmp_path), report(), {"batches": [b"content"]})
+    directory = tmp_path / keep_bundle(FileStorage(tmp_path), report(), {"batches": [b"content"]})
     for damage in (b"\\0\\0\\0\\x07c0ntent", b"\\xff", b""):
-        (folder / "batches").write_bytes(damage)
+        (directory / "batches").write_bytes(damage)
         with pytest.raises(ConfigurationError, match="batches is missing or damaged"):
-            Bundle.open(folder)
-    (folder / "batches").unlink()
+            Bundle.open(directory)
+    (directory / "batches").unlink()
     with pytest.raises(ConfigurationError, match="batches is missing or damaged"):
-        Bundle.open(folder)
-    known = json.loads((folder / REPORT).read_text())
-    (folder / REPORT).write_text(json.dumps({**known, "format": 2}))
+        Bundle.open(directory)
+    known = json.loads((directory / REPORT).read_text())
+    (directory / REPORT).write_text(json.dumps({**known, "format": 2}))
     with pytest.raises(UnsupportedFormat, match="format 2"):
-        Bundle.open(folder)
-    (folder / REPORT).write_text("{}")
+        Bundle.open(directory)
+    (directory / REPORT).write_text("{}")
     with pytest.raises(ConfigurationError, match="cannot be read"):
-        Bundle.open(folder)
+        Bundle.open(directory)
 
 
 def test_files_without_disk_space_are_left_out_and_named():

@@ -1,4 +1,4 @@
-"""The first start in a data folder creates the log; a folder that has lost only its log is refused."""
+"""The first start in a data directory creates the log; a directory that has lost only its log is refused."""
 
 import shutil
 from pathlib import Path
@@ -14,69 +14,69 @@ from tests.machines import KeyValue
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     write_testnet(tmp_path / "net", NewCluster(replicas=1, engine="solo", base_port=0))
     return tmp_path / "net" / "n0"
 
 
-def node_of(folder: Path) -> Node:
-    return Node.open(str(folder / "bftkit.toml"), KeyValue())
+def node_of(directory: Path) -> Node:
+    return Node.open(str(directory / "bftkit.toml"), KeyValue())
 
 
-def marker_of(folder: Path) -> Path:
-    return folder / "data" / STARTED_FILE
+def marker_of(directory: Path) -> Path:
+    return directory / "data" / STARTED_FILE
 
 
-def outside_data(folder: Path) -> dict[Path, bytes]:
-    files = [path for path in folder.rglob("*") if path.is_file() and folder / "data" not in path.parents]
+def outside_data(directory: Path) -> dict[Path, bytes]:
+    files = [path for path in directory.rglob("*") if path.is_file() and directory / "data" not in path.parents]
     return {path: path.read_bytes() for path in files}
 
 
 @pytest.mark.anyio
-async def test_the_first_start_creates_a_log_and_changes_nothing_outside_the_data_folder(folder):
-    before = outside_data(folder)
-    async with node_of(folder):
-        assert marker_of(folder).is_file()
-        assert list((folder / "data" / "log").iterdir())
-    assert outside_data(folder) == before
+async def test_the_first_start_creates_a_log_and_changes_nothing_outside_the_data_directory(directory):
+    before = outside_data(directory)
+    async with node_of(directory):
+        assert marker_of(directory).is_file()
+        assert list((directory / "data" / "log").iterdir())
+    assert outside_data(directory) == before
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(
     ("lost", "error"), [("log/*", ConfigurationError), ("log/[!ml]*", ConfigurationError), ("log/mark*", StorageError)]
 )
-async def test_a_missing_log_is_not_created_again(folder, lost, error):
-    async with node_of(folder):
+async def test_a_missing_log_is_not_created_again(directory, lost, error):
+    async with node_of(directory):
         pass
-    gone = list((folder / "data").glob(lost))
+    gone = list((directory / "data").glob(lost))
     assert gone
     for path in gone:
         path.unlink()
-    before = sorted((folder / "data").rglob("*"))
+    before = sorted((directory / "data").rglob("*"))
     with pytest.raises(error):
-        async with node_of(folder):
+        async with node_of(directory):
             pytest.fail("it started")
-    assert set(before) <= set((folder / "data").rglob("*"))
+    assert set(before) <= set((directory / "data").rglob("*"))
 
 
 @pytest.mark.anyio
-async def test_a_crash_before_the_first_start_is_recorded_is_harmless(folder, monkeypatch):
+async def test_a_crash_before_the_first_start_is_recorded_is_harmless(directory, monkeypatch):
     def crash(self: FirstStart) -> None:
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
         patch.setattr(FirstStart, "mark_started", crash)
         with pytest.raises(KeyboardInterrupt):
-            await node_of(folder).__aenter__()
-    assert not marker_of(folder).exists()
-    assert list((folder / "data" / "log").iterdir())
-    async with node_of(folder):
-        assert marker_of(folder).is_file()
+            await node_of(directory).__aenter__()
+    assert not marker_of(directory).exists()
+    assert list((directory / "data" / "log").iterdir())
+    async with node_of(directory):
+        assert marker_of(directory).is_file()
 
 
 @pytest.mark.full
 @pytest.mark.anyio
-async def test_a_folder_that_is_copied_again_from_its_template_freezes_and_the_others_go_on(tmp_path):
+async def test_a_directory_that_is_copied_again_from_its_template_freezes_and_the_others_go_on(tmp_path):
     net = tmp_path / "net"
     write_testnet(net, NewCluster(replicas=3, engine="raft", base_port=0))
     template = shutil.copytree(net / "n2", tmp_path / "template")

@@ -97,7 +97,7 @@ async def test_a_frozen_member_explains_itself_and_recovers_with_the_right_appli
     limits = LimitsSection(checkpoint_interval=4)
     async with loopback_net(tmp_path, machines={"n3": Colourblind}, limits=limits) as net:
         odd = net.nodes["n3"]
-        async with Client.open(net.folder) as client:
+        async with Client.open(net.directory) as client:
             height = (await client.submit(kv.put(b"sky", b"blue"))).height
             for number in range(8):
                 await client.submit(kv.put(b"%d" % number, b"x"))

@@ -157,7 +157,7 @@ async def test_different_states_at_the_end_of_an_epoch_are_reported():
 async def test_clients_outside_get_the_reason(tmp_path):
     limits = LimitsSection(checkpoint_interval=INTERVAL)
     machines = dict.fromkeys(("n0", "n1", "n2", "n3"), Clock)
-    async with loopback_net(tmp_path, machines=machines, limits=limits) as net, Client.open(net.folder) as client:
+    async with loopback_net(tmp_path, machines=machines, limits=limits) as net, Client.open(net.directory) as client:
         reason = ""
         with anyio.fail_after(60):
             while "different states" not in reason:

@@ -28,15 +28,15 @@ ANSWERS = msgspec.msgpack.Decoder(SignAnswer)
 
 
 @contextmanager
-def short_folder() -> Iterator[Path]:
+def short_dir() -> Iterator[Path]:
     """Those of pytest may be too long for a socket."""
-    with TemporaryDirectory() as folder:
-        yield Path(folder)
+    with TemporaryDirectory() as directory:
+        yield Path(directory)
 
 
 @asynccontextmanager
-async def running(folder: Path, **options: bool) -> AsyncIterator[BackgroundTask]:
-    task = BackgroundTask(SignerService(folder, **options).run)
+async def running(directory: Path, **options: bool) -> AsyncIterator[BackgroundTask]:
+    task = BackgroundTask(SignerService(directory, **options).run)
     await task.start()
     try:
         yield task

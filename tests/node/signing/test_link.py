@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry
 
 from bftkit import ConfigurationError, Node, NotReady
 from bftkit.admin.member_changes import with_key, with_weight
-from bftkit.admin.node_folder import keys_folder
+from bftkit.admin.node_dir import keys_dir
 from bftkit.admin.operator import Operator
 from bftkit.admin.signers import new_signer
 from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
@@ -26,7 +26,7 @@ from bftkit.replication.member.signing import SigningQueue
 from bftkit.replication.signer.messages import SignRefusal, SignRequest
 from tests.integration.signer_cluster import write_signer
 from tests.machines import KeyValue, add
-from tests.node.signing.parts import ANSWERS, PATIENCE_S, config_of, running, short_folder, until
+from tests.node.signing.parts import ANSWERS, PATIENCE_S, config_of, running, short_dir, until
 from tests.node.signing.test_service import signer_process
 
 pytestmark = pytest.mark.anyio
@@ -37,9 +37,9 @@ FAILPOINTS = ("wal.before_write", "wal.before_fsync", "wal.after_fsync", "signer
 
 @pytest.fixture
 def net():
-    with short_folder() as folder:
-        write_testnet(folder / "net", NewCluster(base_port=0))
-        yield folder / "net"
+    with short_dir() as directory:
+        write_testnet(directory / "net", NewCluster(base_port=0))
+        yield directory / "net"
 
 
 async def started(opened, net, count=4):
@@ -79,7 +79,7 @@ async def test_a_member_is_silent_without_its_signer_and_goes_on_with_a_new_key(
         await commit(other)
         async with running(net / "s1"):
             await until(lambda: metric(node, "bftkit_signer_up"))
-            write_rotated_key(keys_folder(net / "s1"), key := SigningKey.generate())
+            write_rotated_key(keys_dir(net / "s1"), key := SigningKey.generate())
             await change(net, nodes, partial(with_key, name="n1", public_key=key.public_key))
             await other.close()  # the quorum needs n1 from here on
             await commit(node)
@@ -133,7 +133,7 @@ async def test_a_start_waits_for_the_key_of_its_epoch_and_needs_no_earlier_one(n
             tasks.start_soon(node.__aenter__)
             opened.push_async_callback(node.close)
             await until(lambda: f"lacks the key {key.public_key.hex()}" in node.runtime.why_not_ready())
-        write_rotated_key(keys_folder(net / "s3"), key)
+        write_rotated_key(keys_dir(net / "s3"), key)
         (net / "s3/keys/consensus.key").unlink()
         async with running(net / "s3"):
             await until(lambda: not node.runtime.why_not_ready())
@@ -168,9 +168,9 @@ def twinned(net, name):
 
 @ONE_LOOP
 async def test_twins_do_not_get_two_votes_for_one_slot(net, signed):
-    folders = twinned(net, "n0")
+    directories = twinned(net, "n0")
     async with running(net.parent / "signer"), AsyncExitStack() as opened:
-        worlds = [await started(opened, each) for each in folders]
+        worlds = [await started(opened, each) for each in directories]
         with anyio.fail_after(PATIENCE_S):
             while not any([(await nodes[0].status()).signer_refusals for nodes in worlds]):
                 for nodes in worlds:
@@ -183,10 +183,10 @@ async def test_twins_do_not_get_two_votes_for_one_slot(net, signed):
 @pytest.mark.processes
 @pytest.mark.timeout(900)
 async def test_twins_do_not_get_two_votes_from_a_signer_that_is_killed_between_them(net, signed):
-    folders, signer = twinned(net, "n3"), net.parent / "signer"
+    directories, signer = twinned(net, "n3"), net.parent / "signer"
     async with AsyncExitStack() as opened:
         async with running(signer):
-            worlds = [await started(opened, each) for each in folders]
+            worlds = [await started(opened, each) for each in directories]
         for point in FAILPOINTS:
             worlds.reverse()
             first, second = worlds
@@ -205,7 +205,7 @@ async def test_twins_do_not_get_two_votes_from_a_signer_that_is_killed_between_t
 
 @ONE_LOOP
 async def test_a_new_signer_takes_over_epoch_and_votes():
-    with short_folder() as net:
+    with short_dir() as net:
         write_testnet(net, NewCluster(base_port=0))
         async with AsyncExitStack() as opened:
             nodes = await started(opened, net)
@@ -240,7 +240,7 @@ def test_the_key_is_in_one_place(net):
     with pytest.raises(ConfigurationError, match="already has a signer"):
         new_signer(net / "second", net / "n0")
     with pytest.raises(ConfigurationError, match="are with its signer"):
-        keys_folder(net / "n0")
+        keys_dir(net / "n0")
     shutil.copy(net / "s0/keys/consensus.key", net / "n0/keys")
     with pytest.raises(ConfigurationError, match="but its key"):
         Node.open(net / "n0", KeyValue())

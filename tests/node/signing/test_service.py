@@ -28,7 +28,7 @@ from bftkit.node.signing.channel import ChannelLost, SignerHello, dial_signer
 from bftkit.node.signing.service import MAX_CONNECTIONS, SignerService, run_signer
 from bftkit.protocol.wire.auth import SigningKey
 from tests.admin.doctor.patients import expect
-from tests.node.signing.parts import KEYS, PATIENCE_S, HostileNode, running, short_folder, until, votes
+from tests.node.signing.parts import KEYS, PATIENCE_S, HostileNode, running, short_dir, until, votes
 
 pytestmark = pytest.mark.anyio
 SMALL_SEGMENT = 2_048
@@ -41,8 +41,8 @@ def anyio_backend():
 
 @pytest.fixture
 def node():
-    with short_folder() as folder:
-        yield HostileNode(folder)
+    with short_dir() as directory:
+        yield HostileNode(directory)
 
 
 async def test_of_two_connections_only_one_gets_a_slot(node):
@@ -60,20 +60,20 @@ async def test_of_two_connections_only_one_gets_a_slot(node):
 
 
 async def test_the_disk_has_a_vote_and_a_run_before_the_node():
-    with short_folder() as folder:
-        node = HostileNode(folder)
+    with short_dir() as directory:
+        node = HostileNode(directory)
         async with running(node.signer), node.connection() as channel:
             assert await node.ask(channel, votes([1], b"a"))
-            shutil.copytree(node.signer / "data", folder / "then")
+            shutil.copytree(node.signer / "data", directory / "then")
         shutil.rmtree(node.signer / "data")
-        (folder / "then").rename(node.signer / "data")
+        (directory / "then").rename(node.signer / "data")
         async with running(node.signer), node.connection() as channel:
             assert await node.ask(channel, votes([1, 2], b"b")) == 1
 
 
 def test_a_request_whose_record_was_not_written_is_not_signed_later():
-    with short_folder() as folder:
-        node, refused = HostileNode(folder), 0
+    with short_dir() as directory:
+        node, refused = HostileNode(directory), 0
         storage = FailpointStorage(FileStorage(node.signer / "data"), parse_failpoints("wal.before_write=full@1").hit)
         with closing(guard_log.GuardLog(storage, "n0", 0, [KEYS[0].public_key])) as guard:
             for _ in range(2):
@@ -213,9 +213,9 @@ async def test_doctor_dials_the_signer(tmp_path):
 # -- kill -9 ------------------------------------------------------------------------------------------
 
 
-def armed_signer(folder: Path, failpoint: str) -> None:
+def armed_signer(directory: Path, failpoint: str) -> None:
     os.environ[VARIABLE], guard_log.SEGMENT_BYTES = failpoint, SMALL_SEGMENT
-    run_signer(folder)
+    run_signer(directory)
 
 
 async def attack(node: HostileNode, content: bytes, requests: int = 24) -> None:
@@ -227,8 +227,8 @@ async def attack(node: HostileNode, content: bytes, requests: int = 24) -> None:
             await node.ask(channel, votes(range(first, first + 8), content), epoch)
 
 
-async def after_a_first_run(folder: Path) -> HostileNode:
-    node = HostileNode(folder)
+async def after_a_first_run(directory: Path) -> HostileNode:
+    node = HostileNode(directory)
     async with running(node.signer):
         await attack(node, b"a", 2)
     (node.signer / "s").unlink()
@@ -236,10 +236,10 @@ async def after_a_first_run(folder: Path) -> HostileNode:
 
 
 @contextmanager
-def signer_process(folder: Path, failpoint: str) -> Iterator[BaseProcess]:
+def signer_process(directory: Path, failpoint: str) -> Iterator[BaseProcess]:
     processes = multiprocessing.get_context("forkserver")
     processes.set_forkserver_preload([__name__, "anyio._backends._asyncio", "bftkit_pbft.plugin"])
-    process = processes.Process(target=armed_signer, args=(folder, failpoint))
+    process = processes.Process(target=armed_signer, args=(directory, failpoint))
     process.start()
     try:
         yield process
@@ -249,8 +249,8 @@ def signer_process(folder: Path, failpoint: str) -> Iterator[BaseProcess]:
 
 
 async def kill_at(failpoint: str) -> None:
-    with short_folder() as folder, anyio.fail_after(PATIENCE_S):
-        node = await after_a_first_run(folder)
+    with short_dir() as directory, anyio.fail_after(PATIENCE_S):
+        node = await after_a_first_run(directory)
         with signer_process(node.signer, failpoint) as process:
             while process.is_alive():
                 with suppress(ChannelLost):
@@ -271,8 +271,8 @@ async def kill_at(failpoint: str) -> None:
 async def test_kill_at_each_failpoint(monkeypatch, is_thorough):
     hits = Counter()
     monkeypatch.setattr(guard_log, "SEGMENT_BYTES", SMALL_SEGMENT)
-    with short_folder() as folder, monkeypatch.context() as counting:
-        node = await after_a_first_run(folder)
+    with short_dir() as directory, monkeypatch.context() as counting:
+        node = await after_a_first_run(directory)
         counting.setenv(VARIABLE, "signer.before_sign=kill")
         counting.setattr(Failpoints, "hit", lambda self, name: hits.update([name]))
         async with running(node.signer):

@@ -77,11 +77,11 @@ def snapshot_position(node: Node) -> int:
 
 
 class OnDisk:
-    """A cluster with a data folder for each member. Enter `cluster` to run it, any number of times."""
+    """A cluster with a data directory for each member. Enter `cluster` to run it, any number of times."""
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         members: int = 4,
         engine: str = "pbft",
         program: type[Replicated] = Bank,
@@ -89,7 +89,7 @@ class OnDisk:
         interval: int = INTERVAL,
         tuning: ReplicaTuning = TUNING,
     ) -> None:
-        self.folder = folder
+        self.directory = directory
         self.program = program
         """What a node runs from its next start on."""
         self.settings: dict[str, Any] = {}
@@ -118,7 +118,7 @@ class OnDisk:
             if name in self.full:
                 raise StorageFull(f"no space at {name}")
 
-        storage = FailpointStorage(FileStorage(self.folder / parts.settings.name), hit)
+        storage = FailpointStorage(FileStorage(self.directory / parts.settings.name), hit)
         return msgspec.structs.replace(parts, storage=storage, hit=hit, **self.settings)
 
     def __getitem__(self, name: str) -> Node:
@@ -126,7 +126,7 @@ class OnDisk:
 
     def database(self, name: str) -> Path:
         """Return the database of a member."""
-        (path,) = (self.folder / name / "state").glob("*.sqlite")
+        (path,) = (self.directory / name / "state").glob("*.sqlite")
         return path
 
     async def open(self, count: int, note: str = "x" * 200) -> None:

@@ -99,7 +99,7 @@ def deleted(database: Path, random: Random) -> None:
     database.unlink()
 
 
-def deleted_folder(database: Path, random: Random) -> None:
+def deleted_dir(database: Path, random: Random) -> None:
     shutil.rmtree(database.parent)
 
 
@@ -120,7 +120,7 @@ DAMAGE: dict[str, tuple[Callable[[Path, Random], None], int]] = {
     "older copy": (older_copy, 9),
     "another member's": (of_another_member, 6),
     "deleted": (deleted, 3),
-    "deleted folder": (deleted_folder, 3),
+    "deleted directory": (deleted_dir, 3),
     "program file": (in_program_file, 3),
 }
 CASES = [
@@ -134,24 +134,24 @@ class Stopped(NamedTuple):
     """A cluster that has run, and its files at the end."""
 
     disks: OnDisk
-    folder: Path
+    directory: Path
     deposits: int
 
 
-async def run_and_stop(folder: Path, engine: str) -> Stopped:
+async def run_and_stop(directory: Path, engine: str) -> Stopped:
     """Run a cluster, and copy the state of n1 at several moments."""
-    disks = OnDisk(folder, 3 if engine == "raft" else 4, engine)
+    disks = OnDisk(directory, 3 if engine == "raft" else 4, engine)
     async with disks.cluster as cluster:
         await disks.open(500, NOTE)
         for number in range(3):
             await cluster.stop("n1")
-            shutil.copytree(folder / "n1/state", folder / f"older-{number}")
+            shutil.copytree(directory / "n1/state", directory / f"older-{number}")
             await cluster.start("n1")
             await disks.deposit(7)
             await disks.settle()
         await until(lambda: snapshot_position(disks["n1"]))
-        await disks["n1"].runtime.apply_loop.call(shutil.copytree, folder / "n1/state", folder / "killed")
-    return Stopped(disks, folder, disks.deposits)
+        await disks["n1"].runtime.apply_loop.call(shutil.copytree, directory / "n1/state", directory / "killed")
+    return Stopped(disks, directory, disks.deposits)
 
 
 @pytest.fixture(scope="module")
@@ -168,7 +168,7 @@ async def test_damage_loses_nothing_and_gives_no_wrong_answer(stopped, kind, see
     if engine not in stopped:
         stopped[engine] = await run_and_stop(tmp_path_factory.mktemp(engine), engine)
     disks, original, disks.deposits = stopped[engine]
-    disks.folder = shutil.copytree(original, tmp_path / "cluster")
+    disks.directory = shutil.copytree(original, tmp_path / "cluster")
     DAMAGE[kind][0](disks.database("n1"), Random(f"{kind} {seed}"))
     async with disks.cluster as cluster:
         if kind.startswith("deleted"):
@@ -188,7 +188,7 @@ async def test_damage_loses_nothing_and_gives_no_wrong_answer(stopped, kind, see
             await cluster.start("n1")
         else:
             pytest.fail("it is not repaired")
-    shutil.rmtree(disks.folder)
+    shutil.rmtree(disks.directory)
 
 
 def test_there_are_two_hundred_kinds():

@@ -51,10 +51,10 @@ async def test_a_restart_after_a_crash_executes_a_bounded_number_of_rows_again(t
     async with disks.cluster as cluster:
         for number in range(12):
             await disks.open(in_database.COMMIT_ROWS if number % 4 == 0 else rows, str(number))
-        await disks["n0"].runtime.apply_loop.call(shutil.copytree, disks.folder, tmp_path / "crashed")
+        await disks["n0"].runtime.apply_loop.call(shutil.copytree, disks.directory, tmp_path / "crashed")
         roots = await disks.roots()
         await cluster.stop("n0")
-        disks.folder, before = tmp_path / "crashed", executions(disks)
+        disks.directory, before = tmp_path / "crashed", executions(disks)
         await (await cluster.start("n0")).ready()
         assert await disks.roots() == roots
         assert executions(disks) - before <= 4

@@ -1,4 +1,4 @@
-"""Byzantine members that waste the processor time of others: clients are served all the same."""
+"""Byzantine members that waste the CPU time of others: clients are served all the same."""
 
 from __future__ import annotations
 

@@ -236,9 +236,9 @@ def test_a_disk_error_that_was_not_injected_is_a_violation():
 KEPT = Profile(clients=3, envelopes=30, think_ms=20, checkpoint_interval=2, snapshot_positions=4)
 
 
-@pytest.mark.parametrize("folder", ["log/", "snapshots/"])
+@pytest.mark.parametrize("directory", ["log/", "snapshots/"])
 @pytest.mark.slow
-def test_a_victim_can_be_damaged_on_request_and_may_stop(folder):
+def test_a_victim_can_be_damaged_on_request_and_may_stop(directory):
     met = 0
     for seed in range(6):
         world = World(seed, KEPT, engine=PBFT)
@@ -247,14 +247,14 @@ def test_a_victim_can_be_damaged_on_request_and_may_stop(folder):
 
         def damage(world=world, node=node):
             contents = node.disk.contents()
-            paths = [path for path in contents if path.startswith(folder) and contents[path]]
-            world.damage(node.index, paths[0] if folder == "log/" else paths[-1])
+            paths = [path for path in contents if path.startswith(directory) and contents[path]]
+            world.damage(node.index, paths[0] if directory == "log/" else paths[-1])
 
         world.events.after(2_500_000, damage)
         outcome = finish(world)
         assert outcome.violations == ()
         assert node.disk_damaged
-        assert node.log_unreliable is (victim in world.checkers.suspects) is (folder == "log/")
+        assert node.log_unreliable is (victim in world.checkers.suspects) is (directory == "log/")
         met += world.hits["bit_flips"]
     assert met
 

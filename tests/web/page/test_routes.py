@@ -73,8 +73,8 @@ async def test_the_files_need_no_token_and_name_only_each_other(client):
         assert code_of(await http.get("/api/v1/cluster")) == (401, "unauthorized")
 
 
-async def test_the_cluster_has_its_members_its_past_and_the_last_blocks_cut_short(folder, client):
-    async with visiting(client) as http, Client.open(folder) as writer:
+async def test_the_cluster_has_its_members_its_past_and_the_last_blocks_cut_short(directory, client):
+    async with visiting(client) as http, Client.open(directory) as writer:
         await cluster_once(http, lambda cluster: cluster["health"] == "healthy")
         for amount in range(1, BLOCKS_SHOWN + 1):
             await writer.call(Market.deposit, "eve", amount, 3)
@@ -94,10 +94,10 @@ async def test_the_cluster_has_its_members_its_past_and_the_last_blocks_cut_shor
     assert (usual["event_count"], usual["events"]) == (3, ['Paid(name="eve", amount=5, note="none")'] * 2)
 
 
-async def test_blocks_are_shown_only_with_their_right(folder, client):
+async def test_blocks_are_shown_only_with_their_right(directory, client):
     tokens = Tokens()
     reader, explorer = tokens.add("reader", [Right.READ]), tokens.add("explorer", [Right.READ, Right.BLOCKS])
-    async with Client.open(folder) as writer:
+    async with Client.open(directory) as writer:
         await writer.call(Market.who)
     async with visiting(client, tokens=tokens, settings=GatewaySettings(require_token=True)) as http:
         await cluster_once(http, lambda cluster: cluster["blocks"], headers=bearer(explorer))
@@ -115,8 +115,8 @@ async def test_all_viewers_share_one_survey(client, monkeypatch):
     assert len(surveys) == 1
 
 
-async def test_the_page_says_that_its_client_is_not_open_and_works_once_it_is(folder):
-    client = Client.open(folder, sessions=0)
+async def test_the_page_says_that_its_client_is_not_open_and_works_once_it_is(directory):
+    client = Client.open(directory, sessions=0)
     async with visiting(client) as http:
         assert code_of(await http.get("/api/v1/cluster")) == (503, "unavailable")
         async with client:

@@ -39,34 +39,34 @@ class BackupSet:
     """A directory with one backup per group. Only one process at a time may add to it."""
 
     @reading_files()
-    def __init__(self, folder: Path, first: Genesis | None = None) -> None:
+    def __init__(self, directory: Path, first: Genesis | None = None) -> None:
         """Open a backup directory, or create it if `first` is given.
 
         Args:
-            folder: The backup directory.
+            directory: The backup directory.
             first: The first genesis of any group of the cluster.
 
         Raises:
             ConfigurationError: The directory contains unrelated files, or backups of another cluster.
         """
-        self.folder = folder
-        path = folder / LIST_FILE
+        self.directory = directory
+        path = directory / LIST_FILE
         if path.is_file():
             try:
                 self._list = msgspec.json.decode(read_json_file(path, LIST_FORMAT), type=_SavedGroups)
             except DECODE_ERRORS as error:
                 raise ConfigurationError(f"{path} is not a valid backup index: {error}") from error
-        elif first is None or folder.is_file() or any(folder.glob("*")):
+        elif first is None or directory.is_file() or any(directory.glob("*")):
             raise ConfigurationError(
-                f"{folder} is not a backup of a sharded cluster: expected a directory with {LIST_FILE}"
+                f"{directory} is not a backup of a sharded cluster: expected a directory with {LIST_FILE}"
             )
         else:
             self._list = _SavedGroups(first.groups or (), {})
-            folder.mkdir(mode=0o700, exist_ok=True)
+            directory.mkdir(mode=0o700, exist_ok=True)
             write_json(path, self._list)
-            sync_directory(str(folder.absolute().parent))
+            sync_directory(str(directory.absolute().parent))
         if first is not None and first.groups != self._list.groups:
-            raise ConfigurationError(f"{folder} holds backups of another cluster: choose another name")
+            raise ConfigurationError(f"{directory} holds backups of another cluster: choose another name")
 
     @property
     def saved(self) -> dict[int, SavedBackup]:
@@ -80,12 +80,12 @@ class BackupSet:
 
     def file(self, group: int) -> Path:
         """Return the path of a group's backup file."""
-        return self.folder / f"group-{group}.backup"
+        return self.directory / f"group-{group}.backup"
 
     def add(self, group: int, saved: SavedBackup) -> None:
         """Record a group's backup in the index. Raise ConfigurationError if the index cannot be written."""
         self._list.saved[group] = saved
-        write_json(self.folder / LIST_FILE, self._list)
+        write_json(self.directory / LIST_FILE, self._list)
 
     def verified(self, groups: int | None, *, allow_mixed: bool) -> Sequence[BackupFile]:
         """Verify and return the backups of all groups.
@@ -100,12 +100,12 @@ class BackupSet:
         """
         if groups not in (None, len(self._list.groups)):
             raise ConfigurationError(
-                f"{self.folder} comes from a cluster with {len(self._list.groups)} groups, and the new one has "
+                f"{self.directory} comes from a cluster with {len(self._list.groups)} groups, and the new one has "
                 f"{groups}: keys cannot move between groups, so create the cluster with --groups "
                 f"{len(self._list.groups)}"
             )
         if self.missing:
-            raise ConfigurationError(f"{self.folder} is incomplete: it lacks {named_groups(self.missing)}")
+            raise ConfigurationError(f"{self.directory} is incomplete: it lacks {named_groups(self.missing)}")
         backups = [BackupFile(self.file(group)) for group in range(len(self._list.groups))]
         for group, backup in enumerate(backups):
             first, listed = backup.manifest.first, self._list.saved.get(group)

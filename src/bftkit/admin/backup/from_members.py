@@ -258,14 +258,14 @@ class _Members:
             raise Rejected(f"there is no member {member!r}; the members are {', '.join(self._admin.names)}")
         answer = await self._admin.ask_one(member, self._request_for(0), timeout=self._options.timeout_s)
         if answer is None:
-            raise NotReady(f"{member} does not answer: use --from-folder to back up a stopped member")
+            raise NotReady(f"{member} does not answer: use --from-dir to back up a stopped member")
         held = self._list_in(member, answer)
         offers = await self._offers({} if held is None else {member: held}, 0)
         for offer in sorted(offers, key=lambda offer: -offer.manifest.checkpoint.height):
             if saved := await self._try(offer, is_confirmed=trusts_one_member(offer.manifest)):
                 return saved
         raise Rejected(
-            self._described_problems() or f"{member} has no snapshot yet: --from-folder with --replay executes its log"
+            self._described_problems() or f"{member} has no snapshot yet: --from-dir with --replay executes its log"
         )
 
     def _request_for(self, height: int, chunk: int | None = None) -> GetSnapshot:
@@ -401,5 +401,5 @@ def _advice_without_quorum(lists: dict[str, SnapshotList]) -> str:
     snapshots = ", ".join(f"{name} has height {height}" for name, height in sorted(heights.items()))
     return (
         "If the quorum is permanently lost, --from MEMBER saves the newest snapshot of a member "
-        f"({snapshots or 'no reachable member has one'}), and --from-folder with --replay also recovers its log."
+        f"({snapshots or 'no reachable member has one'}), and --from-dir with --replay also recovers its log."
     )

@@ -7,8 +7,8 @@ from shutil import copyfileobj
 import msgspec
 
 from bftkit.admin.backup.backup_set import BackupSet
-from bftkit.admin.backup.writing import scratch_folder
-from bftkit.admin.testnet import CLIENTS_FOLDER
+from bftkit.admin.backup.writing import scratch_dir
+from bftkit.admin.testnet import CLIENTS_DIR
 from bftkit.app.execution.blocks import LastBlock, milliseconds_of
 from bftkit.app.execution.state_machine import supported_version
 from bftkit.app.typed.machine import TypedMachine
@@ -18,7 +18,7 @@ from bftkit.errors import ConfigurationError
 from bftkit.host.clock import SystemClock
 from bftkit.host.config.chain_file import GENESIS_FILE
 from bftkit.host.config.genesis_schema import GenesisConfig, StartSection
-from bftkit.host.config.groups import group_folder, group_folders, group_genesis
+from bftkit.host.config.groups import group_dir, group_dirs, group_genesis
 from bftkit.host.config.loader import NODE_FILE, load_genesis, load_node_config
 from bftkit.host.config.render import render_genesis, render_start
 from bftkit.host.storage.existing import open_existing
@@ -93,7 +93,7 @@ def restore_backup(
 
 
 def restore_groups(
-    folder: Path,
+    path: Path,
     directory: Path,
     *,
     allow_uncertified: bool = False,
@@ -103,7 +103,7 @@ def restore_groups(
 ) -> list[RestoredBackup]:
     """Restore all groups of a sharded cluster. See `restore_backup` and `BackupSet.verified` for exceptions."""
     genesis = _new_cluster(directory)
-    backups = BackupSet(folder).verified(len(genesis.groups) or 1, allow_mixed=allow_mixed)
+    backups = BackupSet(path).verified(len(genesis.groups) or 1, allow_mixed=allow_mixed)
     return _restore(backups, genesis, directory, allow_uncertified, generation, reset_time)
 
 
@@ -137,12 +137,12 @@ def _restore(
     starts = [*map(_start_of, backups, blocks)]
     groups = [group_genesis(genesis, group) for group in range(len(genesis.groups))] or [genesis]
     # Clients and operators also have copies of the genesis. The top-level copy is written last.
-    others = (*directory.glob(f"*/{GENESIS_FILE}"), *directory.glob(f"{CLIENTS_FOLDER}/*/{GENESIS_FILE}"))
+    others = (*directory.glob(f"*/{GENESIS_FILE}"), *directory.glob(f"{CLIENTS_DIR}/*/{GENESIS_FILE}"))
     files = [file.resolve() for file in (*genesis_files.values(), *others, directory / GENESIS_FILE)]
     contents = {file: _with_starts(file, starts) for file in files}
     _copy(
         {
-            group_folder(genesis_files[member.name].parent, group) / START_FILE: backup.path
+            group_dir(genesis_files[member.name].parent, group) / START_FILE: backup.path
             for backup, group in zip(backups, groups, strict=True)
             for member in group.members
         }
@@ -199,14 +199,16 @@ def _restored(backup: BackupFile, block: LastBlock, start: StartSection, genesis
     )
 
 
-def _genesis_of_unused(folder: Path) -> Path:
+def _genesis_of_unused(directory: Path) -> Path:
     """Return a member's genesis path. Raise ConfigurationError if the member is missing or has already run."""
-    if not (folder / NODE_FILE).is_file():
-        raise ConfigurationError(f"{folder} is missing: restore before you move the node directories to their machines")
-    config = load_node_config(folder, load_engines())
-    if group_folders(Path(config.node.data)) or open_existing(config.node.data) is not None:
+    if not (directory / NODE_FILE).is_file():
         raise ConfigurationError(
-            f"{folder} has run before. A backup can only be restored into a cluster that was never started: create one"
+            f"{directory} is missing: restore before you move the node directories to their machines"
+        )
+    config = load_node_config(directory, load_engines())
+    if group_dirs(Path(config.node.data)) or open_existing(config.node.data) is not None:
+        raise ConfigurationError(
+            f"{directory} has run before. Restore only into a cluster that was never started: create one"
             " with `bftkit cluster new` or `testnet new`"
         )
     return Path(config.node.genesis)
@@ -259,9 +261,9 @@ def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: 
     needed = backup.changes.application_version
     if (needed == 1 and not backup.manifest.is_typed) or not genesis.cluster.application:
         return
-    with scratch_folder(directory / START_FILE) as folder:
+    with scratch_dir(directory / START_FILE) as scratch:
         try:
-            machine = load_application(genesis.cluster.application, folder)
+            machine = load_application(genesis.cluster.application, scratch)
         except ConfigurationError:
             return  # the application need not be installed here: each node checks its program at startup
     if isinstance(machine, TypedMachine) and (schema := backup.schema()) is not None:

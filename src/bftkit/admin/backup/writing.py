@@ -77,10 +77,10 @@ def record_backup(where: Path, at: datetime, height: int | None, file: str) -> N
 
 
 @contextmanager
-def scratch_folder(beside: Path) -> Iterator[Path]:
+def scratch_dir(beside: Path) -> Iterator[Path]:
     """Yield a temporary directory next to a backup file. The system's temporary directory may be too small."""
-    with TemporaryDirectory(prefix=f"{beside.name}.", suffix=".temporary", dir=beside.absolute().parent) as folder:
-        yield Path(folder)
+    with TemporaryDirectory(prefix=f"{beside.name}.", suffix=".temporary", dir=beside.absolute().parent) as directory:
+        yield Path(directory)
 
 
 class BackupWriter:
@@ -121,9 +121,9 @@ class BackupWriter:
             return "members"
         if certifies_bytes(manifest.checkpoint, manifest.head):
             return "root"
-        with scratch_folder(self._path) as folder:
+        with scratch_dir(self._path) as directory:
             try:
-                executor = Executor(load_application(application, folder), manifest.genesis, verify)
+                executor = Executor(load_application(application, directory), manifest.genesis, verify)
                 executor.restore(self._read_back())
                 if executor.roots()[0] == manifest.checkpoint.state_root:
                     return "application"

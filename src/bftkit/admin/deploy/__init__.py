@@ -10,7 +10,7 @@ from bftkit.host.storage.plain_file import replace_file
 
 UNIT_FILE = "bftkit@.service"
 SIGNER_UNIT_FILE = "bftkit-signer@.service"
-CONTAINER_FOLDER = "container"
+CONTAINER_DIR = "container"
 """The container build context. It must not contain keys, because a build uploads all of its files."""
 PAGE_FILE = "README.md"
 
@@ -20,9 +20,9 @@ are added or removed. One service runs all groups of its machine. `cluster statu
 """
 
 
-def write_unit(folder: Path, unit: str = UNIT_FILE) -> None:
+def write_unit(directory: Path, unit: str = UNIT_FILE) -> None:
     """Write the systemd unit into the directory of a node or a signer."""
-    replace_file(folder / unit, _text(unit).encode())
+    replace_file(directory / unit, _text(unit).encode())
 
 
 def write_instructions(directory: Path, genesis: GenesisConfig) -> None:
@@ -34,8 +34,8 @@ def write_instructions(directory: Path, genesis: GenesisConfig) -> None:
     values = {"cluster": genesis.cluster.id, "name": genesis.members[0].name, "rows": "\n".join(rows)}
     values["groups"] = _GROUPS.format(len(genesis.groups)) if genesis.groups else ""
     replace_file(directory / PAGE_FILE, Template(_text("page.md")).substitute(values).encode())
-    (directory / CONTAINER_FOLDER).mkdir()
-    replace_file(directory / CONTAINER_FOLDER / "Containerfile", _text("Containerfile").encode())
+    (directory / CONTAINER_DIR).mkdir()
+    replace_file(directory / CONTAINER_DIR / "Containerfile", _text("Containerfile").encode())
 
 
 def _ports(first: int, genesis: GenesisConfig) -> str:

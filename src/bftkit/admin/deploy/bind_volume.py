@@ -19,7 +19,7 @@ from pathlib import Path
 from bftkit.errors import BftkitError, TemporaryProblem
 from bftkit.host.platform import sync_directory
 from bftkit.host.storage.plain_file import replace_file
-from bftkit.node.safety.data_folder import prepare_data_folder
+from bftkit.node.safety.data_dir import prepare_data_dir
 
 BOUND_FILE = "volume"
 """Marker file in a bound data directory. Without it, the chart does not let a member create a log."""
@@ -29,11 +29,11 @@ def bind_volume(data: Path, record: Callable[[str], bool]) -> bool:
     """Try to bind a data directory and return whether it is bound. `record` must accept only the first ID it gets."""
     bound, proposed = data / BOUND_FILE, data / f"{BOUND_FILE}.proposed"
     if not bound.exists():  # so a restart needs no API server
-        prepare_data_folder(data)
+        prepare_data_dir(data)
         if not proposed.exists():
             replace_file(proposed, secrets.token_hex(16).encode())
-        for folder in (data, data.parent):
-            sync_directory(str(folder))
+        for directory in (data, data.parent):
+            sync_directory(str(directory))
         if record(proposed.read_text(encoding="utf-8")):
             proposed.replace(bound)
     return bound.exists()

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judge_space, size
 from bftkit.admin.doctor.site import LocalNode
-from bftkit.admin.wal_inspect import inspect_folder
+from bftkit.admin.wal_inspect import inspect_dir
 from bftkit.client.status.machine_report import DiskUse
 from bftkit.errors import ConfigurationError, StorageError, UnsupportedFormat
 from bftkit.host.platform import IN_MEMORY, UNKNOWN, file_system, sync_file
@@ -18,7 +18,7 @@ from bftkit.host.storage.interface import Storage
 from bftkit.host.storage.snapshots.file import read_snapshot
 from bftkit.host.storage.snapshots.store import SUFFIX
 from bftkit.node.runtime import LOG_DIRECTORY
-from bftkit.node.safety.data_folder import folder_problem
+from bftkit.node.safety.data_dir import dir_problem
 from bftkit.node.safety.disk_space import free_bytes_in
 from bftkit.node.state.in_database import STATE_DIRECTORY
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY
@@ -32,11 +32,11 @@ _SYNCS = 20
 _REMOTE = ("nfs", "cifs", "smb", "fuse", "9p", "afpfs", "virtiofs", "vboxsf")
 
 
-def data_folder(node: LocalNode) -> Iterator[Observation]:
+def data_dir(node: LocalNode) -> Iterator[Observation]:
     """Check that the current user can write to the data directory or create it."""
     way_out = "Put the directory on a writable disk, make the node's user its owner, and run this check as that user."
     for disk in dict.fromkeys(each.disk for each in (node, *node.groups.values())):
-        if (problem := folder_problem(disk) if disk.is_dir() else "it is a file") is not None:
+        if (problem := dir_problem(disk) if disk.is_dir() else "it is a file") is not None:
             yield Observation("FAIL", f"{disk}: {problem}", way_out)
     yield Observation("PASS", "it is writable" if node.data.exists() else "it can be created")
 
@@ -104,9 +104,9 @@ def log(node: LocalNode) -> Iterator[Observation]:
     if not os.access(node.data, os.R_OK | os.X_OK):
         raise CannotCheck("this user may not read the data directory")
     try:
-        report = inspect_folder(node.data)
+        report = inspect_dir(node.data)
         if not report.ok:
-            report = inspect_folder(node.data)  # a running node may have begun or removed a segment meanwhile
+            report = inspect_dir(node.data)  # a running node may have begun or removed a segment meanwhile
     except UnsupportedFormat as error:
         yield Observation("FAIL", str(error), "Run the release that wrote the log.")
     except ConfigurationError:

@@ -60,7 +60,7 @@ CHECKS = (
     DoctorCheck("address", of_node=machine.address),
     DoctorCheck("listen", of_node=machine.listen),
     DoctorCheck("peers", of_node=machine.peers, per_group=True),
-    DoctorCheck("data-folder", of_node=disk.data_folder),
+    DoctorCheck("data-directory", of_node=disk.data_dir),
     DoctorCheck("file-system", of_node=disk.file_system_kind),
     DoctorCheck("disk-space", of_node=disk.disk_space),
     DoctorCheck("disk-sync", of_node=disk.disk_sync, if_it_hangs=_HANGS),

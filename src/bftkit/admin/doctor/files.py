@@ -66,7 +66,7 @@ def config(node: LocalNode) -> Iterator[Observation]:
         problems = tuple(error.problems) or (Problem(file=NODE_FILE, message=str(error)),)
     for problem in problems:
         evidence = f"{Path(problem.file).name}:{problem.line}: {problem.message}"
-        way_out = problem.suggestion or "`bftkit config check FOLDER` shows the lines."
+        way_out = problem.suggestion or "`bftkit config check DIRECTORY` shows the lines."
         yield Observation("FAIL" if problem.severity == "error" else "WARN", evidence, way_out)
     if not problems:
         yield Observation("PASS", "no errors")
@@ -79,7 +79,9 @@ def file_modes(site: Site) -> Iterator[Observation]:
     if site.cluster is not None:
         private += [path for pattern in ("keys", "*", "*/keys") for path in site.cluster.glob(f"{pattern}/*.key")]
         # The keys of other nodes are examined with those nodes.
-        private = [path for path in private if not any(path.is_relative_to(each.folder) for each in site.folders)]
+        private = [
+            path for path in private if not any(path.is_relative_to(each.directory) for each in site.directories)
+        ]
     for node in site.nodes:
         try:
             settings = node.config
@@ -194,15 +196,15 @@ def client(site: Site) -> Iterator[Observation]:
     """Check that the client's files are valid and its certificate is not about to expire."""
     site.require_cluster()
     try:
-        folder, file = site.client()
-        load_genesis(folder / file.genesis, load_engines())
+        directory, file = site.client()
+        load_genesis(directory / file.genesis, load_engines())
     except ConfigurationError as error:
-        yield Observation("FAIL", str(error).splitlines()[0], "Correct the file, or copy the client's folder again.")
+        yield Observation("FAIL", str(error).splitlines()[0], "Correct the file, or copy the client's directory again.")
         return
     if file.insecure:
         raise CannotCheck("TLS is off")
-    path = folder / file.keys / CERTIFICATE_FILE
-    trust = _judge_authority(path, folder / file.keys / AUTHORITY_FILE)
+    path = directory / file.keys / CERTIFICATE_FILE
+    trust = _judge_authority(path, directory / file.keys / AUTHORITY_FILE)
     if trust.status != "PASS":
         yield trust._replace(subject="its authority")
     if trust.status != "FAIL":
@@ -258,15 +260,15 @@ def backup(site: Site) -> Iterator[Observation]:
 
 def application(node: LocalNode) -> Iterator[Observation]:
     """Check that the application is importable from the node directory and has the name that the cluster expects."""
-    name, folder, here = node.config.genesis.cluster.application, node.folder.resolve(), Path.cwd()
+    name, directory, here = node.config.genesis.cluster.application, node.directory.resolve(), Path.cwd()
     if not name:
         yield Observation("PASS", "the genesis specifies no application: `node run` runs the key-value store")
         return
     if name.startswith("__main__:"):
         raise CannotCheck("the application is part of the program that opens the node")
     node.require_here()
-    found, problem = _try_import(name, folder)
-    found_here, problem_here = (found, problem) if here == folder else _try_import(name, here)
+    found, problem = _try_import(name, directory)
+    found_here, problem_here = (found, problem) if here == directory else _try_import(name, here)
     named, required = found or found_here, node.config.genesis.cluster.required_application()
     way_out = f"Install it for {sys.executable}, or put its module into the node's directory."
     if problem and problem_here:
@@ -276,9 +278,11 @@ def application(node: LocalNode) -> Iterator[Observation]:
             "FAIL", f"{name} has the name {named}, and the cluster runs {required}", f"{declare_name(required)}."
         )
     elif problem and not node.is_for_tests:
-        yield Observation("WARN", f"{name} is found in {here}, but not in {folder}, where systemd starts it", way_out)
+        yield Observation(
+            "WARN", f"{name} is found in {here}, but not in {directory}, where systemd starts it", way_out
+        )
     elif problem or problem_here:
-        yield Observation("PASS", f"{name} can be imported if the node is started in {here if problem else folder}")
+        yield Observation("PASS", f"{name} can be imported if the node is started in {here if problem else directory}")
     else:
         yield Observation("PASS", f"{name} can be imported")
 

@@ -13,9 +13,9 @@ from bftkit.host.config.hosts import address_key, is_loopback
 from bftkit.host.config.loader import split_address
 from bftkit.host.platform import clock_state, open_file_limits, try_lock
 from bftkit.node.from_files import own_chain
-from bftkit.node.safety.data_folder import TARGET_OPEN_FILES
+from bftkit.node.safety.data_dir import TARGET_OPEN_FILES
 
-LEAST_OPEN_FILES = 256
+MIN_OPEN_FILES = 256
 CONNECT_S = 3.0
 _TIME_ERROR = 5
 """Return value of ntp_adjtime(3) for an unsynchronised clock."""
@@ -41,7 +41,7 @@ def open_files(site: Site) -> Iterator[Observation]:
     else:
         evidence = f"the hard limit is {hard:,}, which leaves room for {hard // 4:,} clients"
         way_out = f"Raise it to {TARGET_OPEN_FILES}: `ulimit -Hn`, or LimitNOFILE in the systemd unit."
-        yield Observation("FAIL" if hard < LEAST_OPEN_FILES else "WARN", evidence, way_out)
+        yield Observation("FAIL" if hard < MIN_OPEN_FILES else "WARN", evidence, way_out)
 
 
 def address(node: LocalNode) -> Iterator[Observation]:

@@ -32,7 +32,7 @@ def members(site: Site) -> Iterator[Observation]:
     answers = site.answers
     way_out = "Start the member and read its log; or replace it: `bftkit cluster replace`."
     if not answers.answering:
-        if site.folders and all(node.is_for_tests and not node.has_started for node in site.folders):
+        if site.directories and all(node.is_for_tests and not node.has_started for node in site.directories):
             raise CannotCheck("this testnet has not been started yet")
         way_out = (
             "Start the members; before their first start this is expected. Otherwise check addresses and firewalls."
@@ -164,14 +164,14 @@ def settings(site: Site) -> Iterator[Observation]:
     """Check that shared settings match across local member directories and running members."""
     limits: dict[str, int | None] = {}
     genesis_files: set[Path] = set()
-    for node in (*site.folders, *site.nodes):
+    for node in (*site.directories, *site.nodes):
         with suppress(CannotCheck):  # the check `config` reports it
             genesis_files.add(Path(node.config.node.genesis).resolve())
             limits[node.name] = node.config.storage.log_limit()
-    folders = list(dict.fromkeys(node.folder.resolve() for node in (*site.folders, *site.nodes)))
+    directories = list(dict.fromkeys(node.directory.resolve() for node in (*site.directories, *site.nodes)))
     # Other checks report the problems within a single directory.
-    own = [problem for folder in folders for problem in check_cluster_files([folder], load_engines())]
-    for problem in check_cluster_files(folders, load_engines()):
+    own = [problem for directory in directories for problem in check_cluster_files([directory], load_engines())]
+    for problem in check_cluster_files(directories, load_engines()):
         if problem not in own and problem.severity == "error":
             is_kept = Path(problem.file).resolve() in genesis_files and problem.key not in _CORRECTABLE
             way_out = KEPT_SETTINGS if is_kept else f"Correct {problem.file}: such members refuse each other."

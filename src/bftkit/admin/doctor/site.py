@@ -16,7 +16,7 @@ from bftkit.client.admin_messages import (
     GetMachine,
 )
 from bftkit.client.client import Client
-from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, ClientFile, cluster_of, find_client_file, read_client_file
+from bftkit.client.config import CLIENT_DIR, CLIENT_FILE, ClientFile, cluster_of, find_client_file, read_client_file
 from bftkit.client.status.machine_report import MachineReport
 from bftkit.client.status.node_status import NodeStatus, SilentNode
 from bftkit.errors import BftkitError, ConfigurationError, NotReady
@@ -37,7 +37,7 @@ SECOND_LOOK_S = 1.0
 class LocalNode:
     """A node directory. `config` and the properties derived from it raise CannotCheck if the files are invalid."""
 
-    folder: Path
+    directory: Path
     is_named: bool
     """Whether the operator specified this directory itself, rather than the enclosing cluster directory."""
     of_group: NodeConfig | None = None
@@ -45,7 +45,7 @@ class LocalNode:
 
     def load(self) -> NodeConfig:
         """Return the settings, without examining the key files. Raises ConfigurationError."""
-        return load_node_config(self.folder, load_engines(), check_keys=False)
+        return load_node_config(self.directory, load_engines(), check_keys=False)
 
     @cached_property
     def config(self) -> NodeConfig:
@@ -69,7 +69,7 @@ class LocalNode:
         try:
             return self.config.node.name
         except CannotCheck:
-            return self.folder.resolve().name
+            return self.directory.resolve().name
 
     @property
     def addresses(self) -> OwnAddresses:
@@ -89,7 +89,7 @@ class LocalNode:
     def require_here(self) -> None:
         """Raise CannotCheck if this directory is only the operator's copy of a remote node."""
         if not (self.is_named or self.is_for_tests or self.has_started):
-            raise CannotCheck("the node runs on another machine: run `bftkit doctor FOLDER` there")
+            raise CannotCheck("the node runs on another machine: run `bftkit doctor DIRECTORY` there")
 
     @property
     def data(self) -> Path:
@@ -127,12 +127,12 @@ class Site:
 
     @reading_files()
     def __init__(
-        self, folder: Path | None, cluster: Path | None, timeout: float, address: str = "", group: int | None = None
+        self, directory: Path | None, cluster: Path | None, timeout: float, address: str = "", group: int | None = None
     ) -> None:
         """Find the nodes to examine.
 
         Args:
-            folder: A node or cluster directory.
+            directory: A node or cluster directory.
             cluster: The cluster directory. Defaults to the node directory's parent, if that holds a cluster.
             timeout: Seconds to wait for each response.
             address: See `Client.open`.
@@ -147,25 +147,25 @@ class Site:
         self._timeout = timeout
         self._address = address
         self.nodes: list[LocalNode] = []
-        if folder is not None and folder.name == NODE_FILE:
-            folder = folder.parent
-        if folder is not None and (folder / NODE_FILE).is_file():
-            self.nodes = [LocalNode(folder, is_named=True)]
-            around = folder.resolve().parent
+        if directory is not None and directory.name == NODE_FILE:
+            directory = directory.parent
+        if directory is not None and (directory / NODE_FILE).is_file():
+            self.nodes = [LocalNode(directory, is_named=True)]
+            around = directory.resolve().parent
             cluster = cluster or (around if _is_cluster(around) else None)
-        elif folder is not None:
-            cluster = folder
+        elif directory is not None:
+            cluster = directory
         if cluster is not None and not _is_cluster(cluster):
             refuse_observer(cluster)
             raise ConfigurationError(
                 f"{cluster} has no {NODE_FILE} and no {CLIENT_FILE}: pass a node or cluster directory"
             )
         self.cluster = cluster
-        self.folders: list[LocalNode] = (
+        self.directories: list[LocalNode] = (
             [LocalNode(file.parent, False) for file in sorted(cluster.glob(f"*/{NODE_FILE}"))] if cluster else []
         )
         """The nodes in the cluster's directory."""
-        self.nodes = self.nodes or self.folders
+        self.nodes = self.nodes or self.directories
         """The nodes to examine."""
         self._numbers: list[int] = [] if group is None else [group]
         if group is not None:
@@ -242,8 +242,8 @@ class Site:
         return answers
 
 
-def _is_cluster(folder: Path) -> bool:
+def _is_cluster(directory: Path) -> bool:
     try:
-        return (folder / CLIENT_FILE).is_file() or (folder / CLIENT_FOLDER / CLIENT_FILE).is_file()
+        return (directory / CLIENT_FILE).is_file() or (directory / CLIENT_DIR / CLIENT_FILE).is_file()
     except PermissionError:
         return False

@@ -13,10 +13,10 @@ from itertools import pairwise
 import anyio
 import msgspec
 
-from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.groups.turns import GroupTurns
 from bftkit.admin.member_changes import LEARNING, for_learner, joining, learning, leaving
-from bftkit.admin.node_folder import read_node_file
+from bftkit.admin.node_dir import read_node_file
 from bftkit.admin.operator import ANSWER_S, POLL_S, Operator
 from bftkit.admin.placement import GroupMove, Placement, choose_leaders, moves_to, place_groups
 from bftkit.admin.request_file import RequestFile
@@ -75,9 +75,9 @@ class Mover:
 
     def __init__(self, turns: GroupTurns, conditions: ChangeConditions, timeout: float) -> None:
         self._turns, self._conditions, self._timeout = turns, conditions, timeout
-        self._folder = ClusterFolder(turns.where)
+        self._directory = ClusterDirectory(turns.where)
         self._chains: list[Sequence[EpochConfig]] = []
-        self._addresses = address_hints(self._folder.genesis)
+        self._addresses = address_hints(self._directory.genesis)
         """The peer and client addresses of each machine's group 0."""
         self._domains: dict[str, str] = {}
         self._keys: dict[str, bytes] = {}
@@ -89,7 +89,7 @@ class Mover:
 
     async def survey(self) -> None:
         """Fetch each group's placement, falling back to the client's stored epoch chain for unreachable groups."""
-        for group in range(len(self._folder.genesis.groups)):
+        for group in range(len(self._directory.genesis.groups)):
             try:
                 async with self._turns.operator(group) as operator:
                     self._domains |= {name: each.failure_domain for name, each in (await operator.machines()).items()}
@@ -107,8 +107,8 @@ class Mover:
         self._keys = _newest_keys(self._chains)
         self._dead = {each.name for chain in self._chains for each in chain[-1].members} - self._domains.keys()
         for name in self._keys.keys() - self._domains.keys():
-            folder = self._folder.node_folder(name)
-            self._domains[name] = read_node_file(folder).node.failure_domain if folder else ""
+            directory = self._directory.node_dir(name)
+            self._domains[name] = read_node_file(directory).node.failure_domain if directory else ""
 
     async def plan(self, old: str, new: NewMachine | None, replication: int, *, dry_run: bool) -> MoveReport:
         """Plan the moves and create a new machine's directory. Raise Rejected if the placement is impossible."""
@@ -130,12 +130,12 @@ class Mover:
         ]
         report = MoveReport(moves, members, choose_leaders(able, present))
         if new is not None and is_unwritten and not dry_run:
-            report.to_start = str(self._folder.write_machine(new.name, new.failure_domain))
+            report.to_start = str(self._directory.write_machine(new.name, new.failure_domain))
         return report
 
     async def _resolve_machine(self, new: NewMachine, old: str, *, dry_run: bool) -> bool:
         """Determine a machine's key, addresses and failure domain. Return whether its directory must be created."""
-        name, folder = new.name, self._folder
+        name, directory = new.name, self._directory
         if name == old:
             raise Rejected(f"the replacement of {old} needs a name of its own")
         if any(name in keys_of(chain[-1].members) for chain in self._chains):
@@ -145,8 +145,8 @@ class Mover:
         taken = [address for each in others for address in self._addresses.get(each, ())]
         if name in self._keys:  # a learner must keep its key, even if its directory is no longer here
             new = msgspec.structs.replace(new, public_key=self._keys[name])
-        self._keys[name] = folder.new_machine(name, new.address, new.client_address, new.public_key, taken)
-        self._addresses[name], here = folder.planned[name], folder.node_folder(name)
+        self._keys[name] = directory.new_machine(name, new.address, new.client_address, new.public_key, taken)
+        self._addresses[name], here = directory.planned[name], directory.node_dir(name)
         self._domains[name] = read_node_file(here).node.failure_domain if here else new.failure_domain
         if here is None and not new.public_key:
             return True
@@ -200,8 +200,8 @@ class Mover:
                 await self._inform(operator, old)
         if down := [str(self._down[group]) for group in self._turns.groups if group in self._down]:
             raise NotReady(f"the other groups are done, but not {'; '.join(down)}")
-        if old and self._turns.group is None and (folder := self._folder.node_folder(old)):
-            retire(folder)
+        if old and self._turns.group is None and (directory := self._directory.node_dir(old)):
+            retire(directory)
 
     async def _move(self, operator: Operator, move: GroupMove, leader: str, *, drafts: bool) -> RequestFile | None:
         while True:
@@ -232,7 +232,7 @@ class Mover:
         if learner := next((each for each in config.learners if each.name == move.new), None):
             # The only member cannot be replaced in one step: clients would lose the group.
             return joining(learner, move.old if len(config.members) > 1 else ""), for_learner(self._conditions)
-        return (leaving(self._folder, move.old), self._conditions) if move.old in config.names() else None
+        return (leaving(self._directory, move.old), self._conditions) if move.old in config.names() else None
 
     async def _change(
         self, operator: Operator, next_config: NextConfig, conditions: ChangeConditions, *, drafts: bool
@@ -250,7 +250,7 @@ class Mover:
                 with suppress(NotReady):  # the client is connecting to the new members
                     epochs = [history.epoch for history in (await operator.refresh()).values()]
                     if epochs.count(len(operator.links)) >= operator.genesis.config.membership().quorum.quorum:
-                        return self._folder.update(operator)
+                        return self._directory.update(operator)
                 await anyio.sleep(POLL_S)
         raise NotReady(f"too few members are in epoch {len(operator.links)}")
 

@@ -12,19 +12,19 @@ TESTS_FILE = "bftkit-alerts-test.yml"
 DASHBOARD_FILE = "bftkit-dashboard.json"
 
 
-def write_monitoring_files(folder: Path, *, replace: bool = False) -> dict[str, Path]:
+def write_monitoring_files(directory: Path, *, replace: bool = False) -> dict[str, Path]:
     """Write the monitoring files into a directory. Return their paths under `rules`, `tests` and `dashboard`.
 
     Raises ConfigurationError if they cannot be written, or if one exists and `replace` is not set.
     """
-    paths = {"rules": folder / RULES_FILE, "tests": folder / TESTS_FILE, "dashboard": folder / DASHBOARD_FILE}
+    paths = {"rules": directory / RULES_FILE, "tests": directory / TESTS_FILE, "dashboard": directory / DASHBOARD_FILE}
     for path in paths.values():
         if path.exists() and not replace:
             raise ConfigurationError(f"{path} exists and may contain your changes; --force replaces it")
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise ConfigurationError(f"cannot create {folder}: {error.strerror}") from error
+        raise ConfigurationError(f"cannot create {directory}: {error.strerror}") from error
     replace_file(paths["rules"], as_yaml(rules()).encode())
     replace_file(paths["tests"], as_yaml(rule_tests()).encode())
     replace_file(paths["dashboard"], f"{json.dumps(dashboard(), indent=2)}\n".encode())

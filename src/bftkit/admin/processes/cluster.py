@@ -19,7 +19,7 @@ from typing import IO, Any
 
 import msgspec
 
-from bftkit.admin.node_folder import data_folder
+from bftkit.admin.node_dir import data_dir
 from bftkit.admin.processes.forked_process import ForkedProcess
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.core.ids import DECODE_ERRORS
@@ -28,7 +28,7 @@ from bftkit.host.config.loader import NODE_FILE, refuse_retired
 from bftkit.host.config.observer_file import refuse_observer
 from bftkit.host.platform import can_fork, process_start, require_posix
 from bftkit.node import process as node_process
-from bftkit.node.safety.data_folder import prepare_data_folder
+from bftkit.node.safety.data_dir import prepare_data_dir
 
 PID_FILE = "node.pid"
 """The PID file. It is in the node directory, or in the data directory if the node directory is read-only."""
@@ -64,7 +64,7 @@ def record_of(pid: int) -> ProcessRecord:
     return ProcessRecord(pid, process_start(pid) or 0)
 
 
-def node_folders(directory: Path) -> list[Path]:
+def node_dirs(directory: Path) -> list[Path]:
     """Return the node directories at or directly below `directory`. Raise ConfigurationError if there are none."""
     if (directory / NODE_FILE).is_file():
         return [directory]
@@ -78,9 +78,9 @@ def node_folders(directory: Path) -> list[Path]:
     return found
 
 
-def read_record(folder: Path) -> ProcessRecord | None:
+def read_record(directory: Path) -> ProcessRecord | None:
     """Return the record of a node's process, or None if the node is not running."""
-    for place in (folder, data_folder(folder)):
+    for place in (directory, data_dir(directory)):
         try:
             record = msgspec.json.decode((place / PID_FILE).read_bytes(), type=ProcessRecord)
         except (OSError, *DECODE_ERRORS):
@@ -90,10 +90,10 @@ def read_record(folder: Path) -> ProcessRecord | None:
     return None
 
 
-def _runtime_directory(folder: Path) -> Path:
+def _runtime_directory(directory: Path) -> Path:
     """Return the directory for a node's log file and PID file."""
     require_posix("running node processes")
-    return folder if os.access(folder, os.W_OK, effective_ids=True) else data_folder(folder)
+    return directory if os.access(directory, os.W_OK, effective_ids=True) else data_dir(directory)
 
 
 class NodeProcess:
@@ -101,19 +101,19 @@ class NodeProcess:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         *,
         detached: bool = False,
         program: ModuleType = node_process,
         arguments: Sequence[str] | None = None,
     ) -> None:
-        """Prepare to run `program.main(arguments)`. By default, this runs the node in `folder`."""
-        self.folder = folder
-        self.name: str = folder.name
-        self._place = _runtime_directory(folder)
+        """Prepare to run `program.main(arguments)`. By default, this runs the node in `directory`."""
+        self.directory = directory
+        self.name: str = directory.name
+        self._place = _runtime_directory(directory)
         self._detached = detached
         self._program = program
-        self._arguments = [str(folder)] if arguments is None else list(arguments)
+        self._arguments = [str(directory)] if arguments is None else list(arguments)
         self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
         self._log_start = 0
 
@@ -153,9 +153,9 @@ class NodeProcess:
 
     def start(self, *, may_fork: bool = True) -> None:
         """Start the process; unless it is detached, it ends when this process does."""
-        if read_record(self.folder) is not None:
-            raise ConfigurationError(f"the node in {self.folder} is already running")
-        prepare_data_folder(self._place)
+        if read_record(self.directory) is not None:
+            raise ConfigurationError(f"the node in {self.directory} is already running")
+        prepare_data_dir(self._place)
         with (self._place / LOG_FILE).open("ab") as log:
             self._log_start = log.tell()
             if may_fork and not self._detached and can_fork():
@@ -199,7 +199,7 @@ class LocalCluster:
     def __init__(self, directory: Path, processes: Sequence[NodeProcess] | None = None) -> None:
         """Prepare to start the given processes, or by default one per node."""
         self.directory = directory
-        chosen = processes if processes is not None else [NodeProcess(folder) for folder in node_folders(directory)]
+        chosen = processes if processes is not None else [NodeProcess(path) for path in node_dirs(directory)]
         self.nodes: dict[str, NodeProcess] = {process.name: process for process in chosen}
 
     def __enter__(self) -> "LocalCluster":
@@ -223,8 +223,8 @@ class LocalCluster:
 @contextmanager
 def temporary_testnet(purpose: str, directory: Path | None = None, **settings: Any) -> Iterator[Path]:
     """Yield a temporary cluster directory that uses free ports. `settings` are fields of `NewCluster`."""
-    with tempfile.TemporaryDirectory(prefix=f"bftkit-{purpose}-", dir=directory) as folder:
-        net = Path(folder) / "net"
+    with tempfile.TemporaryDirectory(prefix=f"bftkit-{purpose}-", dir=directory) as scratch:
+        net = Path(scratch) / "net"
         write_testnet(net, NewCluster(base_port=0, **settings))
         yield net
 
@@ -249,16 +249,16 @@ def stop_recorded(directory: Path, *, kill: bool = False) -> list[str]:
     Raises:
         ConfigurationError: The directory contains no nodes.
     """
-    folders = [directory, *sorted(path for path in directory.glob("*") if path.is_dir())]
-    running = [(folder, record) for folder in folders if (record := read_record(folder))]
+    directories = [directory, *sorted(path for path in directory.glob("*") if path.is_dir())]
+    running = [(location, record) for location in directories if (record := read_record(location))]
     if not running:
-        node_folders(directory)
+        node_dirs(directory)
     for _, record in running:
         record.signal(signal.SIGKILL if kill else signal.SIGTERM)
     deadline = time.monotonic() + STOP_TIMEOUT_S
-    for folder, record in running:
+    for location, record in running:
         while record.is_alive and time.monotonic() < deadline:
             time.sleep(0.02)
         record.signal(signal.SIGKILL)
-        (_runtime_directory(folder) / PID_FILE).unlink(missing_ok=True)
-    return [folder.name for folder, _ in running]
+        (_runtime_directory(location) / PID_FILE).unlink(missing_ok=True)
+    return [location.name for location, _ in running]

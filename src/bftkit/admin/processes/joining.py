@@ -7,11 +7,11 @@ from pathlib import Path
 import anyio
 import msgspec
 
-from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.each_group import all_results, by_groups, groups_in, hosted_groups, in_each_group
 from bftkit.admin.operator import Operator
 from bftkit.admin.processes.cluster import NodeProcess
-from bftkit.admin.retirement import removed_folders
+from bftkit.admin.retirement import removed_dirs
 from bftkit.client.status.causes import Survey, not_joined
 from bftkit.client.status.node_status import NodeStatus
 from bftkit.errors import ActivityCode, ConfigurationError, NotReady
@@ -56,7 +56,7 @@ async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Join
     expected: dict[int, list[str]] = {group: [] for group in groups}
     for node in nodes:
         with suppress(ConfigurationError):  # the node ends with this error, which is then reported
-            for group in hosted_groups(load_node_config(node.folder, load_engines())):
+            for group in hosted_groups(load_node_config(node.directory, load_engines())):
                 expected.setdefault(group, []).append(node.name)
     results = await in_each_group(groups, lambda group: _wait_in(group, cluster, nodes, expected[group]))
     outcomes = all_results(results)
@@ -103,9 +103,9 @@ async def _wait_in(
         if not node.is_running and node.name not in outcome.removed:
             outcome.not_joined[node.name] = node.exit_summary().removeprefix(f"{node.name} ").partition("\n")[0]
     if newest is not None and newest.links:
-        folder = ClusterFolder(cluster)
-        folder.update_if_possible(newest)
-        outcome.problems = folder.problems
+        directory = ClusterDirectory(cluster)
+        directory.update_if_possible(newest)
+        outcome.problems = directory.problems
     return outcome
 
 
@@ -115,7 +115,7 @@ async def _ask(cluster: Path, operator: Operator, nodes: Sequence[NodeProcess]) 
     if operator.first.groups:  # a machine that is not in this group may be in others
         names, removed = [each.name for each in operator.genesis.config.membership().replicas if each.name in names], []
     else:
-        removed = [folder.name for folder in removed_folders(cluster, operator.configs) if folder.name in names]
+        removed = [directory.name for directory in removed_dirs(cluster, operator.configs) if directory.name in names]
     answering = {status.id for status in statuses if isinstance(status, NodeStatus)}.intersection(names)
     reasons, members = not_joined(statuses), {status.id for status in statuses}
     config, running = operator.genesis.config, [status for status in statuses if isinstance(status, NodeStatus)]

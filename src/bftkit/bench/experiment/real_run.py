@@ -19,7 +19,7 @@ from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.host.platform import allowed_cores
-from bftkit.node.safety.data_folder import raise_open_files
+from bftkit.node.safety.data_dir import raise_open_files
 from bftkit.plugins import load_engine
 
 MAX_REAL_MEMBERS = 32
@@ -164,7 +164,7 @@ def run_experiment(
     with ExitStack() as stack:
         relay = stack.enter_context(closing(Relay(network or even_network())))
         if network or any(fault.kind in ("partition", "slow") for fault in faults):
-            relay.route([node.folder for node in nodes])
+            relay.route([node.directory for node in nodes])
         stack.enter_context(cluster)
         for node in nodes:
             stack.callback(node.signal, signal.SIGKILL)  # leadership transfer cannot work once the relay stops

@@ -78,19 +78,21 @@ class Relay:
         self._selector.register(listener, selectors.EVENT_READ, accept)
         return int(listener.getsockname()[1])
 
-    def route(self, folders: Sequence[Path]) -> None:
+    def route(self, directories: Sequence[Path]) -> None:
         """Reconfigure a new testnet so that all connections go through the relay.
 
         The node directories must be in member order. Members are moved to unadvertised ports, so no connection can
         bypass the relay.
         """
-        ports, engines = choose_ports(0, 2 * len(folders)), load_engines()
-        for own, folder in enumerate(folders):
-            file = folder / NODE_FILE
+        ports, engines = choose_ports(0, 2 * len(directories)), load_engines()
+        for own, directory in enumerate(directories):
+            file = directory / NODE_FILE
             config = load_node_config(file, engines)
             _, announced = host_and_port(own_addresses(config.node, config.genesis).client_address)
             self.listen(None, own, ports[2 * own + 1], announced)
-            others = {each.name: self.listen(own, at, ports[2 * at]) for at, each in enumerate(folders) if at != own}
+            others = {
+                each.name: self.listen(own, at, ports[2 * at]) for at, each in enumerate(directories) if at != own
+            }
             peers = "".join(f'{name} = "{HOST}:{port}"\n' for name, port in others.items())
             text = file.read_text(encoding="utf-8").replace("\n[peers]\n", f"\n[peers]\n{peers}")
             file.write_text(text.replace('\nlisten = ""', f'\nlisten = "{HOST}:{ports[2 * own]}"'), encoding="utf-8")

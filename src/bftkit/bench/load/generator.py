@@ -36,7 +36,7 @@ from bftkit.client.retry_policy import SessionPolicy
 from bftkit.errors import BftkitError, ClientError, NotReady, OutcomeUnknown, Overloaded
 from bftkit.host.platform import cpu_seconds, die_with_parent
 from bftkit.node.monitoring.histograms import LogLinearHistogram
-from bftkit.node.safety.data_folder import raise_open_files
+from bftkit.node.safety.data_dir import raise_open_files
 
 ENVELOPE_COMMANDS = 100
 """Default number of commands per envelope in batch mode. Large commands reduce this number."""

@@ -16,7 +16,7 @@ import anyio
 import msgspec
 from anyio.abc import TaskStatus
 
-from bftkit.admin.processes.cluster import LocalCluster, NodeProcess, node_folders
+from bftkit.admin.processes.cluster import LocalCluster, NodeProcess, node_dirs
 from bftkit.core.engine import EngineSpec
 from bftkit.host.config.loader import NodeConfig, load_node_config
 from bftkit.host.log_lines import JsonLines, log_to_stderr
@@ -26,7 +26,7 @@ from bftkit.node.from_files import node_parts
 from bftkit.node.load_application import load_application
 from bftkit.node.node import Node
 from bftkit.node.process import SWITCH_INTERVAL_S, freeze_heap, log_refusal, run_node
-from bftkit.node.safety.data_folder import raise_open_files
+from bftkit.node.safety.data_dir import raise_open_files
 from bftkit.plugins import load_engines
 
 _LOGGER = logging.getLogger("bftkit.process")
@@ -52,26 +52,26 @@ def long_timeouts(spec: EngineSpec) -> dict[str, Any]:
     return {name: timeout for name, timeout in LONG_TIMEOUTS.items() if name in known}
 
 
-def host(folders: Sequence[Path]) -> NodeProcess:
+def host(directories: Sequence[Path]) -> NodeProcess:
     """Return a process for the nodes in the given directories. A single node starts exactly as in production."""
-    if len(folders) == 1:
-        return NodeProcess(folders[0])
-    return NodeProcess(folders[0], program=sys.modules[__name__], arguments=list(map(str, folders)))
+    if len(directories) == 1:
+        return NodeProcess(directories[0])
+    return NodeProcess(directories[0], program=sys.modules[__name__], arguments=list(map(str, directories)))
 
 
 def hosted_cluster(
     directory: Path, processes: int, host: Callable[[Sequence[Path]], NodeProcess] = host
 ) -> LocalCluster:
     """Return a cluster whose nodes are spread evenly over at most `processes` processes."""
-    folders = node_folders(directory)
-    count = min(processes, len(folders))
-    return LocalCluster(directory, [host(folders[first::count]) for first in range(count)])
+    directories = node_dirs(directory)
+    count = min(processes, len(directories))
+    return LocalCluster(directory, [host(directories[first::count]) for first in range(count)])
 
 
-def run_nodes(folders: Sequence[str], adapt: CustomizeComponents) -> None:
+def run_nodes(directories: Sequence[str], adapt: CustomizeComponents) -> None:
     """Run nodes until SIGTERM or SIGINT. If a node fails, its exception propagates."""
     raise_open_files()
-    configs = [load_node_config(folder, load_engines()) for folder in folders]
+    configs = [load_node_config(directory, load_engines()) for directory in directories]
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     use_uvloop = configs[0].runtime.uvloop and find_spec("uvloop") is not None
     anyio.run(_serve, configs, adapt, backend_options={"use_uvloop": use_uvloop})
@@ -106,15 +106,15 @@ async def _run(node: Node, *, task_status: TaskStatus[None]) -> None:
 
 def main(arguments: Sequence[str], adapt: CustomizeComponents = lambda parts: parts) -> int:
     """Run the nodes in the given directories, and return the same exit codes as `bftkit node run`."""
-    folders = list(arguments)
-    if folders[:1] == ["--parent"]:
-        die_with_parent(int(folders[1]))
-        del folders[:2]
+    directories = list(arguments)
+    if directories[:1] == ["--parent"]:
+        die_with_parent(int(directories[1]))
+        del directories[:2]
     with log_to_stderr(JsonLines()):
         try:
-            if len(folders) == 1:
-                return run_node(folders[0], adapt=adapt)
-            run_nodes(folders, adapt)
+            if len(directories) == 1:
+                return run_node(directories[0], adapt=adapt)
+            run_nodes(directories, adapt)
         except Exception as error:
             while isinstance(error, ExceptionGroup):
                 error = error.exceptions[0]  # the first one caused the others

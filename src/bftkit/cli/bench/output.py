@@ -12,7 +12,7 @@ import rich_click as click
 from click import get_current_context
 
 from bftkit.cli.main import CHECK_FAILED, FINE, UNSAFE
-from bftkit.cli.options import add_options, emit, for_plots, html_option, in_a_folder, json_option, table, wrapped
+from bftkit.cli.options import add_options, emit, for_plots, html_option, in_a_dir, json_option, table, wrapped
 
 if TYPE_CHECKING:
     from bftkit.bench.report.layout import Block
@@ -29,7 +29,7 @@ _OPTIONS = (
     click.option(
         "--csv",
         type=click.Path(path_type=Path, dir_okay=False, writable=True),
-        callback=in_a_folder,
+        callback=in_a_dir,
         help="Also write throughput and latency over time to this CSV file.",
     ),
     json_option,

@@ -99,7 +99,7 @@ class LoadChoice:
             return [generated(name, machine)]
         return [(puts if takes_puts(machine) else fillers)(name, self.keys, each) for each in self.payloads]
 
-    def for_running_cluster(self, folder: Path, running: str) -> "list[UserLoad]":
+    def for_running_cluster(self, directory: Path, running: str) -> "list[UserLoad]":
         """Return the workloads for a cluster that runs the application `running`, without generating commands."""
         from bftkit.app.execution.state_machine import application_name
         from bftkit.bench.own_load import puts, takes_puts
@@ -107,7 +107,7 @@ class LoadChoice:
         from bftkit.node.load_application import DEFAULT_APPLICATION, load_application
         from bftkit.protocol.wire.sanitize import printable
 
-        genesis = cluster_of(folder)
+        genesis = cluster_of(directory)
         name = self.application or genesis.cluster.application or DEFAULT_APPLICATION
         machine = load_application(name)
         if application_name(machine) != running:

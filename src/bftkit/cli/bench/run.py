@@ -161,10 +161,10 @@ def run(
         (kinds, left_out), own = possible_groups(engines.split(","), replicas), choice.for_new_cluster()
     else:
         refuse_options(FOR_NEW_CLUSTERS, "describes a new cluster, and does not apply with --cluster")
-        running = RunningCluster(cluster.folder, cluster.address, cluster.group)
+        running = RunningCluster(cluster.directory, cluster.address, cluster.group)
         status, members = running.look()
         kinds, groups, left_out = [(printable(status.engine), members)], [running.groups], []
-        own = choice.for_running_cluster(cluster.folder, status.application)
+        own = choice.for_running_cluster(cluster.directory, status.application)
         running.require_keys(own[0])
     sizes = [(each.payload_bytes, each) for each in own] if own else [(each, None) for each in payloads]
     plans = [
@@ -204,7 +204,7 @@ def _announcement(load: "UserLoad", choice: LoadChoice, cluster: ClusterLocation
         return [f"{load.application} gets {load.words}", *hint]
     fate = "they are deleted at the end" if load.afterwards else "their effects are permanent"
     return [
-        f"WRITING to the running cluster {cluster.address or cluster.folder}: {load.words}; {fate}",
+        f"WRITING to the running cluster {cluster.address or cluster.directory}: {load.words}; {fate}",
         "other clients will see higher latency; use --rate to limit the load",
     ]
 

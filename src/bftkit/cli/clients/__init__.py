@@ -55,7 +55,7 @@ def add(
     if cluster.group is not None:
         raise click.UsageError("a certificate is valid in all groups: omit --group")
     added = add_client(
-        cluster.folder,
+        cluster.directory,
         name,
         authority=authority,
         out=out,
@@ -64,7 +64,7 @@ def add(
         is_reader=reader,
         key=None if key is None else read_signing_key(key),
     )
-    emit(msgspec.to_builtins(added), f"{_line(added)}, in {added.folder}", as_json=as_json)
+    emit(msgspec.to_builtins(added), f"{_line(added)}, in {added.directory}", as_json=as_json)
     return FINE
 
 
@@ -95,10 +95,10 @@ def new_key(file: Path, as_json: bool) -> int:
 def list_all(*, cluster: ClusterLocation, authority: Path | None, as_json: bool) -> int:
     """List the certificates of clients and operators, and ask the cluster which are revoked."""
     from bftkit.admin.clients import list_clients
-    from bftkit.admin.testnet import AUTHORITY_FOLDER
+    from bftkit.admin.testnet import AUTHORITY_DIR
 
     newest = [(chain.links[-1] if chain.links else chain.genesis).config for chain in anyio.run(cluster.chains)]
-    known = list_clients(authority or cluster.folder / AUTHORITY_FOLDER, newest)
+    known = list_clients(authority or cluster.directory / AUTHORITY_DIR, newest)
     text = "\n".join(map(_line, known)) or "no issued or revoked certificates found"
     emit({"clients": msgspec.to_builtins(known)}, text, as_json=as_json)
     return FINE
@@ -130,9 +130,9 @@ class _Revoking(EpochChange):
 
     def _certificates(self) -> list["IssuedCertificate"]:
         from bftkit.admin.clients import certificates_of
-        from bftkit.admin.testnet import AUTHORITY_FOLDER
+        from bftkit.admin.testnet import AUTHORITY_DIR
 
-        return certificates_of(self._name, self._authority or self.where / AUTHORITY_FOLDER, self._files)
+        return certificates_of(self._name, self._authority or self.where / AUTHORITY_DIR, self._files)
 
     def _next_config(self, config: "EpochConfig") -> "EpochConfig":
         from bftkit.admin.clients import require_other_certificate, with_revoked
@@ -143,8 +143,8 @@ class _Revoking(EpochChange):
     async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
         """Revoke the certificates, and record the revocation in the cluster directory for `certs renew`."""
         report = await super().make(operator, conditions, timeout)
-        self.folder.update_if_possible(operator)
-        print_problems(self.folder)
+        self.directory.update_if_possible(operator)
+        print_problems(self.directory)
         return {"name": self._name, "certificates": [each.certificate for each in self._certificates()], **report}
 
 

@@ -44,7 +44,7 @@ class ClusterLocation:
     """The typed method that the command calls; `for_call` sets it."""
 
     @property
-    def folder(self) -> Path:
+    def directory(self) -> Path:
         """The cluster or client directory. Raises ConfigurationError if none was found."""
         if self.found is None:
             raise ConfigurationError(
@@ -58,14 +58,14 @@ class ClusterLocation:
         """Return a location for each selected group, or just this location if the cluster is not sharded."""
         from bftkit.client.config import cluster_of
 
-        groups = range(len(cluster_of(self.folder).groups)) if self.group is None else ()
+        groups = range(len(cluster_of(self.directory).groups)) if self.group is None else ()
         return [replace(self, group=group) for group in groups] or [self]
 
     def client(self, **options: Any) -> "Client":
         """Return a client, as `Client.open` does."""
         from bftkit.client.client import Client
 
-        return Client.open(self.folder, address=self.address, group=self.group, observer=self.observer, **options)
+        return Client.open(self.directory, address=self.address, group=self.group, observer=self.observer, **options)
 
     def for_call(self, application: "StateMachine", call: bytes) -> "ClusterLocation":
         """Return the location of the group that owns a call's key. An explicit `--group` takes precedence."""
@@ -103,7 +103,7 @@ class ClusterLocation:
         """Return an operator, as `Operator.open` does."""
         from bftkit.admin.operator import Operator
 
-        return Operator.open(self.folder, address=self.address, timeout=timeout, group=self.group)
+        return Operator.open(self.directory, address=self.address, timeout=timeout, group=self.group)
 
     async def chains(self) -> "list[ChainFile]":
         """Fetch the verified epoch chain of each selected group. Raise NotReady if a group does not respond."""
@@ -115,7 +115,7 @@ class ClusterLocation:
                 await operator.refresh()
                 return ChainFile(operator.first, operator.links)
 
-        if self.group is not None or not (groups := groups_in(self.folder)):
+        if self.group is not None or not (groups := groups_in(self.directory)):
             return [await fetch(self.group, self.address)]
         return list(all_results(await through_machine(self.address, groups, fetch)).values())
 
@@ -124,7 +124,7 @@ class ClusterLocation:
         from bftkit.client.config import cluster_of
         from bftkit.node.load_application import load_application
 
-        return load_application(cluster_of(self.folder).cluster.application)
+        return load_application(cluster_of(self.directory).cluster.application)
 
     @contextmanager
     def with_explain_hint(self) -> Iterator[None]:
@@ -140,9 +140,9 @@ class ClusterLocation:
     def _arguments(self) -> list[str]:
         """Return the command-line options that select this cluster."""
         if self.address:
-            return ["--cluster", self.address, "--client", str(self.folder)]
-        is_default = self.folder == Path(os.environ.get(CLUSTER_VARIABLE) or DEFAULT_CLUSTER)
-        return [] if is_default else ["--cluster", str(self.folder)]
+            return ["--cluster", self.address, "--client", str(self.directory)]
+        is_default = self.directory == Path(os.environ.get(CLUSTER_VARIABLE) or DEFAULT_CLUSTER)
+        return [] if is_default else ["--cluster", str(self.directory)]
 
 
 def cluster_option(function: F) -> F:
@@ -217,7 +217,7 @@ def _find(context: click.Context, value: str | None) -> ClusterLocation | None:
     source = context.get_parameter_source("cluster")
     is_client_typed = context.get_parameter_source("client") is ParameterSource.COMMANDLINE
     if value is not None and _is_address(value):
-        return ClusterLocation(client or _default_folder(), value)
+        return ClusterLocation(client or _default_dir(), value)
     if is_client_typed and (value is None or source is ParameterSource.COMMANDLINE):
         raise click.UsageError("--client needs --cluster HOST:PORT; to use only a directory, pass it to --cluster")
     if client is not None and (is_client_typed or (value is not None and source is ParameterSource.DEFAULT)):
@@ -236,10 +236,10 @@ def _is_address(value: str) -> bool:
     return True
 
 
-def _default_folder() -> Path | None:
-    from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER
+def _default_dir() -> Path | None:
+    from bftkit.client.config import CLIENT_DIR, CLIENT_FILE
 
-    for folder in map(Path, filter(None, (os.environ.get(CLUSTER_VARIABLE), ".", DEFAULT_CLUSTER))):
-        if (folder / CLIENT_FILE).is_file() or (folder / CLIENT_FOLDER / CLIENT_FILE).is_file():
-            return folder
+    for directory in map(Path, filter(None, (os.environ.get(CLUSTER_VARIABLE), ".", DEFAULT_CLUSTER))):
+        if (directory / CLIENT_FILE).is_file() or (directory / CLIENT_DIR / CLIENT_FILE).is_file():
+            return directory
     return None

@@ -102,8 +102,8 @@ def prepare(name: str, peer_address: str, cluster: ClusterLocation, as_json: boo
     does not change the cluster and needs no operator key.
     """
     joining = _Joining(name, "", peer_address, "", b"")
-    joining.where = cluster.folder
-    if joining.folder.genesis.groups:
+    joining.where = cluster.directory
+    if joining.directory.genesis.groups:
         raise click.UsageError("only operators can add machines to a sharded cluster, with `cluster add`")
 
     async def run() -> dict[str, Any]:
@@ -112,8 +112,8 @@ def prepare(name: str, peer_address: str, cluster: ClusterLocation, as_json: boo
 
     report = anyio.run(run)
     following = "let the application add it, and repeat this command"
-    if report["folder"] is not None:
-        following = f"bftkit node run {report['folder']}"
+    if report["directory"] is not None:
+        following = f"bftkit node run {report['directory']}"
     emit(report, f"{name} has the public key {report['public_key']}\nnext: {following}", as_json=as_json)
     return FINE
 
@@ -198,9 +198,9 @@ class _Joining(EpochChange):
     def run(self, options: ChangeOptions) -> int:
         from bftkit.admin.groups.moves import NewMachine
 
-        if self.folder.genesis.groups:
+        if self.directory.genesis.groups:
             return move_groups(options, add=NewMachine(self.name, *self.place, self.domain), remove=self.old)
-        self.folder.domains[self.name] = self.domain
+        self.directory.domains[self.name] = self.domain
         return super().run(options)
 
     async def _member(self, operator: "Operator") -> "Member":
@@ -208,7 +208,7 @@ class _Joining(EpochChange):
         others = operator.addresses()
         if self.place[0] and self.old:
             others[self.old] = ("", "")  # a replacement may run on the same machine
-        member = self.folder.new_member(operator.genesis.config, self.name, *self.place, others=others)
+        member = self.directory.new_member(operator.genesis.config, self.name, *self.place, others=others)
         if _remote_host(self.place[0]) and not any(_remote_host(one) for one, _ in operator.addresses().values()):
             print_progress(
                 f"warning: all members have loopback addresses, which {self.name} cannot reach from another machine: "
@@ -220,12 +220,12 @@ class _Joining(EpochChange):
         from bftkit.admin.member_changes import prepare_joining
 
         member = await self._member(operator)
-        prepare_joining(operator, self.folder, member)
-        folder = self.folder.node_folder(self.name)
+        prepare_joining(operator, self.directory, member)
+        directory = self.directory.node_dir(self.name)
         return {
             "member": self.name,
             "public_key": member.public_key.hex(),
-            "folder": str(folder) if folder is not None else None,
+            "directory": str(directory) if directory is not None else None,
         }
 
     async def plan(self, operator: "Operator", conditions: "ChangeConditions") -> "Change":
@@ -238,25 +238,25 @@ class _Joining(EpochChange):
     async def draft(self, operator: "Operator", conditions: "ChangeConditions") -> "RequestFile":
         from bftkit.admin.member_changes import draft_joining
 
-        return await draft_joining(operator, self.folder, await self._member(operator), self.old, conditions)
+        return await draft_joining(operator, self.directory, await self._member(operator), self.old, conditions)
 
     async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
         from bftkit.admin.member_changes import join, learn
 
         member = await self._member(operator)
         # The pending change is the one that waits for this learner to start, unless another operator requested it.
-        was_under_way = member in operator.genesis.config.learners and await operator.is_changing()
-        if was_under_way:
-            record = await learn(operator, self.folder, member, self.old, timeout)
+        was_in_progress = member in operator.genesis.config.learners and await operator.is_changing()
+        if was_in_progress:
+            record = await learn(operator, self.directory, member, self.old, timeout)
         else:
-            record = await join(operator, self.folder, member, self.old, conditions, timeout)
-        folder = self.folder.node_folder(self.name)
-        address, client_address = self.folder.planned.get(self.name, (None, None))
+            record = await join(operator, self.directory, member, self.old, conditions, timeout)
+        directory = self.directory.node_dir(self.name)
+        address, client_address = self.directory.planned.get(self.name, (None, None))
         return {
             "member": self.name,
             "replaced": self.old or None,
-            "was_under_way": was_under_way,
-            "folder": str(folder) if folder is not None else None,
+            "was_in_progress": was_in_progress,
+            "directory": str(directory) if directory is not None else None,
             "peer_address": address,
             "client_address": client_address,
             "public_key": member.public_key.hex(),
@@ -264,18 +264,18 @@ class _Joining(EpochChange):
         }
 
     def words(self, report: dict[str, Any]) -> str:
-        if report["folder"] is None:
+        if report["directory"] is None:
             following = (
                 "next: copy the chain from `bftkit engine history --export` into its directory, set `address` in "
                 "its bftkit.toml, and start it"
             )
         elif _remote_host(report["peer_address"]).endswith(".svc"):
-            following = f"next: bftkit cluster kubernetes {self.folder.where}"
+            following = f"next: bftkit cluster kubernetes {self.directory.where}"
         elif host := _remote_host(report["peer_address"]):
-            following = f"next: copy {report['folder']} to {host}, and run there: bftkit node run {self.name}"
+            following = f"next: copy {report['directory']} to {host}, and run there: bftkit node run {self.name}"
         else:
-            following = f"next: bftkit node run {report['folder']}"
-        if report["was_under_way"]:
+            following = f"next: bftkit node run {report['directory']}"
+        if report["was_in_progress"]:
             learns = f"{self.name} is already a learner, and a reconfiguration is in progress"
             return (
                 f"{learns}\n{following}\nif it is not a member when the reconfiguration finishes, repeat this command"
@@ -293,7 +293,7 @@ class _Leaving(EpochChange):
         self.name = name
 
     def run(self, options: ChangeOptions) -> int:
-        if not self.folder.genesis.groups:
+        if not self.directory.genesis.groups:
             return super().run(options)
         if not self.name:
             raise click.UsageError("NAME is empty")
@@ -302,14 +302,14 @@ class _Leaving(EpochChange):
     def _without(self, config: "EpochConfig") -> "EpochConfig":
         from bftkit.admin.member_changes import leaving
 
-        return leaving(self.folder, self.name)(config)
+        return leaving(self.directory, self.name)(config)
 
     async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
         from bftkit.admin.member_changes import leave
 
         answered = self.name in await operator.refresh(by_all=True)
-        record = await leave(operator, self.folder, self.name, conditions, timeout)
-        print_problems(self.folder)
+        record = await leave(operator, self.directory, self.name, conditions, timeout)
+        print_problems(self.directory)
         return {"member": self.name, "answered": answered, **await reported(operator, record)}
 
     def words(self, report: dict[str, Any]) -> str:

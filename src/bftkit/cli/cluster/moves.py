@@ -40,7 +40,7 @@ def move_groups(options: ChangeOptions, **wish: Any) -> int:
     from bftkit.admin.groups.operator import ShardedOperator
 
     cluster = options.cluster
-    operator = ShardedOperator(cluster.folder, address=cluster.address, group=cluster.group, progress=print_progress)
+    operator = ShardedOperator(cluster.directory, address=cluster.address, group=cluster.group, progress=print_progress)
     move = partial(operator.move, conditions=options.conditions, timeout=options.timeout, **wish)
     with explain_interruption("repeat the command to continue"):
         report = anyio.run(partial(move, dry_run=options.dry_run, drafts=options.out is not None))

@@ -150,8 +150,8 @@ def kubernetes(directory: Path, offline: bool, timeout: float, as_json: bool) ->
 
     Members that respond are recorded as having run. With the new secrets, they refuse to start on an empty volume.
     """
-    from bftkit.admin.kubernetes import KUBERNETES_FOLDER, record_running, write_chart_files
-    from bftkit.admin.node_folder import has_run
+    from bftkit.admin.kubernetes import KUBERNETES_DIR, record_running, write_chart_files
+    from bftkit.admin.node_dir import has_run
 
     if offline:
         refuse_options(("--timeout",), "does not apply with --offline")
@@ -165,5 +165,5 @@ def kubernetes(directory: Path, offline: bool, timeout: float, as_json: bool) ->
     started = [name for name in values["members"].values() if has_run(directory / name)]
     rows = [(f"{pod}-0", name, "has run" if name in started else "new") for pod, name in values["members"].items()]
     rows += [(f"{pod}-0", name, "observer") for pod, name in values["observers"].items()]
-    following = f"next: apply the secrets in {directory / KUBERNETES_FOLDER}, and upgrade the release with its values"
+    following = f"next: apply the secrets in {directory / KUBERNETES_DIR}, and upgrade the release with its values"
     emit(values | {"have_run": started}, f"{table(('pod', 'node', 'state'), rows)}\n{following}", as_json=as_json)

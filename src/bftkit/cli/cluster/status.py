@@ -43,7 +43,7 @@ def status(cluster: ClusterLocation, timeout: float, stages: bool, as_json: bool
     output has a line per group and machine, and the exit code is 3 if any group cannot commit. Use --group to see the
     replicas of one group.
     """
-    if cluster.group is None and groups_in(cluster.folder):
+    if cluster.group is None and groups_in(cluster.directory):
         if stages:
             raise click.UsageError("in a sharded cluster, --stages needs --group")
         return _report_groups(cluster, timeout, explains=False, as_json=as_json)
@@ -136,7 +136,7 @@ def explain(cluster: ClusterLocation, timeout: float, as_json: bool) -> int:
 
     The exit code is 3 if any group cannot commit. In a sharded cluster, replicas of healthy, idle groups are omitted.
     """
-    if cluster.group is None and groups_in(cluster.folder):
+    if cluster.group is None and groups_in(cluster.directory):
         return _report_groups(cluster, timeout, explains=True, as_json=as_json)
     statuses, explanations = anyio.run(_explain, cluster, timeout)
     diagnosis = diagnose(statuses)
@@ -196,13 +196,13 @@ async def _ask_groups(
     """Query all groups concurrently. For an unreachable group, report its last known members as silent."""
     results = await through_machine(
         cluster.address,
-        groups_in(cluster.folder),
+        groups_in(cluster.directory),
         lambda group, address: ask(replace(cluster, group=group, address=address), timeout),
     )
     answers: list[_Answers] = []
     for group, result in results.items():
         if isinstance(result, NotReady):
-            settings = client_parts(cluster.folder, group=group)["settings"]
+            settings = client_parts(cluster.directory, group=group)["settings"]
             members = (settings.links[-1] if settings.links else settings.genesis).config.members
             answers.append(([SilentNode(member.name, str(result)) for member in members], {}))
         elif isinstance(result, BftkitError):

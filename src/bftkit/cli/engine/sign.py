@@ -78,15 +78,15 @@ def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Gen
     Raises ConfigurationError if there is none.
     """
     from bftkit.admin.request_file import keys_of_operators, read_operator_keys
-    from bftkit.admin.testnet import OPERATOR_FOLDER
+    from bftkit.admin.testnet import OPERATOR_DIR
     from bftkit.errors import ConfigurationError
     from bftkit.host.network.credentials import read_private_key
 
     if files:
         return [read_private_key(path) for path in files]
-    found = read_operator_keys(cluster.folder)
+    found = read_operator_keys(cluster.directory)
     if not found:
-        raise ConfigurationError(f"found no operator key in {cluster.folder / OPERATOR_FOLDER}: specify one with --key")
+        raise ConfigurationError(f"found no operator key in {cluster.directory / OPERATOR_DIR}: specify one with --key")
     return keys_of_operators(genesis, found)
 
 
@@ -128,15 +128,15 @@ def submit_change(*, files: tuple[Path, ...], timeout: float, cluster: ClusterLo
 async def _submit(request: "RequestFile", cluster: ClusterLocation, timeout: float) -> Printed:
     import msgspec
 
-    from bftkit.admin.cluster_folder import ClusterFolder
+    from bftkit.admin.cluster_dir import ClusterDirectory
 
-    command, folder = request.command(), ClusterFolder(cluster.folder)
+    command, directory = request.command(), ClusterDirectory(cluster.directory)
     async with cluster.operator() as operator:
         record = await operator.with_pause(await operator.carry_out(command, timeout=timeout))
         report = {"from": request.genesis.config.engine, **msgspec.to_builtins(record)}
-        printed = await with_tolerance(operator, cluster.folder, report, swap_text(report))
-    folder.update_if_possible(operator)
-    print_problems(folder)
+        printed = await with_tolerance(operator, cluster.directory, report, swap_text(report))
+    directory.update_if_possible(operator)
+    print_problems(directory)
     return printed
 
 

@@ -30,7 +30,7 @@ _tokens_option = click.option(
 def _tokens(cluster: ClusterLocation, file: Path | None) -> "Tokens":
     from bftkit.web import Tokens
 
-    return Tokens.of_client(cluster.folder) if file is None else Tokens(file)
+    return Tokens.of_client(cluster.directory) if file is None else Tokens(file)
 
 
 @click.group(cls=CommandGroup, invoke_without_command=True)

@@ -16,7 +16,7 @@ def observer() -> None:
 
 
 @observer.command()
-@click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
+@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 @cluster_option
 @click.option(
     "--seed", "seeds", multiple=True, required=True, metavar="HOST:PORT", help="A member or another observer."
@@ -32,13 +32,16 @@ def observer() -> None:
 @click.option("--metrics", default="", metavar="HOST:PORT", help="Address for /livez, /readyz and /metrics.")
 @authority_option
 @json_option
-def new(*, folder: Path, cluster: ClusterLocation, as_json: bool, **options: Any) -> None:
+def new(*, directory: Path, cluster: ClusterLocation, as_json: bool, **options: Any) -> None:
     """Create an observer in DIR, named after the directory. Start it with `bftkit node run DIR`.
 
     Its certificate grants read access to all data. The cluster is not changed and does not need to be running.
     """
     from bftkit.admin.observers import new_observer
 
-    address, name = new_observer(folder, cluster.folder, group=cluster.group, **options), folder.absolute().name
-    text = f"observer {name} will serve at {address}\nnext: bftkit node run {folder}"
-    emit({"name": name, "address": address, "folder": str(folder)}, text, as_json=as_json)
+    address, name = (
+        new_observer(directory, cluster.directory, group=cluster.group, **options),
+        directory.absolute().name,
+    )
+    text = f"observer {name} will serve at {address}\nnext: bftkit node run {directory}"
+    emit({"name": name, "address": address, "directory": str(directory)}, text, as_json=as_json)

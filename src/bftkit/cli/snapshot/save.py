@@ -14,7 +14,7 @@ from bftkit.cli.main import FINE, exit_code_of
 from bftkit.cli.options import (
     SECONDS,
     emit,
-    in_a_folder,
+    in_a_dir,
     json_option,
     print_progress,
     refuse_options,
@@ -32,15 +32,15 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@click.argument("file", type=click.Path(path_type=Path), callback=in_a_folder)
+@click.argument("file", type=click.Path(path_type=Path), callback=in_a_dir)
 @click.option("--from", "member", metavar="MEMBER", help="Save this running member's latest snapshot. Needs no quorum.")
 @click.option(
-    "--from-folder",
-    "folder",
+    "--from-dir",
+    "directory",
     type=click.Path(path_type=Path, exists=True, file_okay=False),
     help="Save the latest snapshot in this node or data directory. Needs no quorum.",
 )
-@click.option("--replay", is_flag=True, help="With --from-folder: also replay the log after the snapshot.")
+@click.option("--replay", is_flag=True, help="With --from-dir: also replay the log after the snapshot.")
 @click.option("--application", default="", help="The package.module:Class to use if the genesis file has none.")
 @click.option(
     "--wait", default=600.0, show_default=True, type=SECONDS, help="Seconds to wait for the members to take a snapshot."
@@ -52,7 +52,7 @@ def save(
     *,
     file: Path,
     member: str | None,
-    folder: Path | None,
+    directory: Path | None,
     replay: bool,
     application: str,
     wait: float,
@@ -63,41 +63,45 @@ def save(
     """Write a certified snapshot to FILE, including every command acknowledged so far.
 
     The cluster directory must contain an operator key. For a sharded cluster, FILE is a new directory with one backup
-    per group. The groups are not saved at the same instant. Use --group, --from or --from-folder to add missing groups
+    per group. The groups are not saved at the same instant. Use --group, --from or --from-dir to add missing groups
     to that directory.
     """
     from bftkit.admin.backup.backup_set import BackupSet
-    from bftkit.admin.backup.from_folder import first_genesis_in, replay_folder, save_from_folder
+    from bftkit.admin.backup.from_dir import first_genesis_in, replay_dir, save_from_dir
     from bftkit.admin.backup.from_members import BackupOptions, save_backup, save_from_member
     from bftkit.admin.each_group import groups_in, stored_groups
     from bftkit.client.config import client_parts
 
-    if member is not None and folder is not None:
-        raise click.UsageError("--from and --from-folder are mutually exclusive")
-    if replay and folder is None:
-        raise click.UsageError("--replay needs --from-folder")
-    if folder is not None:
-        refuse_options(("--wait", "--timeout"), "does not apply with --from-folder")
+    if member is not None and directory is not None:
+        raise click.UsageError("--from and --from-dir are mutually exclusive")
+    if replay and directory is None:
+        raise click.UsageError("--replay needs --from-dir")
+    if directory is not None:
+        refuse_options(("--wait", "--timeout"), "does not apply with --from-dir")
     options = BackupOptions(application=application, timeout_s=timeout, wait_s=wait)
 
     async def save_one(path: Path, group: int | None, address: str) -> "SavedBackup":
-        if folder is not None:
+        if directory is not None:
             # Block the event loop to save one group at a time: each replay needs as much memory as a node.
-            return (replay_folder if replay else save_from_folder)(folder, path, application, group)[0]
+            return (replay_dir if replay else save_from_dir)(directory, path, application, group)[0]
         of_group = msgspec.structs.replace(options, group=group, address=address)
         if member is not None:
-            return await save_from_member(cluster.folder, path, member, of_group)
-        return await save_backup(cluster.folder, path, of_group)
+            return await save_from_member(cluster.directory, path, member, of_group)
+        return await save_backup(cluster.directory, path, of_group)
 
-    groups = list(groups_in(cluster.folder) if folder is None else stored_groups(folder))
-    is_of_one = member is not None or folder is not None
+    groups = list(groups_in(cluster.directory) if directory is None else stored_groups(directory))
+    is_of_one = member is not None or directory is not None
     if not groups and file.is_dir():
         raise click.UsageError(f"{file} is a directory")
     if not groups and is_of_one and file.exists():
         raise click.UsageError(f"{file} already exists, and may be a newer backup: choose another name")
     group = groups[0] if groups and cluster.group is None else cluster.group
-    first = first_genesis_in(folder, group) if folder else client_parts(cluster.folder, group=group)["settings"].genesis
-    record_in = cluster.folder if _is_folder_of(first, cluster) else None
+    first = (
+        first_genesis_in(directory, group)
+        if directory
+        else client_parts(cluster.directory, group=group)["settings"].genesis
+    )
+    record_in = cluster.directory if _is_dir_of(first, cluster) else None
     if groups:
         backups = BackupSet(file, first)
         wanted = [each for each in backups.missing if each in groups and cluster.group in (None, each)]
@@ -132,14 +136,14 @@ def _save_groups(
     notes = [(group, line) for group, each in saved.items() for line in _promises(each, "that height", "its request")]
     lines = by_groups([*notes, *((group, f"not saved: {printable(str(error))}") for group, error in errors.items())])
     if missing:
-        lines.append(f"{backups.folder} cannot be restored without {named_groups(missing)}: add each with --group.")
+        lines.append(f"{backups.directory} cannot be restored without {named_groups(missing)}: add each with --group.")
     elif saved:
         lines.append(
-            f"{backups.folder} has all groups. Each is consistent, but they were not saved at the same instant."
+            f"{backups.directory} has all groups. Each is consistent, but they were not saved at the same instant."
         )
-        _record(record_in, min(each.at for each in saved.values()), None, backups.folder)
+        _record(record_in, min(each.at for each in saved.values()), None, backups.directory)
     document = {
-        "folder": str(backups.folder.absolute()),
+        "directory": str(backups.directory.absolute()),
         "groups": [{"group": group, **msgspec.to_builtins(each)} for group, each in saved.items()],
         "missing": missing,
         "errors": [{"group": group, "error": str(error)} for group, error in errors.items()],
@@ -148,11 +152,11 @@ def _save_groups(
     return next(map(exit_code_of, errors.values()), FINE)
 
 
-def _is_folder_of(first: "Genesis", cluster: ClusterLocation) -> bool:
+def _is_dir_of(first: "Genesis", cluster: ClusterLocation) -> bool:
     from bftkit.client.config import client_parts
 
     try:
-        parts = client_parts(cluster.folder, group=first.config.group)
+        parts = client_parts(cluster.directory, group=first.config.group)
         return bool(parts["settings"].genesis.cluster_digest() == first.cluster_digest())
     except ConfigurationError:
         return False  # a surviving machine may have only its node directory

@@ -61,18 +61,18 @@ def group_address(address: str, group: int) -> str:
     return f"{host}:{int(port) + PORTS_PER_GROUP * group}" if address else ""
 
 
-def group_of_folder(folder: Path) -> int | None:
+def group_of_dir(directory: Path) -> int | None:
     """Return the group number in a directory name of the form "group-N", or None."""
-    found = re.fullmatch("group-([0-9]+)", folder.name)
+    found = re.fullmatch("group-([0-9]+)", directory.name)
     return int(found[1]) if found else None
 
 
-def group_folders(folder: Path) -> dict[int, Path]:
+def group_dirs(directory: Path) -> dict[int, Path]:
     """Return the group subdirectories of a data or client directory, sorted by group number."""
-    found = ((group_of_folder(path), path) for path in folder.glob("group-*/"))
+    found = ((group_of_dir(path), path) for path in directory.glob("group-*/"))
     return dict(sorted((group, path) for group, path in found if group is not None))
 
 
-def group_folder(folder: Path, genesis: GenesisConfig) -> Path:
+def group_dir(directory: Path, genesis: GenesisConfig) -> Path:
     """Return a group's subdirectory of a data or client directory, or the directory itself if unsharded."""
-    return folder / f"group-{genesis.cluster.group}" if isinstance(genesis, GroupGenesis) else folder
+    return directory / f"group-{genesis.cluster.group}" if isinstance(genesis, GroupGenesis) else directory

@@ -38,10 +38,10 @@ from bftkit.host.config.genesis_schema import (
     SlotsSection,
 )
 from bftkit.host.config.group_checks import check_groups, check_node
-from bftkit.host.config.groups import GroupGenesis, group_address, group_folder, group_genesis
+from bftkit.host.config.groups import GroupGenesis, group_address, group_dir, group_genesis
 from bftkit.host.config.hosts import address_key
 from bftkit.host.config.node_schema import (
-    DATA_FOLDER,
+    DATA_DIR,
     AuditSection,
     HistorySection,
     KeysSection,
@@ -58,7 +58,7 @@ from bftkit.host.config.schema import split_address
 from bftkit.host.config.toml_file import ConfigFile, Values, dotted
 from bftkit.host.config.toml_positions import KeyPath
 from bftkit.host.platform import private_file_problem
-from bftkit.host.storage.existing import check_folder
+from bftkit.host.storage.existing import check_dir
 from bftkit.host.storage.plain_file import reading_files
 
 __all__ = [
@@ -133,7 +133,7 @@ def group_config(config: NodeConfig, group: int | None) -> NodeConfig:
     genesis, replace = group_genesis(config.genesis, group), msgspec.structs.replace
     if genesis is config.genesis:
         return config
-    number, data = genesis.cluster.group, group_folder(Path(config.node.data), genesis)
+    number, data = genesis.cluster.group, group_dir(Path(config.node.data), genesis)
     addresses = {name: group_address(getattr(config.node, name), number) for name in OwnAddresses.__struct_fields__}
     chain = str(data / CHAIN_FILE) if (data / CHAIN_FILE).is_file() else ""
     skip = ", ".join(config.node.skipped_by_group().get(number, ()))
@@ -197,10 +197,10 @@ def check_files(
     return list(distinct.values())
 
 
-def refuse_retired(folder: Path) -> None:
+def refuse_retired(directory: Path) -> None:
     """Raise ConfigurationError if the directory belongs to a member that has left its cluster."""
-    if (folder / RETIRED_FILE).is_file() and not (folder / NODE_FILE).is_file():
-        raise ConfigurationError(f"{folder} is retired: its member has left the cluster and cannot be restarted")
+    if (directory / RETIRED_FILE).is_file() and not (directory / NODE_FILE).is_file():
+        raise ConfigurationError(f"{directory} is retired: its member has left the cluster and cannot be restarted")
 
 
 def engine_options(genesis: GenesisConfig, engine: EngineSpec) -> Any:
@@ -265,7 +265,7 @@ def _check_file(path: Path, engines: Engines, problems: list[Problem]) -> NodeCo
     found: list[Problem] = []
     try:
         if config := _read_node(path, engines, found):
-            check_folder(config.node.data)
+            check_dir(config.node.data)
     except UnsupportedFormat as error:
         config, found = None, [Problem(file=str(path), message=str(error))]
     problems += found
@@ -391,16 +391,16 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_k
     if not file.is_readable:
         return None
     values = file.with_environment(NodeFile)
-    folder = path.absolute().parent
+    directory = path.absolute().parent
     node = values.get("node", {})
     genesis = None
-    genesis_path = folder / node.get("genesis", GENESIS_FILE)
+    genesis_path = directory / node.get("genesis", GENESIS_FILE)
     if genesis_path.is_file():
         genesis = _read_genesis(genesis_path, engines, problems)
     else:
         file.note(("node", "genesis"), f"there is no genesis file at {genesis_path}")
     names = [member.name for member in genesis.members] if genesis else []
-    chain = str(folder / node["chain"]) if node.get("chain") else ""
+    chain = str(directory / node["chain"]) if node.get("chain") else ""
     if chain and not Path(chain).is_file():
         file.note(
             ("node", "chain"),
@@ -414,7 +414,7 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_k
         check_addresses(file, msgspec.convert(node, NodeSection), values.get("peers", {}), genesis)
         check_node(file, msgspec.convert(node, NodeSection), len(genesis.groups))
     written = msgspec.structs.asdict(msgspec.convert(values.get("keys", {}), KeysSection))
-    keys = {name: str(folder / value) if value else "" for name, value in written.items()}
+    keys = {name: str(directory / value) if value else "" for name, value in written.items()}
     signer = msgspec.convert(values.get("signer", {}), SignerSection)
     if signer.address and not re.fullmatch("[0-9a-fA-F]{64}", signer.public_key):
         file.note(("signer", "public_key"), "a node with a signer needs signer.public_key, as 64 hex digits")
@@ -424,15 +424,15 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_k
     if genesis is None or _errors(problems) > before:
         # Report an incompatible data directory instead: another release's keys look like typos, but fixing them would
         # not let the node start.
-        check_folder(folder / node.get("data", DATA_FOLDER))
+        check_dir(directory / node.get("data", DATA_DIR))
         return None
     settings = msgspec.convert(values, NodeFile)
-    data = str(folder / settings.node.data)
+    data = str(directory / settings.node.data)
     sections = {field: getattr(settings, field) for field in NodeFile.__struct_fields__}
     sections["node"] = msgspec.structs.replace(settings.node, genesis=str(genesis_path), chain=chain, data=data)
     sections["keys"] = KeysSection(**keys)
     sections["signer"] = msgspec.structs.replace(
-        signer, address=signer_address_in(folder, signer.address), certificates=str(folder / signer.certificates)
+        signer, address=signer_address_in(directory, signer.address), certificates=str(directory / signer.certificates)
     )
     return NodeConfig(path=str(path.absolute()), genesis=genesis, **sections)
 

@@ -11,10 +11,10 @@ from bftkit.core.membership import name_problem
 from bftkit.core.skip import format_entry, parse_entry
 from bftkit.host.config.schema import RELOAD, RESTART, address_rule, key, optional_address_rule, reachable_address_rule
 
-DATA_FOLDER: Final = "data"
+DATA_DIR: Final = "data"
 UNIX: Final = "unix:"
 """Prefix of a Unix socket address."""
-MOST_WORKERS: Final = 256
+MAX_WORKERS: Final = 256
 """Maximum number of worker processes per machine, enough for one per group. One group can keep about four busy."""
 MAX_CLIENTS: Final = 2_000
 """Default for `runtime.max_clients`: 1,000 workers plus their replacements during a rolling restart."""
@@ -22,9 +22,9 @@ _PLACE = re.compile(r"((0|[1-9][0-9]{0,2}):)?[0-9]{1,18}/(-?[0-9]{1,9}|batch|rea
 
 
 def _workers_rule(value: int | str) -> str | None:
-    if isinstance(value, str) or 0 <= value <= MOST_WORKERS:
+    if isinstance(value, str) or 0 <= value <= MAX_WORKERS:
         return None
-    return f'workers must be from 0 to {MOST_WORKERS}, or "auto"'
+    return f'workers must be from 0 to {MAX_WORKERS}, or "auto"'
 
 
 def log_limit_rule(value: int | str) -> str | None:
@@ -102,7 +102,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
             _optional_file_rule,
         ),
     ] = ""
-    data: Annotated[str, key("Directory for the log and snapshots.", RESTART, file_rule)] = DATA_FOLDER
+    data: Annotated[str, key("Directory for the log and snapshots.", RESTART, file_rule)] = DATA_DIR
     has_run: Annotated[
         bool, key("Refuse to start with an empty data directory. Not supported in sharded clusters.", RESTART)
     ] = False
@@ -185,9 +185,9 @@ def dialled_signer_rule(value: str) -> str | None:
     return signer_address_rule(value) if value.startswith(UNIX) else reachable_address_rule(value)
 
 
-def signer_address_in(folder: Path, address: str) -> str:
+def signer_address_in(directory: Path, address: str) -> str:
     """Resolve a Unix socket address against a directory; return other addresses unchanged."""
-    return f"{UNIX}{folder.absolute() / address.removeprefix(UNIX)}" if address.startswith(UNIX) else address
+    return f"{UNIX}{directory.absolute() / address.removeprefix(UNIX)}" if address.startswith(UNIX) else address
 
 
 class SignerSection(msgspec.Struct, frozen=True, kw_only=True):
@@ -213,7 +213,7 @@ class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
     workers: Annotated[
         int | Literal["auto"],
         key(
-            f"Number of signature verification processes, from 0 to {MOST_WORKERS}; auto scales with the core count. "
+            f"Number of signature verification processes, from 0 to {MAX_WORKERS}; auto scales with the core count. "
             "In a sharded cluster, the number of processes that run the groups, at least 1; auto is one per core.",
             RESTART,
             _workers_rule,

@@ -99,8 +99,9 @@ def load_observer_file(path: Path) -> ObserverFile:
     values = file.with_environment(ObserverFile) if file.is_readable else {}
     if any(problem.severity == "error" for problem in problems):
         raise ConfigurationError(render(problems), problems)
-    found, folder = msgspec.convert(values, ObserverFile), path.absolute().parent
+    found, directory = msgspec.convert(values, ObserverFile), path.absolute().parent
     paths = {
-        name: str(folder / getattr(found.observer, name)) for name in ("genesis", "data", "signing_key", "certificates")
+        name: str(directory / getattr(found.observer, name))
+        for name in ("genesis", "data", "signing_key", "certificates")
     }
     return msgspec.structs.replace(found, observer=msgspec.structs.replace(found.observer, **paths))

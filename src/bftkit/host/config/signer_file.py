@@ -15,7 +15,7 @@ from bftkit.host.storage.plain_file import reading_files
 
 SIGNER_FILE = "signer.toml"
 FIRST_KEY_FILE = "keys/consensus.key"
-TLS_FOLDER = "keys/tls"
+TLS_DIR = "keys/tls"
 
 
 class ServiceSection(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,12 +36,12 @@ class SignerFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @reading_files()
-def load_signer_file(folder: Path) -> ServiceSection:
+def load_signer_file(directory: Path) -> ServiceSection:
     """Return the settings in a signer's directory; raises ConfigurationError with all problems."""
     problems: list[Problem] = []
-    file = ConfigFile(folder / SIGNER_FILE, problems)
+    file = ConfigFile(directory / SIGNER_FILE, problems)
     values = file.table((), file.content, SignerFile) if file.is_readable else {}
     if problems:
         raise ConfigurationError(render(problems), problems)
     found = msgspec.convert(values, SignerFile).service
-    return msgspec.structs.replace(found, listen=signer_address_in(folder, found.listen))
+    return msgspec.structs.replace(found, listen=signer_address_in(directory, found.listen))

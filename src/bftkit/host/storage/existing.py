@@ -22,7 +22,7 @@ def open_existing(root: str | os.PathLike[str]) -> Storage | None:
     return FileStorage(root) if os.path.lexists(os.path.join(root, "log")) else None
 
 
-def check_folder(root: str | os.PathLike[str]) -> None:
+def check_dir(root: str | os.PathLike[str]) -> None:
     """Raise `UnsupportedFormat` if this release cannot read the files in a data directory. Modifies nothing."""
     _refuse_databases(root)
     if not os.path.isdir(root):

@@ -35,8 +35,8 @@ def read_log(log: Path) -> Iterator[tuple[str, bytes]]:
             raise ConfigurationError(f"{file} cannot be read: {error.strerror}") from error
 
 
-def _files(folder: Path) -> list[Path]:
-    return sorted(file for file in folder.glob("*.jsonl") if first_sequence(file.name) is not None)
+def _files(directory: Path) -> list[Path]:
+    return sorted(file for file in directory.glob("*.jsonl") if first_sequence(file.name) is not None)
 
 
 def owner_of(path: Path) -> str | None:

@@ -18,7 +18,7 @@ from bftkit.host.network.authenticator import Authenticator, HelloFactory
 from bftkit.host.network.connection import FramedConnection, NetworkTuning
 from bftkit.host.network.credentials import CredentialFiles
 from bftkit.host.network.listener import Listener, OnRefused, Refusals, host_and_port
-from bftkit.node.safety.data_folder import client_limit
+from bftkit.node.safety.data_dir import client_limit
 from bftkit.protocol.wire.framing import Frame, FrameType, message_header
 from bftkit.protocol.wire.handshake import REVOKED, revocation_problem
 from bftkit.protocol.wire.permissions import ALLOWED, SenderRole, denial

@@ -50,7 +50,7 @@ from bftkit.node.frontend.client_listener import ClientConnection, ClientListene
 from bftkit.node.monitoring.certificate_events import watch_certificate
 from bftkit.node.reconfig.epoch_history import links_after
 from bftkit.node.reconfig.rotated_keys import KeyFiles
-from bftkit.node.safety.data_folder import open_data_folder
+from bftkit.node.safety.data_dir import open_data_dir
 from bftkit.node.signing.link import SignerLink
 from bftkit.plugins import load_engine
 from bftkit.protocol.reconfig.change import keys_of
@@ -59,7 +59,7 @@ from bftkit.protocol.wire.auth import verify
 from bftkit.protocol.wire.framing import Frame, FrameType
 from bftkit.replication.replica.replica import Replica
 
-LEFT_FOLDER = "left"
+LEFT_DIR = "left"
 """Subdirectory that holds the data of groups that have moved to other machines. Operators may delete it."""
 ABSENT = "the group is not on this machine"
 MAX_STANDBY_CLIENTS = 64
@@ -169,7 +169,7 @@ class GroupPlacement:
                     f"{self._data} has data but no {CHAIN_FILE}: create it with `bftkit engine history --export`"
                 )
         elif old:
-            away = self._data.parent / LEFT_FOLDER / f"{self._data.name}-epoch-{len(self.chain.links)}"
+            away = self._data.parent / LEFT_DIR / f"{self._data.name}-epoch-{len(self.chain.links)}"
             away.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
             for path in old:
                 path.replace(away / path.name)
@@ -193,7 +193,7 @@ class _Standby:
         listed = (key_listed_in(link.config, self._name, placement.keys) for link in reversed(placement.chain.links))
         self._key = next(filter(None, listed), placement.keys.first)
         self._hello = hello_of(config, first, self._key, placement.keys.later)
-        book, storage = AddressBook(first.cluster_digest()), open_data_folder(Path(config.node.data))
+        book, storage = AddressBook(first.cluster_digest()), open_data_dir(Path(config.node.data))
         self._addresses = AddressExchange(book, self._name, self._key, (own.address, own.client_address), storage)
         tls = None if config.runtime.insecure else checked_credentials(config, clock.wall_time())
         self._port = ClientListener(

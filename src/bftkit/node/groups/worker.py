@@ -40,7 +40,7 @@ from bftkit.node.process import (
     run_loop,
     tune_process,
 )
-from bftkit.node.safety.data_folder import client_limit
+from bftkit.node.safety.data_dir import client_limit
 from bftkit.node.signature_process import with_length
 from bftkit.plugins import load_engines
 

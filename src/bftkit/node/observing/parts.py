@@ -18,7 +18,7 @@ from bftkit.host.network.certificate_watch import CertificateWatch
 from bftkit.host.network.credentials import CredentialFiles, read_credentials, read_signing_key
 from bftkit.host.storage.interface import Storage
 from bftkit.node.frontend.client_listener import ClientListener
-from bftkit.node.safety.data_folder import open_data_folder
+from bftkit.node.safety.data_dir import open_data_dir
 from bftkit.plugins import load_engines
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.protocol.wire.handshake import LocalIdentity
@@ -50,7 +50,7 @@ class ObserverParts:
             genesis.cluster.id, "observer", own.name, key, b"", self.first.cluster_digest()
         )
         credentials = None if own.insecure else self._credentials()
-        self.storage: Storage = open_data_folder(Path(own.data))
+        self.storage: Storage = open_data_dir(Path(own.data))
         self.port: ClientListener = ClientListener(
             lambda: self.identity,
             own.listen or own.address,

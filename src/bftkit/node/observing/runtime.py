@@ -39,7 +39,7 @@ from bftkit.node.observing.source_links import SourceLinks, environment_of
 from bftkit.node.observing.status import ObserverStatus, metrics_of
 from bftkit.node.recovery import open_state, recover_observer
 from bftkit.node.runtime import LOG_DIRECTORY, NodeTasks
-from bftkit.node.safety.data_folder import damage_found
+from bftkit.node.safety.data_dir import damage_found
 from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.plugins import load_engine
 from bftkit.protocol.reconfig.trust import first_fork

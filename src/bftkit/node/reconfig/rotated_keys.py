@@ -38,11 +38,11 @@ class KeyFiles:
     def __init__(self, first: Path) -> None:
         """Read the original key. Raises ConfigurationError if its file is unusable."""
         self.first: SigningKey = read_signing_key(first)
-        self._folder = first.parent
+        self._directory = first.parent
 
     def later(self) -> tuple[SigningKey, ...]:
         """Return the rotated keys, the newest last."""
-        return read_rotated_keys(self._folder)
+        return read_rotated_keys(self._directory)
 
     def find(self, public_key: bytes) -> SigningKey | None:
         """Return the signing key that matches `public_key`, or None."""

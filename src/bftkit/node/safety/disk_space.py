@@ -20,9 +20,9 @@ from bftkit.replication.replica.sync.log_budget import SEGMENTS
 MEASURE_EVERY_S = 0.5
 
 
-def free_bytes_in(folder: Path) -> int:
+def free_bytes_in(directory: Path) -> int:
     """Return the bytes available to unprivileged users on a directory's file system. Raises OSError on failure."""
-    return shutil.disk_usage(folder).free
+    return shutil.disk_usage(directory).free
 
 
 async def measure_disk(

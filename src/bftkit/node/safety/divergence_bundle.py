@@ -185,11 +185,13 @@ class Bundle:
             self._verify(name, digest)
 
     @classmethod
-    def open(cls, folder: Path) -> Self:
+    def open(cls, directory: Path) -> Self:
         """Open the bundle in a directory."""
-        if not folder.is_dir():
-            raise ConfigurationError(f"{folder} is not a directory: specify the bundle directory containing {REPORT}")
-        return cls(FileStorage(folder), "")
+        if not directory.is_dir():
+            raise ConfigurationError(
+                f"{directory} is not a directory: specify the bundle directory containing {REPORT}"
+            )
+        return cls(FileStorage(directory), "")
 
     def has(self, name: str) -> bool:
         """Return whether a file is part of the bundle."""

@@ -21,7 +21,7 @@ from bftkit.replication.replica.records import RecordKind
 
 STARTED_FILE = "started"
 """Marker file which records that a log was created in the data directory."""
-_CONTENT = b"A node has run in this folder. It refuses to start here without its log.\n"
+_CONTENT = b"A node has run in this directory. It refuses to start here without its log.\n"
 
 
 def identity_of(genesis: Genesis, name: str) -> bytes:

@@ -131,8 +131,8 @@ class Freezer:
         publish(EvidenceFound(" ".join(self.explain())))
         self.explained.set()
         machine = self._apply_loop.executor.application
-        # A second instance of a machine with files of its own might open the same files, except with `in_folder`.
-        shares_files = self._apply_loop.executor.durable is not None and not hasattr(machine, "in_folder")
+        # A second instance of a machine with files of its own might open the same files, except with `in_dir`.
+        shares_files = self._apply_loop.executor.durable is not None and not hasattr(machine, "in_dir")
         if self.bundle and getattr(self._storage, "root", "") and not shares_files:
             self.difference = await find_first_difference(self.bundle)
             publish(EvidenceFound(str(self.difference)))

@@ -26,8 +26,8 @@ from bftkit.errors import (
     StorageLocked,
     UnsupportedFormat,
 )
-from bftkit.host.config.node_schema import DATA_FOLDER, UNIX
-from bftkit.host.config.signer_file import FIRST_KEY_FILE, TLS_FOLDER, load_signer_file
+from bftkit.host.config.node_schema import DATA_DIR, UNIX
+from bftkit.host.config.signer_file import FIRST_KEY_FILE, TLS_DIR, load_signer_file
 from bftkit.host.log_lines import log_event
 from bftkit.host.network.connection import NetworkTuning
 from bftkit.host.network.credentials import read_credentials, read_private_key, server_context
@@ -65,16 +65,16 @@ _LOGGER = logging.getLogger("bftkit.signer")
 
 
 @ignoring_sighup()
-def run_signer(folder: Path, *, forget_checkpoints: bool = False) -> None:
+def run_signer(directory: Path, *, forget_checkpoints: bool = False) -> None:
     """Run the signer configured in a directory until SIGTERM or SIGINT. Startup and runtime errors propagate."""
 
     async def until_signal() -> None:
         with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
             async with anyio.create_task_group() as tasks:
-                service = SignerService(folder, forget_checkpoints=forget_checkpoints)
+                service = SignerService(directory, forget_checkpoints=forget_checkpoints)
                 await tasks.start(service.run)
-                notify(folder.name, READY=1)
-                tasks.start_soon(feed_watchdog, folder.name, service.finish_calls)
+                notify(directory.name, READY=1)
+                tasks.start_soon(feed_watchdog, directory.name, service.finish_calls)
                 await anext(signals)
                 tasks.cancel_scope.cancel()
 
@@ -92,16 +92,16 @@ def run_signer(folder: Path, *, forget_checkpoints: bool = False) -> None:
 class SignerService:
     """Serves the nodes of one member. The requests of a group are handled one at a time, from any connection."""
 
-    def __init__(self, folder: Path, *, forget_checkpoints: bool = False) -> None:
+    def __init__(self, directory: Path, *, forget_checkpoints: bool = False) -> None:
         """Load the settings and keys. Raises ConfigurationError if they are invalid."""
-        self._folder, self._forgets = folder, forget_checkpoints
-        own = self._own = load_signer_file(folder)
-        self._tls = None if own.listen.startswith(UNIX) else server_context(read_credentials(folder / TLS_FOLDER))
+        self._directory, self._forgets = directory, forget_checkpoints
+        own = self._own = load_signer_file(directory)
+        self._tls = None if own.listen.startswith(UNIX) else server_context(read_credentials(directory / TLS_DIR))
         self._failpoints = parse_failpoints(os.environ.get(VARIABLE, ""))
-        self._keys_folder = (folder / FIRST_KEY_FILE).parent
+        self._keys_dir = (directory / FIRST_KEY_FILE).parent
         self._seen = self._key_files()
-        is_retired = self._seen and not (folder / FIRST_KEY_FILE).exists()
-        keys = map(read_private_key, self._seen if is_retired else (folder / FIRST_KEY_FILE, *self._seen))
+        is_retired = self._seen and not (directory / FIRST_KEY_FILE).exists()
+        keys = map(read_private_key, self._seen if is_retired else (directory / FIRST_KEY_FILE, *self._seen))
         self._keys: dict[bytes, PrivateKey] = {key.public_key: key for key in keys}
         # A slow token may exceed the node's timeout. Cache signatures so that the retry is faster.
         self._sign_once = {group: lru_cache(MAX_CONNECTIONS * MAX_STATEMENTS)(self._sign) for group in own.groups}
@@ -135,7 +135,7 @@ class SignerService:
             await worker.do_in_thread(lambda: None)
 
     def _open_disk(self, opened: AsyncExitStack) -> None:
-        if not (data := self._folder / DATA_FOLDER).is_dir():  # creating it would fail in the systemd sandbox
+        if not (data := self._directory / DATA_DIR).is_dir():  # creating it would fail in the systemd sandbox
             raise self._without_guard(f"{data} is missing")
         storage: Storage = FileStorage(data)
         if self._failpoints:
@@ -149,7 +149,7 @@ class SignerService:
                     guard.persist(guard.machine.forget_checkpoints())
             self._runs = RunNumbers(storage, self._own.member)
         except StorageLocked as error:
-            raise StorageLocked(f"another signer is running in {self._folder}") from error
+            raise StorageLocked(f"another signer is running in {self._directory}") from error
         except StorageError as error:
             if (
                 isinstance(error, UnsupportedFormat)
@@ -161,7 +161,7 @@ class SignerService:
 
     def _without_guard(self, reason: object) -> ConfigurationError:
         return ConfigurationError(
-            f"{self._folder} has no intact guard: {reason}. Without it the signer could contradict its earlier "
+            f"{self._directory} has no intact guard: {reason}. Without it the signer could contradict its earlier "
             "votes, and a backup lacks the latest votes. Replace the member: `bftkit cluster replace`"
         )
 
@@ -247,7 +247,7 @@ class SignerService:
     def _key_files(self) -> dict[Path, int]:
         """Return the files of rotated keys, each with the time of its last change."""
         found = {}
-        for path in rotated_key_files(self._keys_folder).values():
+        for path in rotated_key_files(self._keys_dir).values():
             with suppress(FileNotFoundError):
                 found[path] = path.stat().st_ctime_ns
         return found

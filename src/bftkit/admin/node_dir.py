@@ -42,14 +42,14 @@ from bftkit.node.safety.first_start import FirstStart
 from bftkit.plugins import load_engines
 from bftkit.protocol.wire.auth import SigningKey
 
-KEYS_FOLDER = "keys"
+KEYS_DIR = "keys"
 CONSENSUS_KEY_FILE = "consensus.key"
 """The first key that a node signs its votes with; see `bftkit.node.reconfig.rotated_keys` for later ones."""
 
 
-def read_node_file(folder: Path) -> NodeFile:
+def read_node_file(directory: Path) -> NodeFile:
     """Parse a node's configuration without checking the files it refers to. Raise ConfigurationError if invalid."""
-    path = folder / NODE_FILE
+    path = directory / NODE_FILE
     try:
         content = tomllib.loads(path.read_text(encoding="utf-8"))
         apply_environment(content, NodeFile)
@@ -60,19 +60,19 @@ def read_node_file(folder: Path) -> NodeFile:
         raise ConfigurationError(f"{path}: {error}") from error
 
 
-def data_folder(folder: Path) -> Path:
+def data_dir(directory: Path) -> Path:
     """Return a node's configured data directory, or the default if its configuration is missing or malformed."""
     try:
-        return folder / read_node_file(folder).node.data
+        return directory / read_node_file(directory).node.data
     except ConfigurationError:
-        return folder / "data"
+        return directory / "data"
 
 
-def keys_folder(folder: Path) -> Path:
+def keys_dir(directory: Path) -> Path:
     """Return the key directory of a node or signer. Raise ConfigurationError if it does not hold its own keys."""
-    if (folder / SIGNER_FILE).is_file():
-        return (folder / FIRST_KEY_FILE).parent
-    config = load_node_config(folder / NODE_FILE, load_engines())
+    if (directory / SIGNER_FILE).is_file():
+        return (directory / FIRST_KEY_FILE).parent
+    config = load_node_config(directory / NODE_FILE, load_engines())
     if config.signer.address:
         raise ConfigurationError(
             f"the keys of {config.node.name} are with its signer: run `bftkit keys new` on the signer's directory, and"
@@ -81,20 +81,20 @@ def keys_folder(folder: Path) -> Path:
     return Path(config.keys.consensus).parent
 
 
-def consensus_key(folder: Path) -> SigningKey:
+def consensus_key(directory: Path) -> SigningKey:
     """Return the consensus key in a node directory, or generate a key without writing it."""
-    path = folder / KEYS_FOLDER / CONSENSUS_KEY_FILE
+    path = directory / KEYS_DIR / CONSENSUS_KEY_FILE
     return read_signing_key(path) if path.is_file() else SigningKey.generate()
 
 
-def has_run(folder: Path) -> bool:
+def has_run(directory: Path) -> bool:
     """Return whether a node has been started before. If so, it must never start again with an empty log."""
-    return not FirstStart(data_folder(folder)).is_allowed()
+    return not FirstStart(data_dir(directory)).is_allowed()
 
 
-def write_identity(folder: Path, name: str, key: SigningKey, authority: Authority) -> None:
+def write_identity(directory: Path, name: str, key: SigningKey, authority: Authority) -> None:
     """Write the keys and the certificate of a new node; an interrupted attempt is completed."""
-    keys = folder / KEYS_FOLDER
+    keys = directory / KEYS_DIR
     keys.mkdir(mode=0o700, parents=True, exist_ok=True)
     # `write_credentials` writes this file last. Without it, the others may be from an interrupted attempt.
     if not (keys / AUTHORITY_FILE).is_file():
@@ -117,7 +117,7 @@ def listen_for(address: str) -> str:
 
 
 def write_node(
-    folder: Path,
+    directory: Path,
     name: str,
     genesis: str,
     *,
@@ -131,19 +131,19 @@ def write_node(
     `chain` is the epoch chain file of a member that joins later. `peers` is the `[peers]` table. `addresses` holds
     additional `[node]` keys, such as `address` and `listen`.
     """
-    (folder / "data").mkdir(mode=0o700, exist_ok=True)
-    replace_file(folder / GENESIS_FILE, genesis.encode())
-    write_unit(folder)
+    (directory / "data").mkdir(mode=0o700, exist_ok=True)
+    replace_file(directory / GENESIS_FILE, genesis.encode())
+    write_unit(directory)
     node = NodeFile(
         node=NodeSection(name=name, chain=chain, **addresses),
         peers=dict(peers or {}),
         keys=KeysSection(
-            consensus=f"{KEYS_FOLDER}/{CONSENSUS_KEY_FILE}",
-            tls_key=f"{KEYS_FOLDER}/{CERTIFICATE_KEY_FILE}",
-            tls_certificate=f"{KEYS_FOLDER}/{CERTIFICATE_FILE}",
-            authority=f"{KEYS_FOLDER}/{AUTHORITY_FILE}",
+            consensus=f"{KEYS_DIR}/{CONSENSUS_KEY_FILE}",
+            tls_key=f"{KEYS_DIR}/{CERTIFICATE_KEY_FILE}",
+            tls_certificate=f"{KEYS_DIR}/{CERTIFICATE_FILE}",
+            authority=f"{KEYS_DIR}/{AUTHORITY_FILE}",
         ),
         runtime=RuntimeSection(insecure=insecure),
     )
     # The node's own file comes last, because the directory counts as complete once it is there.
-    replace_file(folder / NODE_FILE, render_node(node).encode())
+    replace_file(directory / NODE_FILE, render_node(node).encode())

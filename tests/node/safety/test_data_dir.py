@@ -1,4 +1,4 @@
-"""The data folder: start errors, repaired damage, file limits."""
+"""The data directory: start errors, repaired damage, file limits."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from bftkit.errors import ConfigurationError
 from bftkit.node.cluster import Cluster
 from bftkit.node.components import NodeComponents
 from bftkit.node.process import main
-from bftkit.node.safety.data_folder import client_limit, open_data_folder, raise_open_files
+from bftkit.node.safety.data_dir import client_limit, open_data_dir, raise_open_files
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.sim.workload import Sum
 
@@ -29,7 +29,7 @@ OTHER_USER = 65_534
 
 @pytest.fixture
 def member(tmp_path) -> Path:
-    """The folder of a member that has never started."""
+    """The directory of a member that has never started."""
     write_testnet(tmp_path / "net", NewCluster(replicas=1, engine="solo", base_port=0))
     return tmp_path / "net" / "n0"
 
@@ -42,31 +42,31 @@ def refusal(said: str) -> str:
 
 
 @pytest.mark.parametrize("place", ["data", "data/log", "data/snapshots"])
-def test_a_file_in_place_of_the_folder_is_an_error(member, place, capfd):
+def test_a_file_in_place_of_the_directory_is_an_error(member, place, capfd):
     shutil.rmtree(member / "data", ignore_errors=True)
     (member / place).parent.mkdir(exist_ok=True)
-    (member / place).write_text("not a folder")
+    (member / place).write_text("not a directory")
     assert main([str(member)]) == 2
     reason = refusal(capfd.readouterr().err)
     assert str(member / place) in reason
     assert "file" in reason or "Not a directory" in reason
-    assert (member / place).read_text() == "not a folder"
+    assert (member / place).read_text() == "not a directory"
 
 
-def test_a_folder_without_permissions_is_an_error(tmp_path):
-    folder = tmp_path / "data"
-    folder.mkdir(mode=0o500)
+def test_a_directory_without_permissions_is_an_error(tmp_path):
+    directory = tmp_path / "data"
+    directory.mkdir(mode=0o500)
     if os.geteuid():
         with pytest.raises(
             ConfigurationError, match=r"lacks read and write access; it is owned by user .* with mode 500"
         ):
-            open_data_folder(folder)
+            open_data_dir(directory)
         return
-    # Root may write everywhere; another user may not even see a folder below one of root's.
+    # Root may write everywhere; another user may not even see a directory below one of root's.
     os.seteuid(OTHER_USER)
     try:
         with pytest.raises(ConfigurationError, match=r"data cannot be (used|created): "):
-            open_data_folder(folder)
+            open_data_dir(directory)
     finally:
         os.seteuid(0)
 

@@ -6,20 +6,20 @@ from typing import Final
 
 from bftkit.errors import ConfigurationError, TemporaryProblem
 from bftkit.host.platform import open_file_limits, raise_open_file_limit, require_posix
-from bftkit.host.storage.existing import check_folder
+from bftkit.host.storage.existing import check_dir
 from bftkit.host.storage.files import DIRECTORY_MODE, FileStorage
 from bftkit.host.storage.interface import Storage
 from bftkit.host.storage.wal.log import Log
 from bftkit.node.state.keeper import StateKeeper
 
 
-def open_data_folder(path: Path) -> Storage:
-    """Open the storage in a data directory. Raises the same errors as `prepare_data_folder`."""
-    prepare_data_folder(path)
+def open_data_dir(path: Path) -> Storage:
+    """Open the storage in a data directory. Raises the same errors as `prepare_data_dir`."""
+    prepare_data_dir(path)
     return FileStorage(path)
 
 
-def prepare_data_folder(path: Path) -> None:
+def prepare_data_dir(path: Path) -> None:
     """Create the data directory if it is missing, and check that it is usable.
 
     Raises:
@@ -28,7 +28,7 @@ def prepare_data_folder(path: Path) -> None:
         UnsupportedFormat: the directory was written by an incompatible release.
     """
     require_posix("a node's data directory")
-    check_folder(path)
+    check_dir(path)
     try:
         path.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
     except (FileExistsError, NotADirectoryError) as error:
@@ -37,11 +37,11 @@ def prepare_data_folder(path: Path) -> None:
         raise ConfigurationError(f"the data directory {path} cannot be created: a file is in the way") from error
     except OSError as error:
         raise TemporaryProblem(f"the data directory {path} cannot be created: {error.strerror}") from error
-    if (problem := folder_problem(path)) is not None:
+    if (problem := dir_problem(path)) is not None:
         raise TemporaryProblem(f"the data directory {path} cannot be used: {problem}")
 
 
-def folder_problem(path: Path) -> str | None:
+def dir_problem(path: Path) -> str | None:
     """Return why the current user lacks read and write access to a directory, or None."""
     if os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
         return None

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from bftkit.admin.backup.writing import SavedBackup, UnusableSnapshot, scratch_folder, trusts_one_member, writing_backup
+from bftkit.admin.backup.writing import SavedBackup, UnusableSnapshot, scratch_dir, trusts_one_member, writing_backup
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.state_machine import application_name
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
@@ -16,7 +16,7 @@ from bftkit.core.ids import DECODE_ERRORS, ZERO_DIGEST
 from bftkit.core.merkle import MerkleRoot, MerkleTree
 from bftkit.errors import ConfigurationError, Rejected, StorageError
 from bftkit.host.clock import SystemClock
-from bftkit.host.config.groups import group_folder, group_folders, group_genesis
+from bftkit.host.config.groups import group_dir, group_dirs, group_genesis
 from bftkit.host.config.loader import NODE_FILE, NodeConfig, first_genesis, group_config, load_genesis, load_node_config
 from bftkit.host.storage.atomic_write import join, make_durable_directory, replace_file
 from bftkit.host.storage.existing import open_existing
@@ -64,13 +64,13 @@ class _NodeData(NamedTuple):
     """Transitions from the first epoch to the epoch in which the node joined."""
 
 
-def save_from_folder(
-    folder: Path, path: Path, application: str = "", group: int | None = None
+def save_from_dir(
+    directory: Path, path: Path, application: str = "", group: int | None = None
 ) -> tuple[SavedBackup, Genesis]:
     """Save a node's newest intact snapshot as a backup.
 
     Args:
-        folder: The node directory or its data directory.
+        directory: The node directory or its data directory.
         path: The backup file to write.
         application: The "package.module:Class" that verifies the state. Defaults to the class in the genesis file.
         group: The group to back up, in a sharded cluster.
@@ -82,16 +82,16 @@ def save_from_folder(
         ConfigurationError: The directory does not belong to a node, or the file cannot be written.
         Rejected: There is no usable snapshot.
     """
-    node, problems = _node_data(folder, _config_in(folder, group), group), []
+    node, problems = _node_data(directory, _config_in(directory, group), group), []
     names = node.storage.list(SNAPSHOT_DIRECTORY) if node.storage.exists(SNAPSHOT_DIRECTORY) else []
     for name in reversed(names):
         if name.endswith(SUFFIX) and name.removesuffix(SUFFIX).isdecimal():
             try:
-                return _save_snapshot(node, name, path, application or node.application, str(folder)), node.first
+                return _save_snapshot(node, name, path, application or node.application, str(directory)), node.first
             except UnusableSnapshot as error:
                 problems.append(f"{name}: {error}")
     reason = "; ".join(problems) or "the node has not made one yet; --replay executes its log"
-    raise Rejected(f"{folder} holds no usable snapshot: {reason}")
+    raise Rejected(f"{directory} holds no usable snapshot: {reason}")
 
 
 def _save_snapshot(node: _NodeData, name: str, path: Path, application: str, source: str) -> SavedBackup:
@@ -137,25 +137,25 @@ def _version_in_database(data: Path, snapshot: SnapshotManifest) -> Iterator[tup
         raise UnusableSnapshot(str(error)) from error
 
 
-def replay_folder(
-    folder: Path, path: Path, application: str = "", group: int | None = None
+def replay_dir(
+    directory: Path, path: Path, application: str = "", group: int | None = None
 ) -> tuple[SavedBackup, Genesis]:
     """Replay a stopped node's log on top of its snapshot, and save the resulting uncertified state.
 
     The replay works on a temporary copy next to `path` and needs as much memory as a running node. See
-    `save_from_folder` for the arguments, result and exceptions. Errors that would prevent the node from starting are
+    `save_from_dir` for the arguments, result and exceptions. Errors that would prevent the node from starting are
     also raised.
     """
-    config = _config_in(folder, group)
+    config = _config_in(directory, group)
     if config is None:
-        raise ConfigurationError(f"--replay needs the complete node directory, but {folder} has no {NODE_FILE}")
-    node = _node_data(folder, config, group)
+        raise ConfigurationError(f"--replay needs the complete node directory, but {directory} has no {NODE_FILE}")
+    node = _node_data(directory, config, group)
     genesis = node.links[-1].genesis() if node.links else node.first
     try:
         settings = ReplicaSettings.of(config.node.name, genesis, load_engine(genesis.config.engine))
     except ValueError as error:
         raise ConfigurationError(f"{config.path}: {error}") from error
-    with scratch_folder(path) as scratch, ExitStack() as opened:
+    with scratch_dir(path) as scratch, ExitStack() as opened:
         copy = _copy(node.storage, FileStorage(scratch / "data"))
         machine = load_application(application or node.application, scratch / "application")
         executor = Executor(machine, genesis, verify, first=node.first, skip=config.node.skipped_commands())
@@ -164,19 +164,19 @@ def replay_folder(
         log = Log.open(copy, LOG_DIRECTORY, identity, indexed_kinds=bodies, replaceable_kinds=bodies, create=False)
         with closing(log):
             records = (LoggedRecord(each.index, each.kind, each.epoch, each.payload) for each in log.records())
-            start_file = group_folder(Path(config.node.genesis).parent, config.genesis) / START_FILE
+            start_file = group_dir(Path(config.node.genesis).parent, config.genesis) / START_FILE
             replica = recover_replica(
                 settings, executor, state, records, log.next_index, load_engine, node.links, start_file
             )
             position = _execute_log(replica, executor, log, state)
         if not executor.height:
-            raise Rejected(f"{folder} holds neither a snapshot nor a command that can be executed")
+            raise Rejected(f"{directory} holds neither a snapshot nor a command that can be executed")
         end = CheckpointCertificate(Checkpoint(position, executor.height, ZERO_DIGEST, *executor.roots()), None)
         head, stream = _current_state(executor, state)
         manifest = BackupManifest(node.first, replica.transitions, end, head, SystemClock().wall_time(), False)
         with writing_backup(path, manifest) as writer:
             writer.add(stream)
-    return SavedBackup.of(path, manifest, str(folder), "application"), node.first
+    return SavedBackup.of(path, manifest, str(directory), "application"), node.first
 
 
 def _current_state(executor: Executor, state: StateKeeper) -> tuple[MerkleRoot, Iterable[bytes]]:
@@ -213,22 +213,24 @@ def _execute_log(replica: Replica, executor: Executor, log: Log, state: StateKee
     return replica.commits.executing
 
 
-def first_genesis_in(folder: Path, group: int | None) -> Genesis:
+def first_genesis_in(directory: Path, group: int | None) -> Genesis:
     """Return the first genesis stored in a node or data directory, or raise ConfigurationError."""
-    return _node_data(folder, _config_in(folder, group), group).first
+    return _node_data(directory, _config_in(directory, group), group).first
 
 
-def _config_in(folder: Path, group: int | None) -> NodeConfig | None:
-    return group_config(load_node_config(folder, load_engines()), group) if (folder / NODE_FILE).is_file() else None
+def _config_in(directory: Path, group: int | None) -> NodeConfig | None:
+    return (
+        group_config(load_node_config(directory, load_engines()), group) if (directory / NODE_FILE).is_file() else None
+    )
 
 
-def _node_data(folder: Path, config: NodeConfig | None, group: int | None) -> _NodeData:
-    data = folder if config is None else Path(config.node.data)
+def _node_data(directory: Path, config: NodeConfig | None, group: int | None) -> _NodeData:
+    data = directory if config is None else Path(config.node.data)
     if config is None and group is not None:
-        data = group_folders(folder).get(group, folder)
+        data = group_dirs(directory).get(group, directory)
     storage = open_existing(data)
     if storage is None:
-        raise ConfigurationError(f"{folder} is neither the directory nor the data directory of a node that has run")
+        raise ConfigurationError(f"{directory} is neither the directory nor the data directory of a node that has run")
     if config is not None and config.node.chain:
         chain = own_chain(config)
         links = links_until_joined(chain, config)
@@ -236,14 +238,14 @@ def _node_data(folder: Path, config: NodeConfig | None, group: int | None) -> _N
     # Prefer the copy made at the first start: operators may have edited the genesis file to request a hot swap.
     if (data / FIRST_GENESIS_FILE).is_file():
         genesis = load_genesis(data / FIRST_GENESIS_FILE, load_engines())
-        if genesis.groups and data == folder:
-            raise ConfigurationError(f"{folder} holds only one group: pass the machine's directory and --group")
+        if genesis.groups and data == directory:
+            raise ConfigurationError(f"{directory} holds only one group: pass the machine's directory and --group")
         genesis = group_genesis(genesis, group)
     elif config is not None:
         genesis = config.genesis
     else:
         raise ConfigurationError(
-            f"{folder} has no {FIRST_GENESIS_FILE}: pass the directory that contains the node's {NODE_FILE}"
+            f"{directory} has no {FIRST_GENESIS_FILE}: pass the directory that contains the node's {NODE_FILE}"
         )
     return _NodeData(
         storage, data, first_genesis(genesis, load_engine(genesis.cluster.engine)), genesis.cluster.application

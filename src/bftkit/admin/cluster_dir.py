@@ -4,25 +4,25 @@ from collections.abc import Collection, Sequence
 from functools import partial
 from pathlib import Path
 
-from bftkit.admin.node_folder import (
+from bftkit.admin.node_dir import (
     consensus_key,
     has_run,
-    keys_folder,
+    keys_dir,
     listen_for,
     read_node_file,
     write_identity,
     write_node,
 )
 from bftkit.admin.operator import Operator
-from bftkit.admin.retirement import removed_folders, retire
-from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, are_free, choose_ports
+from bftkit.admin.retirement import removed_dirs, retire
+from bftkit.admin.testnet import AUTHORITY_DIR, HOST, are_free, choose_ports
 from bftkit.client.config import cluster_of, find_client_file, read_client_file
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.membership import Member, name_problem
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.host.config.addresses import address_hints, next_port, own_addresses
 from bftkit.host.config.chain_file import CHAIN_FILE, ChainFile, advance_chain, write_chain
-from bftkit.host.config.groups import PORTS_PER_GROUP, group_address, group_folder, group_genesis
+from bftkit.host.config.groups import PORTS_PER_GROUP, group_address, group_dir, group_genesis
 from bftkit.host.config.hosts import address_key, host_key
 from bftkit.host.config.loader import (
     NODE_FILE,
@@ -42,7 +42,7 @@ FIRST_EPHEMERAL_PORT = 32_768
 """Start of Linux's ephemeral port range. An outgoing connection may take such a port before the node starts."""
 
 
-class ClusterFolder:
+class ClusterDirectory:
     """A cluster directory with the layout that `testnet new` creates."""
 
     def __init__(self, where: Path) -> None:
@@ -58,7 +58,7 @@ class ClusterFolder:
         """Error messages from `update_if_possible`, to show to the operator."""
         client = find_client_file(where)
         self._client = read_client_file(client)
-        self._client_folder = client.parent
+        self._client_dir = client.parent
         self._genesis_file = client.parent / self._client.genesis
         self.genesis: GenesisConfig = load_genesis(self._genesis_file, load_engines())
         """The cluster as it was in its first epoch."""
@@ -85,7 +85,7 @@ class ClusterFolder:
             Rejected: The member has already joined, or an address is taken or differs from the member's configuration.
         """
         member = Member(name, public_key or self._public_key_of(name))
-        if member in config.members and self.node_folder(name) is not None:
+        if member in config.members and self.node_dir(name) is not None:
             raise Rejected(f"{name} is already a member or a learner")
         here = self._addresses_here(config)
         if name in here and member in config.learners:
@@ -110,9 +110,9 @@ class ClusterFolder:
         if problem := name_problem(name):
             raise Rejected(problem)
         groups = range(len(self.genesis.groups))
-        if (folder := self.node_folder(name)) is not None:
-            self.planned[name] = _addresses_in(folder)
-            _require_same_addresses(folder, self.planned[name], (address, client_address))
+        if (directory := self.node_dir(name)) is not None:
+            self.planned[name] = _addresses_in(directory)
+            _require_same_addresses(directory, self.planned[name], (address, client_address))
         elif public_key and not address:
             raise Rejected(f"{name} has no local directory: pass its --peer-address")
         else:
@@ -128,11 +128,13 @@ class ClusterFolder:
 
     def _addresses_here(self, config: EpochConfig) -> dict[str, tuple[str, str]]:
         """Return the configured addresses of learners with a local directory, which may not have started yet."""
-        return {each.name: _addresses_in(folder) for each in config.learners if (folder := self.node_folder(each.name))}
+        return {
+            each.name: _addresses_in(directory) for each in config.learners if (directory := self.node_dir(each.name))
+        }
 
     def _public_key_of(self, name: str) -> bytes:
-        if (folder := self.node_folder(name)) is not None and read_node_file(folder).signer.address:
-            return bytes.fromhex(load_node_config(folder, load_engines()).signer.public_key)
+        if (directory := self.node_dir(name)) is not None and read_node_file(directory).signer.address:
+            return bytes.fromhex(load_node_config(directory, load_engines()).signer.public_key)
         return self._key_of(name).public_key
 
     def _key_of(self, name: str) -> SigningKey:
@@ -144,35 +146,35 @@ class ClusterFolder:
 
     # -- directories of nodes -------------------------------------------------------------------------
 
-    def node_folder(self, name: str) -> Path | None:
+    def node_dir(self, name: str) -> Path | None:
         """Return a node's local directory, or None if it is missing or incomplete."""
-        folder = self.where / name
-        return folder if (folder / NODE_FILE).is_file() else None
+        directory = self.where / name
+        return directory if (directory / NODE_FILE).is_file() else None
 
     def keys_of(self, name: str) -> Path:
         """Return a node's key directory. Raise ConfigurationError if the node is on another machine."""
-        folder = self.node_folder(name)
-        if folder is None:
+        directory = self.node_dir(name)
+        if directory is None:
             raise ConfigurationError(
                 f"{self.where / name} holds no node: create the key on its machine, and pass it as --public-key"
             )
-        return keys_folder(folder)
+        return keys_dir(directory)
 
     def prepare(self, name: str) -> None:
         """Write the keys and the certificate of a new member, unless an earlier attempt has done so."""
-        folder, authority = self.where / name, self.where / AUTHORITY_FOLDER
-        if self.node_folder(name) is not None:
-            raise ConfigurationError(f"{folder} belongs to another node: choose another name, or move it away")
-        if has_run(folder):
+        directory, authority = self.where / name, self.where / AUTHORITY_DIR
+        if self.node_dir(name) is not None:
+            raise ConfigurationError(f"{directory} belongs to another node: choose another name, or move it away")
+        if has_run(directory):
             raise ConfigurationError(
-                f"{folder} belongs to an identity that has run before: choose another name, or move it away"
+                f"{directory} belongs to an identity that has run before: choose another name, or move it away"
             )
         if not (authority / AUTHORITY_KEY_FILE).is_file():
             raise ConfigurationError(
                 f"there is no authority in {authority} to issue the new member's certificate. If the member's "
                 "directory is on another machine, pass its --public-key"
             )
-        write_identity(folder, name, self._key_of(name), read_authority(authority))
+        write_identity(directory, name, self._key_of(name), read_authority(authority))
 
     def write_node(self, name: str, operator: Operator) -> Path:
         """Complete and return the directory of a member that has been added to the group."""
@@ -190,13 +192,13 @@ class ClusterFolder:
         return self._write_files(name, "")
 
     def _write_files(self, name: str, chain: str) -> Path:
-        folder = self.where / name
+        directory = self.where / name
         address, client_address = self.planned[name]
         # With the default, the client address follows when an operator changes `address`.
         client_address = "" if address_key(client_address) == address_key(next_port(address)) else client_address
         genesis = self._genesis_file.read_text(encoding="utf-8")
         write_node(
-            folder,
+            directory,
             name,
             genesis,
             chain=chain,
@@ -206,7 +208,7 @@ class ClusterFolder:
             listen=listen_for(address),
             client_address=client_address,
         )
-        return folder
+        return directory
 
     # -- after a change ---------------------------------------------------------------------------
 
@@ -228,18 +230,18 @@ class ClusterFolder:
 
     def _write_clients_chain(self, operator: Operator) -> None:
         genesis = group_genesis(self.genesis, operator.first.config.group)
-        path = group_folder(self._client_folder, genesis) / CHAIN_FILE
+        path = group_dir(self._client_dir, genesis) / CHAIN_FILE
         shift = partial(group_address, group=genesis.cluster.group if self.genesis.groups else 0)
         planned = {name: (shift(peers), shift(clients)) for name, (peers, clients) in self.planned.items()}
         advance_chain(path, ChainFile(operator.first, tuple(operator.links), addresses=operator.addresses() | planned))
 
     def _retire_removed(self, operator: Operator) -> None:
-        for folder in removed_folders(self.where, operator.configs):
-            retire(folder)
+        for directory in removed_dirs(self.where, operator.configs):
+            retire(directory)
 
 
-def _addresses_in(folder: Path) -> tuple[str, str]:
-    node = load_node_config(folder, load_engines())
+def _addresses_in(directory: Path) -> tuple[str, str]:
+    node = load_node_config(directory, load_engines())
     own = own_addresses(node.node, node.genesis)
     return own.address, own.client_address
 
@@ -255,12 +257,12 @@ def check_addresses(name: str, address: str, client_address: str, taken: Collect
         raise Rejected(f"other members and clients cannot both reach {name} at {address}")
 
 
-def _require_same_addresses(folder: Path, known: tuple[str, str], requested: tuple[str, str]) -> None:
+def _require_same_addresses(directory: Path, known: tuple[str, str], requested: tuple[str, str]) -> None:
     """Raise Rejected if the requested addresses differ from those in the member's existing configuration."""
     if any(new and address_key(new) != address_key(old) for new, old in zip(requested, known, strict=True)):
         raise Rejected(
-            f"{folder.name} is at {known[0]}, and for clients at {known[1]}: "
-            f"to move it, change `address` in {folder / NODE_FILE}"
+            f"{directory.name} is at {known[0]}, and for clients at {known[1]}: "
+            f"to move it, change `address` in {directory / NODE_FILE}"
         )
 
 
@@ -279,6 +281,6 @@ def _free_addresses(taken: Sequence[str], count: int = 2) -> tuple[str, str]:
 def write_trust_anchor(where: Path, operator: Operator) -> Path:
     """Write all epochs into the client's directory, and return the path of the file. Raises ConfigurationError."""
     genesis = group_genesis(cluster_of(where), operator.first.config.group)
-    path = group_folder(find_client_file(where).parent, genesis) / CHAIN_FILE
+    path = group_dir(find_client_file(where).parent, genesis) / CHAIN_FILE
     advance_chain(path, ChainFile(operator.first, tuple(operator.links), addresses=operator.addresses()))
     return path

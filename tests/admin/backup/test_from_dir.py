@@ -1,10 +1,10 @@
-"""The folder of a surviving node gives its newest snapshot, or all that its log holds."""
+"""The directory of a surviving node gives its newest snapshot, or all that its log holds."""
 
 from __future__ import annotations
 
 import pytest
 
-from bftkit.admin.backup.from_folder import replay_folder, save_from_folder
+from bftkit.admin.backup.from_dir import replay_dir, save_from_dir
 from bftkit.admin.backup.from_members import save_backup
 from bftkit.admin.backup.restore import restore_backup
 from bftkit.admin.operator import Operator
@@ -22,42 +22,42 @@ def anyio_backend():
 
 async def test_snapshots_and_log_of_a_stopped_node_are_saved_and_stay_as_they_are(tmp_path):
     net, heights = new_net(tmp_path / "net"), []
-    node = net.folder / "n0"
-    async with running(net), Operator.open(net.folder) as operator:
+    node = net.directory / "n0"
+    async with running(net), Operator.open(net.directory) as operator:
         for timeout_ms in ("700", "800"):
             await count(net)
-            heights.append((await save_backup(net.folder, tmp_path / "complete", PATIENT)).height)
+            heights.append((await save_backup(net.directory, tmp_path / "complete", PATIENT)).height)
             await operator.swap(SwapRequest(engine="raft", options={"election_timeout_ms": timeout_ms}))
         last = await count(net, 3)
     before = {path: data for path, data in contents(node).items() if "lock" not in path.name}
 
-    for folder in (node, node / "data"):
-        saved, _ = save_from_folder(folder, tmp_path / "snapshot")
+    for directory in (node, node / "data"):
+        saved, _ = save_from_dir(directory, tmp_path / "snapshot")
         assert (saved.height, saved.is_certified, saved.is_complete) == (heights[-1], True, False)
-    replayed, _ = replay_folder(node, tmp_path / "replayed")
+    replayed, _ = replay_dir(node, tmp_path / "replayed")
     assert (replayed.height, replayed.is_certified) == (last + 1, False), "the end of the session is the last batch"
     assert before.items() <= contents(node).items()
 
     with pytest.raises(ConfigurationError, match="--allow-uncertified"):
-        restore_backup(tmp_path / "replayed", new_net(tmp_path / "careful").folder)
+        restore_backup(tmp_path / "replayed", new_net(tmp_path / "careful").directory)
     for name, number in (("snapshot", 2), ("replayed", 5)):
         async with running(restored_net(tmp_path / name, tmp_path / f"from-{name}")) as new:
             assert await counted(new) == number
 
     newest = max(node.glob("data/snapshots/*"))
     newest.write_bytes(newest.read_bytes()[:-1])
-    assert save_from_folder(node, tmp_path / "older")[0].height == heights[0]
+    assert save_from_dir(node, tmp_path / "older")[0].height == heights[0]
 
 
 async def test_a_node_without_a_snapshot_has_its_log(tmp_path):
     net = new_net(tmp_path / "net")
     with pytest.raises(ConfigurationError, match="a node that has run"):
-        save_from_folder(net.folder / "n0", tmp_path / "backup")
+        save_from_dir(net.directory / "n0", tmp_path / "backup")
     async with running(net):
         last = await count(net, 10)
     with pytest.raises(Rejected, match="--replay executes its log"):
-        save_from_folder(net.folder / "n0", tmp_path / "backup")
+        save_from_dir(net.directory / "n0", tmp_path / "backup")
     with pytest.raises(ConfigurationError, match="this cluster runs KeyValue"):
-        replay_folder(net.folder / "n0", tmp_path / "backup", "bftkit.batteries.counter:Counter")
-    assert replay_folder(net.folder / "n0", tmp_path / "backup")[0].height == last + 1
+        replay_dir(net.directory / "n0", tmp_path / "backup", "bftkit.batteries.counter:Counter")
+    assert replay_dir(net.directory / "n0", tmp_path / "backup")[0].height == last + 1
     assert sorted(path.name for path in tmp_path.iterdir()) == ["backup", "net"]

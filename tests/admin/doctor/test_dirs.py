@@ -1,4 +1,4 @@
-"""Each check of a machine or a folder passes on a sound one, and finds what it is for."""
+"""Each check of a machine or a directory passes on a sound one, and finds what it is for."""
 
 import json
 import resource
@@ -41,7 +41,7 @@ def net(tmp_path):
 
 @pytest.fixture
 def node(net, tmp_path):
-    """The folder of n0, alone on its machine."""
+    """The directory of n0, alone on its machine."""
     return Path(shutil.move(net / "n0", tmp_path / "n0"))
 
 
@@ -49,10 +49,10 @@ def move(node: Path, address: str = "db1.invalid:7000") -> None:
     edit(node / "bftkit.toml", 'address = ""', f'address = "{address}"')
 
 
-def install(folder: Path, credentials) -> None:
+def install(directory: Path, credentials) -> None:
     for name, content in (("pem", credentials.certificate_pem), ("key", credentials.key_pem)):
-        (folder / f"keys/certificate.{name}").write_bytes(content)
-    (folder / "keys/authority.pem").write_bytes(credentials.authority_pem)
+        (directory / f"keys/certificate.{name}").write_bytes(content)
+    (directory / "keys/authority.pem").write_bytes(credentials.authority_pem)
 
 
 def spoil(file: Path, text: bytes) -> None:
@@ -163,12 +163,12 @@ def test_peers(node):
         expect("peers", node, "PASS", "all 3")
 
 
-def test_data_folder(node):
-    expect("data-folder", node, "PASS", "writable")
+def test_data_dir(node):
+    expect("data-directory", node, "PASS", "writable")
     (node / "data").rmdir()
-    expect("data-folder", node, "PASS", "can be created")
+    expect("data-directory", node, "PASS", "can be created")
     (node / "data").touch()
-    expect("data-folder", node, "FAIL", "it is a file")
+    expect("data-directory", node, "FAIL", "it is a file")
 
 
 def test_file_system(node, monkeypatch):
@@ -248,8 +248,8 @@ def test_backup(net):
 
 
 def test_the_disk_of_a_member_on_another_machine_is_not_judged_here(net):
-    for folder in net.glob("n?"):
-        move(folder, f"{folder.name}.invalid:7000")
+    for directory in net.glob("n?"):
+        move(directory, f"{directory.name}.invalid:7000")
     for code in ("address", "listen", "peers", "disk-sync", "log"):
         expect(code, net, "SKIP", "n0, n1, n2, n3: the node runs on another machine")
     expect("keys", net, "PASS")
@@ -260,7 +260,7 @@ def test_a_node_alone_skips_the_checks_of_the_cluster(node):
         expect(code, node, "SKIP", "--cluster")
 
 
-def test_a_check_that_raises_warns_and_a_wrong_folder_is_an_error(node):
+def test_a_check_that_raises_warns_and_a_wrong_directory_is_an_error(node):
     found = examine(Site(node, None, 1), DoctorCheck("broken", lambda site: [1 // 0]))
     assert (found.status, "ZeroDivisionError" in found.evidence) == ("WARN", True)
     with pytest.raises(ConfigurationError, match="pass a node or cluster directory"):
@@ -316,8 +316,8 @@ def test_an_unreadable_key_is_named_alone(node, monkeypatch):
 
 
 @pytest.mark.parametrize("closed", ["", "keys"])
-def test_the_folder_of_another_user_is_a_configuration_error(net, monkeypatch, closed):
-    for name, opening in (("client", Client.open), ("n0", lambda folder: Node.open(folder, Sum()))):
+def test_the_directory_of_another_user_is_a_configuration_error(net, monkeypatch, closed):
+    for name, opening in (("client", Client.open), ("n0", lambda directory: Node.open(directory, Sum()))):
         with monkeypatch.context() as patch:
             for method in ("is_file", "open"):
                 deny(patch, method, net / name / closed)
