@@ -2,7 +2,7 @@
 
 `python -m benchmarks.engines real` needs an idle machine for about five minutes. It calibrates CPU costs, measures real
 clusters and compares them with the simulator. `simulated` uses the saved CPU costs and is unaffected by other load. You
-can also name individual series, or `prices`. The exit code is 1 if the simulator's error exceeds the documented
+can also name individual series, or `cpu_costs`. The exit code is 1 if the simulator's error exceeds the documented
 tolerance.
 """
 
@@ -18,7 +18,7 @@ from msgspec.structs import asdict, replace
 
 from benchmarks.groups import measured
 from bftkit.bench.results import Run, Runs
-from bftkit.bench.simulated.prices import Prices, measure_prices, parse_prices
+from bftkit.bench.simulated.costs import CpuCosts, measure_cpu_costs, parse_cpu_costs
 
 SAVED = Path(__file__).with_suffix(".json")
 DOCS = Path(__file__).parents[1] / "docs"
@@ -44,13 +44,13 @@ REAL = {
 SIMULATED = {
     "delays": f"simulate {ALL} --link-ms 50 --callers 1 --seconds 20",
     "regions": f"simulate {ALL} --replicas 7 --network five-regions --rate 200 --envelope 10 --fault kill:leader@3",
-    "growth": f"simulate {ALL} --replicas 4,7,16,31 {LIGHT} --seconds 2 --prices {Prices(0, 0, 0, 0, 0)}",
+    "growth": f"simulate {ALL} --replicas 4,7,16,31 {LIGHT} --seconds 2 --cpu-costs {CpuCosts(0, 0, 0, 0, 0)}",
     "capacity": f"simulate {ALL} --replicas 4,7,16 --seconds 1",
 }
 
 
 class Saved(msgspec.Struct):
-    prices: str = ""
+    cpu_costs: str = ""
     series: dict[str, Runs] = {}
 
     def runs(self, name: str) -> list[Run]:
@@ -61,11 +61,11 @@ def saved() -> Saved:
     return msgspec.json.decode(SAVED.read_bytes(), type=Saved) if SAVED.exists() else Saved()
 
 
-def measure(arguments: str, prices: str) -> Runs:
+def measure(arguments: str, cpu_costs: str) -> Runs:
     """Run a `bftkit bench` subcommand and return its result without timelines."""
     words = [*arguments.split(), "--json"]
-    if words[0] == "simulate" and "--prices" not in words:
-        words += ["--prices", prices]
+    if words[0] == "simulate" and "--cpu-costs" not in words:
+        words += ["--cpu-costs", cpu_costs]
     printed = subprocess.check_output([sys.executable, "-m", "bftkit", "bench", *words])
     result = msgspec.json.decode(printed, type=Runs)
     return replace(result, runs=[replace(run, timeline=[], spread=None) for run in result.runs])
@@ -108,7 +108,7 @@ def tables(found: Saved) -> dict[str, str]:
         return list(by_size.values())
 
     busy = max((found.series[name].environment.get("load_average", 0) for name in REAL if found.runs(name)), default=0)
-    prices = asdict(parse_prices(found.prices))
+    cpu_costs = asdict(parse_cpu_costs(found.cpu_costs))
     return {
         "real": _table(
             f"real, begun at a load average of up to {busy:.0f}",
@@ -137,7 +137,8 @@ def tables(found: Saved) -> dict[str, str]:
             rows("envelopes", "640 in flight, each signed separately", _cpu_us),
             rows("loaded", "6,400 in flight, 100 signed together", _cpu_us),
         ),
-        "prices": "| work | µs |\n|---|--:|\n" + "".join(f"| `{name}` | {us:g} |\n" for name, us in prices.items()),
+        "cpu_costs": "| work | µs |\n|---|--:|\n"
+        + "".join(f"| `{name}` | {us:g} |\n" for name, us in cpu_costs.items()),
         "capacity": _table("simulated, commands a second", rows("capacity", "{} members", _throughput)),
         "growth": _table(
             "simulated, messages",
@@ -169,15 +170,15 @@ def filled(page: Path, found: Saved) -> str:
 
 
 def main() -> int:
-    series, groups = REAL | SIMULATED, {"real": ["prices", *REAL], "simulated": [*SIMULATED], "pages": []}
+    series, groups = REAL | SIMULATED, {"real": ["cpu_costs", *REAL], "simulated": [*SIMULATED], "pages": []}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("names", nargs="+", choices=[*groups, "prices", *series])
+    parser.add_argument("names", nargs="+", choices=[*groups, "cpu_costs", *series])
     found = saved()
     for name in [name for given in parser.parse_args().names for name in groups.get(given, [given])]:
-        if name == "prices":
-            found.prices = str(measure_prices())
+        if name == "cpu_costs":
+            found.cpu_costs = str(measure_cpu_costs())
         else:
-            found.series[name] = measure(series[name], found.prices)
+            found.series[name] = measure(series[name], found.cpu_costs)
         SAVED.write_bytes(msgspec.json.encode(found) + b"\n")
     for page in PAGES:
         page.write_text(filled(page, found), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Benchmarks in virtual time: prices, links, faults, the verdict, and the delays and messages of each engine."""
+"""Benchmarks in virtual time: cpu_costs, links, faults, the verdict, and the delays and messages of each engine."""
 
 import json
 import shlex
@@ -11,20 +11,20 @@ from benchmarks.engines import DELAYS
 from bftkit.bench.experiment.faults import parse_fault
 from bftkit.bench.experiment.network import even_network
 from bftkit.bench.load.tally import Tally
-from bftkit.bench.simulated.prices import Prices, Work, fit_prices
+from bftkit.bench.simulated.costs import CpuCosts, Work, fit_cpu_costs
 from bftkit.bench.simulated.run import Machine, SimulatedPlan, SimulatedRun, simulate_run
 from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE, USAGE, run
 from bftkit.testing.byzantine.behaviours import BEHAVIOURS
 
-MACHINE = Machine(Prices(20.0, 50.0, 60.0, 0.5, 3.0))
-FREE = Prices(0, 0, 0, 0, 0)
+MACHINE = Machine(CpuCosts(20.0, 50.0, 60.0, 0.5, 3.0))
+FREE = CpuCosts(0, 0, 0, 0, 0)
 LIGHT = SimulatedPlan(
     engine="pbft", replicas=4, payload_bytes=128, submit="single", outstanding=100, rate=10.0, seconds=1.0,
     network=even_network(1, 5),
 )  # fmt: skip
 FULL = replace(LIGHT, engine="raft", replicas=3, submit="batch", outstanding=800, rate=None, seconds=4.0)
 COMMAND = ["bench", "simulate", "--rate", "1000", "--seconds", "1"]
-PRICED = [*COMMAND, "--prices", str(MACHINE.prices)]
+PRICED = [*COMMAND, "--cpu-costs", str(MACHINE.cpu_costs)]
 
 
 def with_faults(*faults, seconds=4.0, **settings):
@@ -61,9 +61,9 @@ def test_the_processor_limits_throughput():
     assert found.cpu_s_per_1000_tx == pytest.approx(3 * 0.2, rel=0.05)
 
 
-@pytest.mark.parametrize("price", Prices.__struct_fields__)
-def test_each_price_is_charged(price):
-    once, twice = (simulate_run(LIGHT, Machine(replace(FREE, **{price: us}))).cpu_s_per_1000_tx for us in (10, 20))
+@pytest.mark.parametrize("cost", CpuCosts.__struct_fields__)
+def test_each_price_is_charged(cost):
+    once, twice = (simulate_run(LIGHT, Machine(replace(FREE, **{cost: us}))).cpu_s_per_1000_tx for us in (10, 20))
     assert once
     assert twice
     assert twice / once == pytest.approx(2, rel=0.15)
@@ -132,10 +132,10 @@ def test_the_verdict_finds_a_different_state():
     assert simulated.measure().equal_state is False
 
 
-def test_fitted_prices_explain_the_processor_time():
+def test_fitted_cpu_costs_explain_the_processor_time():
     amounts = ((7_000, 240, 50), (4_000, 640_000, 35_000), (4_000, 3_600, 100_000))
     loads = [Work(100 * 20 + 300 * 50 + 60 * a + 0.5 * b + 3 * c, 100, 300, (a, b, c)) for a, b, c in amounts]
-    assert fit_prices(20, 50, loads) == MACHINE.prices
+    assert fit_cpu_costs(20, 50, loads) == MACHINE.cpu_costs
 
 
 @pytest.mark.parametrize("command", [PRICED, pytest.param(COMMAND, marks=pytest.mark.slow)], ids=["given", "measured"])
@@ -145,7 +145,7 @@ def test_a_result_holds_the_command_that_repeats_it_exactly(capsys, command):
     assert run([*shlex.split(first["command"])[1:], "--json"]) == FINE
     assert json.loads(capsys.readouterr().out)["runs"] == first["runs"]
     assert first["mode"] == "simulated"
-    assert first["environment"]["prices"]["operation"] > 0
+    assert first["environment"]["cpu_costs"]["operation"] > 0
     assert [(each["engine"], each["repeats"]) for each in first["runs"]] == [("raft", 2)]
     assert [each["engine"] for each in first["left_out"]] == ["pbft"]
 
@@ -153,15 +153,15 @@ def test_a_result_holds_the_command_that_repeats_it_exactly(capsys, command):
 @pytest.mark.parametrize(
     ("options", "code", "words"),
     [
-        ("--prices sign=1", USAGE, "set all five"),
-        ("--prices sign=1,verify=1,operation=nan,command=1,kib=1", USAGE, "each value"),
+        ("--cpu-costs sign=1", USAGE, "set all five"),
+        ("--cpu-costs sign=1,verify=1,operation=nan,command=1,kib=1", USAGE, "each value"),
         ("--engine raft --fault byzantine:n0:silent@0", USAGE, "no Byzantine"),
         ("--fault byzantine:n0+n1:silent@0", USAGE, "tolerates 1"),
         ("--engine raft --replicas 3 --sync-ms 200000", UNREACHABLE, "timeouts"),
     ],
 )
 def test_what_cannot_be_simulated_is_explained(capsys, options, code, words):
-    assert run([*(COMMAND if "--prices" in options else PRICED), *options.split()]) == code
+    assert run([*(COMMAND if "--cpu-costs" in options else PRICED), *options.split()]) == code
     assert words in capsys.readouterr().err
 
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from benchmarks.command_counts import PURE_LAYERS, Profile
 from bftkit.bench.simulated.load import SimulatedLoad
-from bftkit.bench.simulated.world import PricedWorld
+from bftkit.bench.simulated.world import BenchmarkWorld
 from bftkit.plugins import load_engine
 from tests.bench.test_simulated import FULL, MACHINE
 
@@ -37,7 +37,7 @@ def test_a_command_stays_within_its_budget(engine, members, bulk):
     def run_until(condition):
         assert world.events.run(world.events.now_us + 60_000_000, condition, 1)
 
-    world = PricedWorld(0, load_engine(engine), members, None, MACHINE.prices, MACHINE.sync_ms)
+    world = BenchmarkWorld(0, load_engine(engine), members, None, MACHINE.cpu_costs, MACHINE.sync_ms)
     load = SimulatedLoad(world, replace(FULL, replicas=members, callers=1, outstanding=bulk))
     for node in world.machines:
         node.start()

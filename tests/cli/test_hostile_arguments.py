@@ -53,7 +53,7 @@ VALID = {
 }
 """For required arguments, by name; the others get an existing file."""
 VALID_FOR = {
-    **{verb: {"directory": "net/n0"} for verb in VERBS if verb.startswith(("doctor", "keys", "node", "signer", "wal"))},
+    **{verb: {"directory": "net/n0"} for verb in ("doctor", "keys new", "node run", "signer run", "wal inspect")},
     "testnet new": {"directory": "new", "base_port": "0"},
     "cluster new": {"directory": "new", "members": "n0=127.0.0.1", "engine": "raft"},
     "engine new": {"name": "fresh"},

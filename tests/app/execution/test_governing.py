@@ -201,7 +201,7 @@ def test_a_request_outlasts_a_change_of_the_operators_and_an_abandoned_epoch():
     group.propose(theirs)
     prepared_at = group.executor.height
     group.propose(first)
-    assert group.change not in (None, first), "the log has closed the first digest for good"
+    assert group.change not in (None, first), "the log has closed the first digest permanently"
     group.order(CommitChange(0, theirs, replace(UNSIGNED, statement=ready_statement(prepared_at, theirs.digest()))))
     assert (group.change.config.epoch, group.change.config.engine) == (2, "other")
     group.executor.enter_epoch(2)

@@ -194,7 +194,7 @@ class Schedule:
     # -- phases -------------------------------------------------------------------------------------
 
     def _has_time(self) -> bool:
-        """Return whether f + 1 good members are left: some may have stopped for good."""
+        """Return whether f + 1 good members are left: some may have stopped permanently."""
         members = self._members()
         good = sum(node.wall_clock.is_good for node in members)
         return all(good > node.replica.settings.membership.quorum.faults for node in members)

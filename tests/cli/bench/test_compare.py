@@ -83,9 +83,9 @@ def test_an_invalid_document_is_named(compare, capsys):
     assert "after.json is not the --json output" in capsys.readouterr().err
 
 
-def test_simulated_results_need_equal_prices_but_no_equal_machine(compare, capsys):
-    runs, priced = entry([1000] * 3, mode="simulated"), {"prices": {"sign": 20}, "sync_ms": 0.1}
+def test_simulated_results_need_equal_cpu_costs_but_no_equal_machine(compare, capsys):
+    runs, priced = entry([1000] * 3, mode="simulated"), {"cpu_costs": {"sign": 20}, "sync_ms": 0.1}
     assert compare(document(runs, **priced), document(runs) | {"environment": priced}) == FINE
-    for name, value in (("prices", {"sign": 30}), ("sync_ms", 5)):
+    for name, value in (("cpu_costs", {"sign": 30}), ("sync_ms", 5)):
         assert compare(document(runs, **priced), document(runs, **priced | {name: value})) == USAGE
         assert f"differ in {name}" in capsys.readouterr().err

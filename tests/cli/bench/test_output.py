@@ -86,7 +86,7 @@ def test_a_missing_extra_is_named_before_anything_runs(verb, option, monkeypatch
     [
         ("bench swap --to raft --count 1 --outstanding 100", "swap raft"),
         (
-            "bench simulate --rate 1000 --seconds 1 --prices sign=20,verify=50,operation=60,command=1,kib=3",
+            "bench simulate --rate 1000 --seconds 1 --cpu-costs sign=20,verify=50,operation=60,command=1,kib=3",
             "simulated, in virtual time",
         ),
     ],
@@ -98,4 +98,4 @@ def test_measured_results_are_read_again_and_no_plot_stands_twice(command, text,
     assert {text, "time (s)"} <= set(Reader(Path("page.html").read_text("utf-8")).drawn)
     texts = [tuple(Reader(file.read_text("utf-8")).drawn) for file in Path("plots").glob("*.svg")]
     assert len(set(texts)) == len(texts) > 1
-    assert ("--prices" in json.loads(Path("saved.json").read_bytes())["command"]) == ("simulate" in command)
+    assert ("--cpu-costs" in json.loads(Path("saved.json").read_bytes())["command"]) == ("simulate" in command)

@@ -142,7 +142,7 @@ def _falling(original: Any) -> Any:
 MUTANTS = (
     Mutant(
         "hotstuff: a timeout certificate ends no round",
-        "The group stays in the round of a silent leader for good (Jolteon Fig. 2, Advance Round).",
+        "The group stays in the round of a silent leader permanently (Jolteon Fig. 2, Advance Round).",
         "bftkit_hotstuff.pacemaker:take_tc",
         doing_nothing,
         (Schedules("hotstuff"),),

@@ -1,4 +1,4 @@
-"""What long phases without a decision must not do for good, broken on purpose."""
+"""What long phases without a decision must not do permanently, broken on purpose."""
 
 from typing import Any
 

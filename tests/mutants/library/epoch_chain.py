@@ -139,7 +139,7 @@ def _look_at_the_root() -> str | None:
 
 
 def _look_at_a_state_of_its_own() -> str | None:
-    """A member whose state differs from the one that was handed over stops for good."""
+    """A member whose state differs from the one that was handed over stops permanently."""
     world = World(1, msgspec.structs.replace(ONCE, checkpoint_interval=500))
     node = world.nodes[0]
     world.members.distrust(0, "a state of its own")

@@ -66,7 +66,7 @@ MUTANTS = (
     ),
     Mutant(
         "watch: lateness is never forgiven",
-        "A leader that is rarely late stays for good.",
+        "A leader that is rarely late stays permanently.",
         "bftkit.replication.replica.batching.leader_watch:LeaderWatch.on_decided",
         rewriting(" - (now - self._judged_at) / DECAY_DIVISOR", ""),
         fails(test_leader_watch.test_rare_delays_are_forgiven),

@@ -324,7 +324,7 @@ MUTANTS = (
     ),
     Mutant(
         "sessions: the window moves under an envelope",
-        "An envelope that was refused for good executes once the low mark of its session has risen.",
+        "An envelope that was refused permanently executes once the low mark of its session has risen.",
         "bftkit.app.execution.sessions:SessionTable.admit",
         _by_the_low_mark,
         (Schedules(profile=msgspec.structs.replace(REPEATING, session_window=5), first=25),),

@@ -149,7 +149,7 @@ def _look_at_forged_addresses() -> str | None:
 MUTANTS = (
     Mutant(
         "addresses: records are not verified",
-        "A faulty member can hide a correct one for good, by a record with the greatest counter.",
+        "A faulty member can hide a correct one permanently, by a record with the greatest counter.",
         "bftkit.host.network.addresses.record:AddressRecord.is_valid",
         lambda original: lambda record, cluster: True,
         (DirectCheck(_look_at_forged_addresses),),

@@ -20,7 +20,7 @@ MUTANTS = (
     ),
     Mutant(
         "checks: a refusal stands without a read index",
-        "A member that cannot learn the recent state does not refuse for good.",
+        "A member that cannot learn the recent state does not refuse permanently.",
         "bftkit.replication.member.checks:Checks._on_recent",
         rewriting("else instead", "else refusal"),
         (GroupTest(test_checks.test_a_member_that_cannot_learn_the_recent_state_does_not_refuse_for_good),),

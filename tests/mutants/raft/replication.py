@@ -19,12 +19,12 @@ from tests.plugins.raft import test_replication
 
 
 def _absent(seed: int) -> list[str]:
-    """The lead is handed to a member that is gone for good."""
+    """The lead is handed to a member that is gone permanently."""
     return [
         f"cluster 3 seed={seed}",
         "submit a of 0",
         "await 20000",
-        f"crash {seed % 3} for good",
+        f"crash {seed % 3} permanently",
         "run 3000",
         "submit b of 0",
         "await 20000",

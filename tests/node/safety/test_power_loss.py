@@ -55,7 +55,7 @@ def lose_power_everywhere(engine: str, every: int) -> dict[str, int]:
                 disk = member.image(mode, Random(f"{seen}/{mode}"))
                 found = member.check_restart(disk, member.promised)
                 disk.crash(CrashMode.NOTHING)
-                assert member.check_restart(disk, found) == found, "what a restart has found is there for good"
+                assert member.check_restart(disk, found) == found, "what a restart has found is there permanently"
         except Exception as error:
             # The world would take it for something that the member has raised.
             problems.append(error)

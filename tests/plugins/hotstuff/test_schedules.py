@@ -32,7 +32,7 @@ def test_whole_replicas_come_through_many_more(profile, settings):
 
 
 def without(group: EngineGroup, *dead: int) -> list[int]:
-    """Stop some members for good; return the others."""
+    """Stop some members permanently; return the others."""
     for number in dead:
         group.crash(number)
     return [number for number in range(group.members) if number not in dead]

@@ -64,7 +64,7 @@ TABLE: dict[str, tuple[dict[int, AnyControl], list[int]]] = {
     "asked for, and ended": ({2: ask(A), 5: end(A, 2)}, [5]),
     "the first request wins": ({2: ask(A), 3: ask(B), 4: end(B, 3), 6: end(A, 2)}, [6]),
     "the second one has no effect later either": ({2: ask(A), 3: ask(B), 4: off(A), 5: end(B, 3)}, []),
-    "the second one is over for good": (
+    "the second one is over permanently": (
         {2: ask(A), 3: ask(B), 4: off(A), 5: ask(B), 6: end(B, 5)},
         [],
     ),

@@ -96,5 +96,5 @@ def test_the_page_speaks_of_every_kind_of_event_by_its_name():
     finish(World(1, Profile(crashes=4, loss=0.1, byzantine=1), engine="pbft", journal=journal))
     kinds = {entry.kind for entry in journal.entries}
     assert kinds == {"message", "lost", "starts", "crashes", "timer", "executes", "reports", "answered", "fault"}
-    for kind in kinds | {"stops for good"}:
+    for kind in kinds | {"stops permanently"}:
         assert f'"{kind}"' in TEMPLATE or f"{kind}:" in TEMPLATE, kind

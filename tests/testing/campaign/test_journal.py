@@ -26,7 +26,7 @@ class Vote(msgspec.Struct):
     [
         ("s", 12, "starts", "12"),
         ("c", "torn", "crashes", "torn"),
-        ("e", "stopped", "stops for good", "stopped"),
+        ("e", "stopped", "stops permanently", "stopped"),
         ("t", "pbft/view", "timer", "pbft/view"),
         ("x", b"\x01\x23" * 16, "executes", "012301230123"),
         ("r", "view", "reports", "view"),

@@ -131,11 +131,11 @@ def test_settle_raises_unless_everything_is_decided():
     with pytest.raises(Violation, match="timed out after 20000 ms"):
         played(*begun, "await 20000")
     with pytest.raises(Violation, match="timed out after 20000 ms"):
-        played(*begun, "crash 0 for good", "crash 1 for good", "settle 20000")
+        played(*begun, "crash 0 permanently", "crash 1 permanently", "settle 20000")
 
 
 def test_a_member_that_crashed_for_good_is_not_restarted():
-    group = played("cluster 4", "crash leader for good", "submit a of 1", "restart all", "settle 20000", "restart 0")
+    group = played("cluster 4", "crash leader permanently", "submit a of 1", "restart all", "settle 20000", "restart 0")
     assert [one.alive for one in group.instances] == [False, True, True, True]
     assert [len(one.decided) for one in group.instances] == [0, 1, 1, 1]
 

@@ -19,7 +19,7 @@ class MuteEngine:
     """An engine whose messages are all dropped, including those to itself."""
 
     def __init__(self, engine: ConsensusEngine[Any], silent_ms: int, *, votes: bool) -> None:
-        """Mute the engine for `silent_ms` after its start; with `votes`, only once it has voted, and for good."""
+        """Mute the engine for `silent_ms` after its start; with `votes`, only once it has voted, and permanently."""
         self._engine = engine
         self._silent_ms = silent_ms
         self._votes = votes

@@ -69,8 +69,8 @@ def read_document(path: Path) -> Runs:
 def environment_differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
     """List the differences between two environments that affect figures, with both values."""
     first, second = ({**comparable_fields(each), "isolation": each.get("isolation")} for each in (before, after))
-    if "prices" in before and "prices" in after:  # nothing else about the machine affects simulated results
-        first, second = ({name: each.get(name) for name in ("prices", "sync_ms")} for each in (before, after))
+    if "cpu_costs" in before and "cpu_costs" in after:  # nothing else about the machine affects simulated results
+        first, second = ({name: each.get(name) for name in ("cpu_costs", "sync_ms")} for each in (before, after))
     return [f"{name} ({first[name]} and {second[name]})" for name in first if first[name] != second[name]]
 
 

@@ -6,7 +6,7 @@ from bftkit.bench.experiment.faults import TimedFault
 from bftkit.bench.experiment.injector import FaultInjector, FaultRecord
 from bftkit.bench.experiment.network import Topology, fitting_options
 from bftkit.bench.results import FAILED_SWAP
-from bftkit.bench.simulated.world import PricedWorld
+from bftkit.bench.simulated.world import BenchmarkWorld
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engine
 from bftkit.protocol.reconfig.change import Change, config_after
@@ -21,7 +21,7 @@ POLL_US = 5_000
 class SimulatedFaults(FaultInjector):
     """Schedules faults in the simulator, relative to the current virtual time."""
 
-    def __init__(self, world: PricedWorld, network: Topology | None, faults: tuple[TimedFault, ...]) -> None:
+    def __init__(self, world: BenchmarkWorld, network: Topology | None, faults: tuple[TimedFault, ...]) -> None:
         ordered = sorted(dict.fromkeys(faults), key=lambda fault: fault.at_s)
         super().__init__(ordered, network, [f"n{node.index}" for node in world.machines])
         self._world = world

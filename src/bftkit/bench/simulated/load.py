@@ -9,7 +9,7 @@ from bftkit.bench.load.generator import commands_in_call
 from bftkit.bench.load.timeline import Timeline
 from bftkit.bench.load.workload import Stream, make_streams
 from bftkit.bench.run import RunPlan
-from bftkit.bench.simulated.world import PricedWorld
+from bftkit.bench.simulated.world import BenchmarkWorld
 from bftkit.client.config import ClientSettings
 from bftkit.client.connector import Reachability
 from bftkit.client.memory import ITEM_BYTES
@@ -28,7 +28,7 @@ from bftkit.testing.sim.signing import SimulatedKey
 
 
 class _SeededPool(SessionPool):
-    def __init__(self, world: PricedWorld, *parts: Any) -> None:
+    def __init__(self, world: BenchmarkWorld, *parts: Any) -> None:
         self._world = world
         super().__init__(*parts)
 
@@ -42,7 +42,7 @@ class Caller:
     """A write-only client that implements the interface required by `ClientLinks` and consumes no CPU time."""
 
     def __init__(
-        self, world: PricedWorld, sessions: int, policy: SessionPolicy, done: Callable[[Stream], None]
+        self, world: BenchmarkWorld, sessions: int, policy: SessionPolicy, done: Callable[[Stream], None]
     ) -> None:
         self._world, self._done, self._number = world, done, len(world.clients)
         self.holder: bytes = b"bench"
@@ -129,7 +129,7 @@ class Caller:
 class SimulatedLoad:
     """The simulated counterpart of `LoadGenerator`, in a closed or open loop. Times are in virtual seconds."""
 
-    def __init__(self, world: PricedWorld, plan: RunPlan) -> None:
+    def __init__(self, world: BenchmarkWorld, plan: RunPlan) -> None:
         self._events = world.events
         self.envelope: int = commands_in_call(plan.submit, plan.envelope_commands, plan.payload_bytes, plan.outstanding)
         self.streams: list[Stream] = make_streams(plan.outstanding // self.envelope, plan.payload_bytes, self.envelope)

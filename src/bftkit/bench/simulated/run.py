@@ -11,10 +11,10 @@ from bftkit.bench.experiment.network import fitting_options
 from bftkit.bench.load.tally import Tally
 from bftkit.bench.results import CheckedResult, Latency, Run, Traffic
 from bftkit.bench.run import WARM_UP_S, RunPlan
+from bftkit.bench.simulated.costs import CpuCosts
 from bftkit.bench.simulated.faults import SimulatedFaults
 from bftkit.bench.simulated.load import SimulatedLoad
-from bftkit.bench.simulated.prices import Prices
-from bftkit.bench.simulated.world import PricedWorld
+from bftkit.bench.simulated.world import BenchmarkWorld
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.plugins import load_engine
 from bftkit.testing.checks.safety import Violation
@@ -41,7 +41,7 @@ class SimulatedPlan(RunPlan, frozen=True, kw_only=True):
 class Machine(msgspec.Struct, frozen=True):
     """The hardware model of a simulated member."""
 
-    prices: Prices
+    cpu_costs: CpuCosts
     sync_ms: float = 0.1
     """How long a sync of the log takes."""
 
@@ -51,8 +51,8 @@ class SimulatedRun:
 
     def __init__(self, plan: SimulatedPlan, machine: Machine, seed: int = 0) -> None:
         self._plan, self._spec = plan, load_engine(plan.engine)
-        self.world: PricedWorld = PricedWorld(
-            seed, self._spec, plan.replicas, plan.network, machine.prices, machine.sync_ms
+        self.world: BenchmarkWorld = BenchmarkWorld(
+            seed, self._spec, plan.replicas, plan.network, machine.cpu_costs, machine.sync_ms
         )
         self._settings = plan.settings() | {"sync_ms": machine.sync_ms, "seed": seed}
         self._load = SimulatedLoad(self.world, plan)

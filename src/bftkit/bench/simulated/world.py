@@ -12,7 +12,7 @@ from bftkit.app.execution.requests import AnyReply, Result
 from bftkit.bench.experiment.network import Link, Topology, fitting_options
 from bftkit.bench.experiment.traffic import purpose_of
 from bftkit.bench.load.tally import Tally
-from bftkit.bench.simulated.prices import SYNC_OPERATIONS, Prices
+from bftkit.bench.simulated.costs import SYNC_OPERATIONS, CpuCosts
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import Limits
@@ -35,12 +35,12 @@ MIN_DELAY_US = 50
 """Minimum link delay, which is typical of machines in the same rack."""
 
 
-class PricedNode(SimulatedNode):
+class BenchmarkNode(SimulatedNode):
     """A member with a single CPU. Events that arrive while it is busy are handled together in its next pass."""
 
     memory_bytes = MEMORY_BYTES
     reply_threshold = REPLY_THRESHOLD
-    prices: Prices
+    cpu_costs: CpuCosts
 
     def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
@@ -63,9 +63,9 @@ class PricedNode(SimulatedNode):
 
     def charge(self, us: float = 0.0) -> int:
         """Charge `us` plus the member's newly counted work, and return the microseconds until its CPU is idle."""
-        prices, counters, now_us = self.prices, self.member.counters, self.context.events.now_us
-        counted_us = counters.turns * prices.operation + counters.signatures * prices.sign
-        counted_us += self.processor.misses * prices.verify
+        cpu_costs, counters, now_us = self.cpu_costs, self.member.counters, self.context.events.now_us
+        counted_us = counters.turns * cpu_costs.operation + counters.signatures * cpu_costs.sign
+        counted_us += self.processor.misses * cpu_costs.verify
         us, self._counted_us = us + counted_us - self._counted_us, counted_us
         self.worked_us += us
         self._free_at_us = max(self._free_at_us, now_us) + us
@@ -73,7 +73,7 @@ class PricedNode(SimulatedNode):
 
     def charge_message(self, size: int) -> int:
         """Charge for sending or receiving `size` bytes, and return the microseconds until the CPU is idle."""
-        return self.charge(self.prices.operation + self.prices.kib * size / 1024)
+        return self.charge(self.cpu_costs.operation + self.cpu_costs.kib * size / 1024)
 
     def run_when_resumed(self, function: Callable[..., None], *arguments: Any) -> None:
         """Queue an event for the next pass."""
@@ -115,7 +115,7 @@ class PricedNode(SimulatedNode):
 
     def _begin_sync(self, job: effects.Sync) -> None:
         self.syncs += 1
-        busy_us = self.charge(SYNC_OPERATIONS * self.prices.operation)
+        busy_us = self.charge(SYNC_OPERATIONS * self.cpu_costs.operation)
         self.later(busy_us + self.context.profile.sync_us[0], self.turn, self._sync(job))
 
     def _effect_handlers(self) -> dict[type, Callable[[Any], None]]:
@@ -125,7 +125,7 @@ class PricedNode(SimulatedNode):
 class Wires:
     """The links between all machines. Each link transmits one message at a time."""
 
-    def __init__(self, network: Topology | None, nodes: list[PricedNode]) -> None:
+    def __init__(self, network: Topology | None, nodes: list[BenchmarkNode]) -> None:
         ends = (None, *range(len(nodes)))
         self._links = {(one, other): network.link(one, other) if network else Link() for one in ends for other in ends}
         self._free_at_us = dict.fromkeys(self._links, 0.0)
@@ -173,17 +173,17 @@ class _LeanCheckers(Checkers):
             self.commands += len(results)
 
 
-class PricedWorld(World):
+class BenchmarkWorld(World):
     """A simulated world whose members run `Tally`. The benchmark adds its own clients and faults."""
 
     max_members = 100
-    node_type: type[SimulatedNode] = PricedNode
+    node_type: type[SimulatedNode] = BenchmarkNode
     network_type: type[SimulatedNetwork] = _WiredNetwork
     links_type: type[ClientLinks] = _WiredClientLinks
     tuning: ReplicaTuning | None = ReplicaTuning()
 
     def __init__(
-        self, seed: int, spec: EngineSpec, replicas: int, network: Topology | None, prices: Prices, sync_ms: float
+        self, seed: int, spec: EngineSpec, replicas: int, network: Topology | None, cpu_costs: CpuCosts, sync_ms: float
     ) -> None:
         profile = Profile(
             name="measured", sync_us=(round(sync_ms * 1000), 0), apply_us=(0, 0), clients=0, encoded=True,
@@ -191,19 +191,19 @@ class PricedWorld(World):
         )  # fmt: skip
         options, workload = spec.options_type(**fitting_options(spec, network)), Workload(Tally, limits=Limits())
         super().__init__(seed, profile, engine=spec.name, replicas=replicas, options=options, workload=workload)
-        self.machines: list[PricedNode] = cast(list[PricedNode], self.nodes)
+        self.machines: list[BenchmarkNode] = cast(list[BenchmarkNode], self.nodes)
         self.messages: list[int] = [0, 0, 0]
         """Message counts between members, in the order of the `Traffic` fields. `bytes` uses the same order."""
         self.bytes: list[int] = [0, 0, 0]
         wires = Wires(network, self.machines)
         cast(_WiredNetwork, self.network).wires = cast(_WiredClientLinks, self.links).wires = wires
         for node in self.machines:
-            node.prices = prices
+            node.cpu_costs = cpu_costs
         self.watchers.executions.append(self._charge_commands)
 
     def _charge_commands(self, member: ReplicaIndex, batch: CommittedBatch, results: list[Result]) -> None:
         node = self.machines[member]
-        node.charge(len(results) * node.prices.command)
+        node.charge(len(results) * node.cpu_costs.command)
 
     def _make_checkers(self, workload: Workload, seed: int) -> Checkers:
         invariants = load_invariants(self.settings.spec.name, len(self.settings.membership))

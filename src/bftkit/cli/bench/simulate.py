@@ -30,7 +30,7 @@ MODEL = "each simulated member has its own CPU, and clients take no time; CPU co
 @click.command("simulate", params=[option for option in run.params if option.opts[0] in AS_IN_RUN])
 @experiment_options
 @click.option(
-    "--prices",
+    "--cpu-costs",
     metavar="NAME=US,...",
     help="CPU microseconds for sign, verify, operation, command and kib. By default, measured in a real run.",
 )
@@ -47,7 +47,7 @@ def simulate(
     callers: list[int],
     rates: list[float | None],
     repeat: int,
-    prices: str | None,
+    cpu_costs: str | None,
     sync_ms: float,
     seed: int,
     scheduler: str | None,
@@ -56,7 +56,7 @@ def simulate(
 ) -> int:
     """Measure up to 100 members in virtual time, each with a dedicated CPU as fast as one core of this machine.
 
-    Loads, networks and faults are the same as for `bench run`, and members can also be Byzantine. The same --prices and
+    Loads, networks and faults are the same as for `bench run`, and members can also be Byzantine. The same --cpu-costs and
     --seed give the same results. One core simulates all members, so for large groups use a low --rate, few --seconds
     and --dask.
     """
@@ -64,7 +64,7 @@ def simulate(
     from bftkit.bench.load.environment import environment
     from bftkit.bench.report.summary import median_run
     from bftkit.bench.results import Runs
-    from bftkit.bench.simulated.prices import measure_prices, parse_prices
+    from bftkit.bench.simulated.costs import measure_cpu_costs, parse_cpu_costs
     from bftkit.bench.simulated.run import Machine, SimulatedPlan, simulate_task
     from bftkit.testing.campaign.tasks import map_ordered
 
@@ -75,13 +75,13 @@ def simulate(
     ]
     tasks, done = list(itertools.product(plans, range(seed, seed + repeat))), []
     with ends_on_signals():
-        if prices is None:
+        if cpu_costs is None:
             print_progress("measuring CPU costs on a real cluster of four nodes")
-        machine = Machine(measure_prices() if prices is None else parse_prices(prices), sync_ms)
+        machine = Machine(measure_cpu_costs() if cpu_costs is None else parse_cpu_costs(cpu_costs), sync_ms)
     with cluster_at(scheduler) as cluster:
         for found in map_ordered(simulate_task, machine, tasks, cluster):
             if isinstance(found, str):
-                violation = f"{found} (--prices {machine.prices})"
+                violation = f"{found} (--cpu-costs {machine.cpu_costs})"
                 emit({"error": violation, "kind": "Violation"}, violation, as_json=output.as_json)
                 return UNSAFE
             done.append(found)
@@ -92,10 +92,10 @@ def simulate(
             runs=[median_run(done[first : first + repeat]) for first in range(0, len(done), repeat)],
             left_out=left_out,
             network=settings["network"],
-            notes=[f"{MODEL}: {machine.prices}", *experiment_notes(done, settings["network"])],
-            # With given prices, nothing depends on this machine.
-            environment=({} if prices else environment(Path.cwd())) | msgspec.to_builtins(machine) | {"seed": seed},
-            command=repeating_command() + ("" if prices else f" --prices {machine.prices}"),
+            notes=[f"{MODEL}: {machine.cpu_costs}", *experiment_notes(done, settings["network"])],
+            # With given cpu_costs, nothing depends on this machine.
+            environment=({} if cpu_costs else environment(Path.cwd())) | msgspec.to_builtins(machine) | {"seed": seed},
+            command=repeating_command() + ("" if cpu_costs else f" --cpu-costs {machine.cpu_costs}"),
         )
     )
 

@@ -11,7 +11,7 @@ from bftkit.core.batch import BatchBody
 _KINDS = {
     "s": "starts",
     "c": "crashes",
-    "e": "stops for good",
+    "e": "stops permanently",
     "t": "timer",
     "x": "executes",
     "r": "reports",

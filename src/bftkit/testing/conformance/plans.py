@@ -99,9 +99,9 @@ def with_gone(trial: Trial) -> list[str]:
     """Permanently crash f members, starting with the leader, while batches are pending."""
     random, name, members = _random(trial), names(), trial.members
     lines = [_cluster(trial), "delay 1 10", *_submits(random, members, name, 3), f"run {random.randint(0, 40)}"]
-    lines += ["crash leader for good", *_submits(random, members, name, 3), f"run {random.randint(0, 2_000)}"]
+    lines += ["crash leader permanently", *_submits(random, members, name, 3), f"run {random.randint(0, 2_000)}"]
     for _ in range(trial.quorum.faults - 1):
-        lines += ["crash leader for good", *_submits(random, members, name, 2), "run 100"]
+        lines += ["crash leader permanently", *_submits(random, members, name, 2), "run 100"]
     return [*lines, f"settle {trial.bound_ms}"]
 
 
@@ -111,7 +111,7 @@ def with_followers_gone(trial: Trial) -> list[str]:
     leader = EngineGroup(trial.spec, members).start().instances[0].engine.status().leader
     lines = [_cluster(trial), "delay 1 10", *_submits(random, members, name, 3), f"run {random.randint(0, 40)}"]
     for member in random.sample([one for one in range(members) if one != leader], trial.quorum.faults):
-        lines += [f"crash {member} for good", *_submits(random, members, name, 3), "run 100"]
+        lines += [f"crash {member} permanently", *_submits(random, members, name, 3), "run 100"]
     return [*lines, f"settle {trial.bound_ms}"]
 
 

@@ -13,7 +13,7 @@ replayed, it must give the same trace, so a change of the protocol shows as a ch
     loss PERCENT | repeat PERCENT | delay SHORTEST LONGEST
     heal                                          clear all network faults
     lie NAME MEMBER                               give a member the named Byzantine behaviour
-    crash MEMBER [after OUTPUTS | for good]       now, after OUTPUTS more outputs, or permanently
+    crash MEMBER [after OUTPUTS | permanently]       now, after OUTPUTS more outputs, or permanently
     restart MEMBER | restart all
     run MILLISECONDS
     await MILLISECONDS                            wait until all live members have decided everything
@@ -269,7 +269,7 @@ _COMMANDS: dict[str, tuple[str, str, Callable[..., None]]] = {
     "heal": ("heal", "", Scenario._heal),
     "lie": ("lie NAME MEMBER", rf"(\S+) {_MEMBER}", Scenario._lie),
     "crash": (
-        "crash MEMBER [after OUTPUTS | for good]",
+        "crash MEMBER [after OUTPUTS | permanently]",
         f"{_MEMBER}(?: after {_NUMBER}| for (good))?",
         Scenario._crash,
     ),

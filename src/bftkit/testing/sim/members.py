@@ -112,7 +112,7 @@ class SimulatedMembers(Generic[NodeT]):
         """Stop a member permanently, because its disk was damaged. `reason` is the error that it reported."""
         node.stop_permanently(reason)
         self._context.trace("e", node.instance, node.incarnation, "stopped")
-        self._context.counters["stopped for good"] += 1
+        self._context.counters["stopped permanently"] += 1
         self.switch_off(node)
 
     def switch_off(self, node: NodeT) -> None:

@@ -32,7 +32,7 @@ The three loads are dominated by the cost of operations, commands and bytes, res
 """
 
 
-class Prices(msgspec.Struct, frozen=True):
+class CpuCosts(msgspec.Struct, frozen=True):
     """CPU cost of each unit of a node's work, in microseconds.
 
     Raises:
@@ -50,23 +50,25 @@ class Prices(msgspec.Struct, frozen=True):
     """Cost of TLS, hashing and logging per KiB sent or received."""
 
     def __post_init__(self) -> None:
-        if not all(0 <= price <= HIGHEST_US for price in msgspec.structs.astuple(self)):
-            raise ConfigurationError(f"invalid --prices {self}: each value must be 0 to {HIGHEST_US:g} microseconds")
+        if not all(0 <= cost <= HIGHEST_US for cost in msgspec.structs.astuple(self)):
+            raise ConfigurationError(f"invalid --cpu-costs {self}: each value must be 0 to {HIGHEST_US:g} microseconds")
 
     def __str__(self) -> str:
-        return ",".join(f"{name}={price}" for name, price in msgspec.structs.asdict(self).items())
+        return ",".join(f"{name}={cost}" for name, cost in msgspec.structs.asdict(self).items())
 
 
-def parse_prices(text: str) -> Prices:
-    """Parse the value of `--prices`.
+def parse_cpu_costs(text: str) -> CpuCosts:
+    """Parse the value of `--cpu-costs`.
 
     Raises:
         ConfigurationError: If a cost is missing or invalid.
     """
     try:
-        return Prices(**{name: float(price) for name, price in (each.split("=") for each in text.split(","))})
+        return CpuCosts(**{name: float(cost) for name, cost in (each.split("=") for each in text.split(","))})
     except (TypeError, ValueError):
-        raise ConfigurationError(f"invalid --prices {text!r}; set all five: {Prices(20, 50, 60, 0.5, 3)}") from None
+        raise ConfigurationError(
+            f"invalid --cpu-costs {text!r}; set all five: {CpuCosts(20, 50, 60, 0.5, 3)}"
+        ) from None
 
 
 class Work(NamedTuple):
@@ -79,7 +81,7 @@ class Work(NamedTuple):
     """The number of operations, commands and KiB processed."""
 
 
-def measure_prices() -> Prices:
+def measure_cpu_costs() -> CpuCosts:
     """Run a real cluster for a few seconds and fit the cost model to its CPU time.
 
     Raises:
@@ -90,21 +92,25 @@ def measure_prices() -> Prices:
     sign_us = _cpu_us(lambda: key.sign(statement))
     verify_us = _cpu_us(lambda: verify(key.public_key, statement, signature))
     testnet = temporary_testnet(
-        "prices", replicas=MEMBERS, engine="pbft", options=long_timeouts(load_engine("pbft")), application=APPLICATION
+        "cpu_costs",
+        replicas=MEMBERS,
+        engine="pbft",
+        options=long_timeouts(load_engine("pbft")),
+        application=APPLICATION,
     )
     with testnet as net, hosted_cluster(net, MEMBERS) as hosts:
-        return fit_prices(sign_us, verify_us, anyio.run(_apply_loads, net, hosts.pids))
+        return fit_cpu_costs(sign_us, verify_us, anyio.run(_apply_loads, net, hosts.pids))
 
 
-def fit_prices(sign_us: float, verify_us: float, loads: Sequence[Work]) -> Prices:
+def fit_cpu_costs(sign_us: float, verify_us: float, loads: Sequence[Work]) -> CpuCosts:
     """Fit the operation, command and KiB costs by Gauss-Seidel iteration. Amount i must dominate load i."""
     found = [0.0] * len(loads)
     for _ in range(50):
         for index, work in enumerate(loads):
-            explained_us = sum(price * amount for price, amount in zip(found, work.amounts, strict=True))
+            explained_us = sum(cost * amount for cost, amount in zip(found, work.amounts, strict=True))
             rest_us = work.cpu_us - explained_us - work.signed * sign_us - work.verified * verify_us
             found[index] = max(0.0, found[index] + rest_us / work.amounts[index])
-    return Prices(*(float(f"{price:.3g}") for price in (sign_us, verify_us, *found)))
+    return CpuCosts(*(float(f"{cost:.3g}") for cost in (sign_us, verify_us, *found)))
 
 
 def _cpu_us(step: Callable[[], object], repeats: int = 1_000) -> float:
@@ -143,11 +149,11 @@ async def _counters(client: Client, pids: Sequence[int]) -> Counter[str]:
         if all("counters" in each and each["applied"] == statuses[0]["applied"] for each in statuses):
             break
         if time.monotonic() > deadline:
-            raise NotReady("calibration failed because the nodes did not reach the same height; use --prices")
+            raise NotReady("calibration failed because the nodes did not reach the same height; use --cpu-costs")
         await anyio.sleep(0.05)
     total = Counter[str]()
     for status, pid in zip(statuses, pids, strict=True):
         if (cpu_s := cpu_seconds(pid)) is None:
-            raise NotReady("calibration failed because a node's CPU time cannot be read; use --prices")
+            raise NotReady("calibration failed because a node's CPU time cannot be read; use --cpu-costs")
         total.update(status["counters"], cpu_us=round(cpu_s * 1e6))
     return total
