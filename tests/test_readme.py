@@ -43,6 +43,6 @@ async def test_the_class_of_the_example_survives_garbage_and_exceptions() -> Non
         for command in garbage:
             with pytest.raises(Rejected, match="Bank has no such command"):
                 await cluster.within(120).submit(command)
-        with pytest.raises(Rejected, match="an amount is positive"):
+        with pytest.raises(Rejected, match="the amount must be positive"):
             await cluster.within(120).call(module.Bank.deposit, "eve", -5)
         assert [await node.within(120).call(module.Bank.deposit, "eve", 1) for node in cluster.nodes] == [1, 2, 3, 4]

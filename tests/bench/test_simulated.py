@@ -1,4 +1,4 @@
-"""Benchmarks in virtual time: cpu_costs, links, faults, the verdict, and the delays and messages of each engine."""
+"""Benchmarks in virtual time: CPU costs, links, faults, the verdict, and the delays and messages of each engine."""
 
 import json
 import shlex

@@ -99,7 +99,7 @@ def test_typed_calls(tmp_path):
         assert_type(client.call(Bank.deposit, "eve", 5), int)
         assert node.within(HANG_S).call(Bank.balance, "eve") == 5
         assert_type(client.within(HANG_S).call(Bank.deposit, "eve", amount=2), int)
-        with pytest.raises(Rejected, match="an amount is positive"):
+        with pytest.raises(Rejected, match="the amount must be positive"):
             client.call(Bank.deposit, "eve", -5)
         assert client.call(Bank.balance, "eve") == 7
 

@@ -29,31 +29,32 @@ def test_a_chain_is_verified(tmp_path, capsys):
     genesis, links = chain_of("raft", "pbft", "raft")
     write_chain(tmp_path / "chain.json", genesis, links)
     for place in (tmp_path, tmp_path / "chain.json"):
-        assert run(["verify", str(place), "--json"]) == FINE
+        assert run(["verify", "--chain", str(place), "--json"]) == FINE
+        assert run(["verify", str(place)]) == USAGE, "a chain must not pass as a proof"
         verdict = json.loads(capsys.readouterr().out)
         assert (verdict["ok"], verdict["epoch"], verdict["links"], verdict["weakest_link"]) == (True, 2, 2, "crash")
-    assert run(["verify", str(tmp_path)]) == FINE
+    assert run(["verify", "--chain", str(tmp_path)]) == FINE
     shown = capsys.readouterr().out
     assert "2 epoch transitions are valid" in shown
     assert genesis.digest().hex() in shown
     write_chain(tmp_path / "chain.json", genesis, links[1:])
-    assert run(["verify", str(tmp_path)]) == CHECK_FAILED
+    assert run(["verify", "--chain", str(tmp_path)]) == CHECK_FAILED
     assert "invalid: the transition to epoch 2: the link does not follow the preceding epoch" in capsys.readouterr().out
 
 
 def test_a_chain_of_another_cluster_is_invalid(tmp_path, capsys):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     write_chain(tmp_path / "net" / "chain.json", *chain_of("pbft", "hotstuff"))
-    assert run(["verify", str(tmp_path / "net")]) == CHECK_FAILED
+    assert run(["verify", "--chain", str(tmp_path / "net")]) == CHECK_FAILED
     assert "has a genesis that differs" in capsys.readouterr().out
     write_chain(tmp_path / "chain.json", *chain_of("pbft", "hotstuff"))
     elsewhere = str(tmp_path / "net" / "genesis.toml")
-    assert run(["verify", str(tmp_path / "chain.json"), "--genesis", elsewhere]) == CHECK_FAILED
+    assert run(["verify", "--chain", str(tmp_path / "chain.json"), "--genesis", elsewhere]) == CHECK_FAILED
 
 
 def test_other_files_are_rejected_as_chains(tmp_path, capsys):
-    assert run(["verify", str(tmp_path)]) == USAGE
-    assert run(["verify", str(tmp_path / "nothing")]) == USAGE
+    assert run(["verify", "--chain", str(tmp_path)]) == USAGE
+    assert run(["verify", "--chain", str(tmp_path / "nothing")]) == USAGE
     assert capsys.readouterr().err
 
 

@@ -30,7 +30,7 @@ def test_the_page_about_backups(page: Page) -> None:
     wait_until(lambda: document("engine history")["epoch"] >= 2, "n4 is a member")
     assert "blue" in page.shell("bftkit query get colour")
     page.shell("bftkit engine history --export rescue/chain.json")
-    assert document("verify rescue/chain.json")["anchored"]
+    assert document("verify --chain rescue/chain.json")["anchored"]
     page.shell("bftkit cluster remove n1")
     assert not (page.directory / "rescue" / "n1" / "bftkit.toml").exists()
     page.shell("bftkit down rescue")

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 @pytest.mark.page("docs/operate/change-the-engine.md")
 def test_by_a_command_and_then_by_an_edit(page: Page) -> None:
     page.run()
-    assert json.loads(page.shell("bftkit verify chain.json --json"))["weakest_link"] == "crash"
+    assert json.loads(page.shell("bftkit verify --chain chain.json --json"))["weakest_link"] == "crash"
 
     def wait_for(words: str) -> None:
         wait_until(lambda: words in (page.directory / "up.log").read_text(encoding="utf-8"), words)

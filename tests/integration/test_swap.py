@@ -79,6 +79,6 @@ async def test_nodes_come_back_into_the_epoch_that_the_others_are_in(
     epochs = json.loads(capsys.readouterr().out)["epochs"]
     assert [epoch["engine"] for epoch in epochs] == list(engines)
     assert all(len(epoch["signers"]) >= 3 for epoch in epochs[1:])
-    assert run(["verify", str(cluster.directory), "--json"]) == FINE
+    assert run(["verify", "--chain", str(cluster.directory), "--json"]) == FINE
     verdict = json.loads(capsys.readouterr().out)
     assert (verdict["ok"], verdict["epoch"], verdict["anchored"]) == (True, 3, True)

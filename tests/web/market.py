@@ -41,7 +41,7 @@ class Market(Replicated, events=[Paid]):
     def deposit(self, name: str, amount: int, times: Literal[1, 2, 3] = 1) -> int:
         """Add to an account."""
         if amount <= 0:
-            raise Rejected("an amount is positive")
+            raise Rejected("the amount must be positive")
         for _ in range(times):
             self.accounts[name] = self.accounts.get(name, 0) + amount
             emit(Paid(name, amount))

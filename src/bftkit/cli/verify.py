@@ -75,27 +75,32 @@ def _verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
     help="The cluster's typed class. Without it, row attributes that have their default value are omitted.",
 )
 @click.option("--group", type=Integer(0), show_default="the key's group", help="The group that a row must come from.")
+@click.option("--chain", "is_chain", is_flag=True, help="PATH is an epoch chain, not a proof.")
 @json_option
-def verify(path: Path, anchor: Path | None, application: str, group: int | None, as_json: bool) -> int:
+def verify(path: Path, anchor: Path | None, application: str, group: int | None, is_chain: bool, as_json: bool) -> int:
     """Verify a proof or an epoch chain offline.
 
-    PATH is a file from `prove` or `engine history --export`, or a directory that contains a chain.json. In the client
-    directory of a sharded cluster, the chain of every group is verified. The engines need not be installed.
+    PATH is a file from `prove`. With --chain, it is a file from `engine history --export`, or a directory that contains
+    a chain.json. In the client directory of a sharded cluster, the chain of every group is verified. The engines need
+    not be installed.
     """
     import msgspec
 
     from bftkit.admin.proof_file import judge_proof, read_proof
     from bftkit.app.typed.row_proof import ROW_PROOF_FORMAT
-    from bftkit.host.config.chain_file import CHAIN_FILE, CHAIN_FORMAT
+    from bftkit.host.config.chain_file import CHAIN_FORMAT
     from bftkit.host.config.file_format import has_kind
 
-    is_row = has_kind(path, ROW_PROOF_FORMAT)
+    is_row = not is_chain and has_kind(path, ROW_PROOF_FORMAT)
     if not is_row:
         refuse_options(("--group", "--application"), "applies only to row proofs")
-    if path.is_dir() or path.name == CHAIN_FILE or has_kind(path, CHAIN_FORMAT):
+    # The caller chooses the check. A chain without transitions needs no signature, and must not pass as a proof.
+    if is_chain:
         if anchor is not None and (anchor.is_dir() or has_kind(anchor, CHAIN_FORMAT)):
             raise click.UsageError(f"the anchor of a chain must be a genesis.toml, not {anchor}")
         return _verify_chain(path, anchor, as_json)
+    if path.is_dir() or has_kind(path, CHAIN_FORMAT):
+        raise click.UsageError(f"{path} is not a proof; to verify an epoch chain, pass --chain")
     if anchor is None and (beside := _genesis_beside(path)):
         anchor = beside.parent
     if is_row:

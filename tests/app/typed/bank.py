@@ -15,7 +15,7 @@ class Bank(Replicated):
     @command
     def deposit(self, name: str, amount: int) -> int:
         if amount <= 0:
-            raise Rejected("an amount is positive")
+            raise Rejected("the amount must be positive")
         self.accounts[name] = self.accounts.get(name, 0) + amount
         return self.accounts[name]
 

@@ -17,7 +17,7 @@ async def test_calls_return_typed_results_and_raise_what_the_method_raises():
         assert_type(await node.call(Bank.deposit, "eve", 5), int)
         assert await node.call(Bank.deposit, "eve", amount=2) == 7
         assert await cluster.nodes[1].call(Bank.balance, "eve") == 7
-        with pytest.raises(Rejected, match="an amount is positive"):
+        with pytest.raises(Rejected, match="the amount must be positive"):
             await node.call(Bank.deposit, "eve", -5)
         for garbage in (b"five", b"\x90"):
             with pytest.raises(Rejected, match="Bank has no such command"):

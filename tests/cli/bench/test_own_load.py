@@ -27,7 +27,7 @@ class Bank(Replicated):
     @command
     def deposit(self, name: str, amount: int) -> None:
         if amount <= 0:
-            raise Rejected("an amount is positive")
+            raise Rejected("the amount must be positive")
         self.accounts[name] = self.accounts.get(name, 0) + amount
 
     @query
@@ -103,7 +103,9 @@ def test_refused_commands_are_counted_and_are_no_throughput_by_themselves(capsys
     assert "(50.0%) were refused" in shown
     assert max(map(len, shown.splitlines())) <= 80
     arguments = [*BANK, *ONE_NODE, "--command", "deposit eve 0"]
-    assert "Most common reason: an amount is positive" in measure(capsys, *arguments, code=CHECK_FAILED)[0]["error"]
+    assert (
+        "Most common reason: the amount must be positive" in measure(capsys, *arguments, code=CHECK_FAILED)[0]["error"]
+    )
 
 
 @pytest.mark.processes

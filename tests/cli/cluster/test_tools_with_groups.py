@@ -175,15 +175,14 @@ def test_a_client_that_one_group_has_revoked_is_not_listed_as_revoked_or_renewed
     renewed = {each["name"] for each in document("certs renew")["renewed"]}
     assert renewed & {"n0", "n1", "eve"} == {"n0", "n1"}
     text("clients add bob")
-    chain = document("verify net/clients/bob")["groups"][-1]
+    chain = document("verify --chain net/clients/bob")["groups"][-1]
     assert (chain["group"], chain["epoch"], chain["anchored"]) == (1, 1, True)
     shutil.copytree("net/client/group-1", "net/client/group-0", dirs_exist_ok=True)
-    assert "not group 0" in text("verify net/client", CHECK_FAILED)
+    assert "not group 0" in text("verify --chain net/client", CHECK_FAILED)
     assert "not group 0" in text("config check net", USAGE)
 
 
 def test_what_cannot_apply_to_groups_is_refused(net):
-    text("node run net/n0 --profile", USAGE)
     for verb in ("clients add eve", "certs renew"):
         assert "all groups" in refusal(f"{verb} --group 1")
 

@@ -88,7 +88,9 @@ async def test_the_cluster_has_its_members_its_past_and_the_last_blocks_cut_shor
     assert [engine["name"] for engine in cluster["engines"]] == ["hotstuff", "pbft", "raft"]
     assert (cluster["controls"], cluster["may_control"], len(cluster["blocks"])) == (None, False, BLOCKS_SHOWN)
     refused, long, usual, *_ = (block for block in cluster["blocks"] if block["commands"])
-    assert refused["commands"] == ['deposit(name="eve", amount=0, times=1) raised Rejected: an amount is positive']
+    assert refused["commands"] == [
+        'deposit(name="eve", amount=0, times=1) raised Rejected: the amount must be positive'
+    ]
     assert [len(line) for line in long["commands"] + long["events"]] == [MAX_LINE_LENGTH] * 2
     assert usual["commands"] == ['deposit(name="eve", amount=5, times=3) → 45']
     assert (usual["event_count"], usual["events"]) == (3, ['Paid(name="eve", amount=5, note="none")'] * 2)

@@ -235,7 +235,8 @@ def refuse_decimal_nan(value: Any) -> None:
     if isinstance(value, Decimal) and value.is_nan():
         raise TypeError("a Decimal argument cannot be NaN")
     for item in contents_of(value):
-        refuse_decimal_nan(item)
+        if type(item) not in _SIMPLE:
+            refuse_decimal_nan(item)
 
 
 def equality_is_whole(annotation: Any) -> bool:

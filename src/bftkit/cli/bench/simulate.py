@@ -56,7 +56,8 @@ def simulate(
 ) -> int:
     """Measure up to 100 members in virtual time, each with a dedicated CPU as fast as one core of this machine.
 
-    Loads, networks and faults are the same as for `bench run`, and members can also be Byzantine. The same --cpu-costs and
+    Loads, networks and faults are the same as for `bench run`, and members can also be Byzantine. The same --cpu-costs
+    and
     --seed give the same results. One core simulates all members, so for large groups use a low --rate, few --seconds
     and --dask.
     """

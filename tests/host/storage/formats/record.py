@@ -1,9 +1,9 @@
-"""Write the data folder of a node as this version of bftkit leaves it, so that later versions must read it.
+"""Write the data directory of a node as this version of bftkit leaves it, so that later versions must read it.
 
 ``python -m tests.host.storage.formats.record tests/host/storage/formats/N`` when a release first has format N; the
-folders of older ones stay, and are never written again. Where one cannot be read any more, neither can the data of
-running groups: the digest of their genesis, for one, is in every file. Format 2 was never published: its folder must be
-refused.
+directories of older ones stay, and are never written again. Where one cannot be read any more, neither can the data of
+running groups: the digest of their genesis, for one, is in every file. Format 2 was never published: its directory must
+be refused.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from bftkit.testing.sim.workload import Sum
 MEMBER = "n1"
 GENESIS_FILE = "genesis.msgpack"
 EXPECTED_FILE = "expected.json"
-DATA_FOLDER = "data"
+DATA_DIR = "data"
 
 
 class RecordedSum(Sum):
@@ -49,12 +49,12 @@ class Expected(msgspec.Struct, frozen=True):
     sessions_root: str
 
 
-async def record(folder: Path) -> None:
+async def record(directory: Path) -> None:
     """Let a group count, change its engine and count on; keep what one member has on its disk."""
 
     def on_disk(parts: NodeComponents) -> NodeComponents:
         own = parts.settings.name == MEMBER
-        return msgspec.structs.replace(parts, storage=FileStorage(folder / DATA_FOLDER)) if own else parts
+        return msgspec.structs.replace(parts, storage=FileStorage(directory / DATA_DIR)) if own else parts
 
     cluster = Cluster.in_memory(4, RecordedSum, limits=Limits(checkpoint_interval=4), adapt=on_disk)
     cluster.tuning = ReplicaTuning(snapshot_positions=8)
@@ -73,9 +73,9 @@ async def record(folder: Path) -> None:
             await node.submit(b"1")
         status = await node.status()
         total = int(await node.query(b"", stale_ok=True))
-        (folder / GENESIS_FILE).write_bytes(canonical(cluster.genesis))
+        (directory / GENESIS_FILE).write_bytes(canonical(cluster.genesis))
     found = Expected(status.epoch, status.engine, status.applied, total, status.state_root, status.sessions_root)
-    (folder / EXPECTED_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(found)) + b"\n")
+    (directory / EXPECTED_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(found)) + b"\n")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A member that has withheld chunks falls behind the others in later downloads, and no member is excluded permanently."""
+"""A member that has withheld chunks falls behind the others in later downloads, and no member is excluded forever."""
 
 from collections import Counter
 from hashlib import sha256

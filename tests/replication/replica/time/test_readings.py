@@ -171,7 +171,7 @@ def batch_with(settings: ReplicaSettings, *readings: SignedReading) -> BatchBody
 def test_a_batch_is_taken_only_with_valid_readings_of_f_plus_one_members(model):
     settings, other_epoch = settings_of(spec=scripted_spec(model)), settings_of(members=5)
     one, two, three = (reading(settings, signer) for signer in (1, 2, 3))
-    permanently in ((), (one, two), (one, three)):
+    for good in ((), (one, two), (one, three)):
         assert validate_body(settings, verify, 1, batch_with(settings, *good)) == batch_with(settings, *good)
     for bad in (
         (one,),
